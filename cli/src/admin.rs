@@ -8,12 +8,14 @@ mod chain_table;
 pub(crate) mod dataset;
 mod disk;
 mod file;
+mod grant;
 mod manager;
 mod net;
 mod node;
 pub(crate) mod status;
 mod target;
 mod trace;
+mod tree;
 
 use common::env::Env;
 use types::id::ChainId;
@@ -42,6 +44,7 @@ pub(crate) async fn run(env: &Env, args: &AdminArgs) -> anyhow::Result<()> {
             manager::remove(&cluster()?, remove, args.json).await
         }
         Noun::Access(verb) => access::run(&cluster()?, verb, args.json).await,
+        Noun::Tree(verb) => tree::run(&cluster()?, verb, args.json).await,
         Noun::Disk(DiskVerb::Init(init)) => disk::init(env, init, args.json).await,
         Noun::Disk(DiskVerb::Check(check)) => disk::check(env, check, args.json).await,
         Noun::Dataset(verb) => dataset::run(env, &args.cluster, verb, args.json).await,

@@ -6,6 +6,7 @@ mod backup;
 mod bench;
 mod dataset;
 mod file;
+mod grant;
 mod operator;
 mod units;
 
@@ -25,6 +26,7 @@ pub(crate) use self::bench::{
 };
 pub(crate) use self::dataset::{DatasetAddArgs, DatasetVerb};
 pub(crate) use self::file::{FileVerb, SetLayoutArgs};
+pub(crate) use self::grant::{AccessChangeArgs, GrantArgs, TreeCreateArgs, TreeVerb};
 pub(crate) use self::operator::{
     ChainCreateArgs, ChainOrderArgs, ChainRotateArgs, ChainVerb, ForceArgs, ManagerAddArgs,
     ManagerRemoveArgs, ManagerVerb, TableAppendArgs, TableVerb, TargetAddArgs, TargetRemoveArgs,
@@ -193,6 +195,9 @@ pub(crate) enum Noun {
     /// Who may use the cluster: list, invite a server, make a key for a mount or a person, remove.
     #[command(subcommand)]
     Access(AccessVerb),
+    /// Directories for teams, to which keys can be limited.
+    #[command(subcommand)]
+    Tree(TreeVerb),
     /// The disks of storage nodes: prepare a new disk, check and repair a disk.
     #[command(subcommand)]
     Disk(DiskVerb),
@@ -335,6 +340,15 @@ pub(crate) struct MountArgs {
     pub(crate) dir: PathBuf,
     #[command(flatten)]
     pub(crate) cluster: ClusterArgs,
+    /// At the first mount: join the cluster with an invitation, and write the cluster file. `penstock admin access invite client` prints the
+    /// whole command. Has no effect if the file exists.
+    #[arg(
+        long,
+        value_name = "TOKEN",
+        env = "PENSTOCK_JOIN",
+        hide_env_values = true
+    )]
+    pub(crate) join: Option<Invitation>,
     /// Mount options, separated by commas. `-o help` lists them.
     #[arg(short, value_name = "OPTIONS", default_value = "")]
     pub(crate) options: String,

@@ -51,7 +51,7 @@ impl Cluster {
         let buffers = BufPool::new(FREE_BUFFER_BYTES);
         let transports = Transports::default().protected(config.protection()?);
         let endpoint = Endpoint::new(env, transports, buffers, NetConfig::default());
-        let id = ClientId(env.random_u128());
+        let id = endpoint.new_client_id();
         Ok(Self {
             env: env.clone(),
             mgmtd: MgmtdClient::new(env, endpoint.clone(), config.mgmtd, id),
@@ -106,6 +106,11 @@ impl Cluster {
         let deadline = self.env.now() + limit;
         meta.call_until::<M>(&Identity::root(), request, deadline)
             .await
+    }
+
+    /// Connects a full client; see `connect`.
+    pub(crate) async fn connect(&self) -> anyhow::Result<(Client, Shutdown)> {
+        connect(&self.env, &self.file).await
     }
 
     /// The current time, for deadlines.

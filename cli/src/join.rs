@@ -16,10 +16,9 @@ use net::{Endpoint, NetConfig, Transports, protection::SecretKey};
 use toml::{Table, Value};
 use types::{
     access::{Principal, PublicKey, Role, without_key},
-    id::ClientId,
     rpc::{
         access::WatchPrincipalsRequest,
-        mgmtd::{Join, WatchPrincipals},
+        mgmtd::{Join, WatchPrincipals, WatchRouting, WatchRoutingRequest},
     },
     version::RoutingVersion,
 };
@@ -89,6 +88,60 @@ pub(crate) async fn prepare(env: &Env, role: Role, args: &ServeArgs) -> anyhow::
         entry.name
     ));
     Ok(())
+}
+
+/// Makes a key for a mount, joins with it, and writes the cluster file. Does nothing if the file exists.
+pub(crate) async fn as_client(
+    env: &Env,
+    invitation: &Invitation,
+    file: &Path,
+) -> anyhow::Result<()> {
+    if file.exists() {
+        return Ok(());
+    }
+    let unwritable = || format!("cannot write {}", file.display());
+    fs::create_dir_all(file.parent().unwrap_or(file)).with_context(unwritable)?;
+    // Written first, so that the key is not lost if this process ends after it has joined.
+    let joining = file.with_extension("joining");
+    let earlier = ClusterConfig::load(&joining)
+        .ok()
+        .and_then(|config| config.key.0);
+    let key = earlier.map_or_else(SecretKey::generate, Ok)?;
+    let config = ClusterConfig {
+        mgmtd: invitation.managers.clone(),
+        key: Some(key.clone()).into(),
+    };
+    config.save(&joining).with_context(unwritable)?;
+    let invited = managers(env, &invitation.key, invitation)?;
+    let deadline = env.now() + ANSWER_LIMIT;
+    match invited.call::<Join>(&key.public()?, deadline).await {
+        Ok(entry) if entry.role != Role::Client => bail!(Usage(format!(
+            "the invitation was for the role {}; run `penstock admin access remove {}`, and invite a client",
+            entry.role.word(),
+            entry.name
+        ))),
+        Ok(entry) => out::say(&format!(
+            "joined as `{}`; {} has its key",
+            entry.name,
+            file.display()
+        )),
+        Err(refused) => {
+            // An earlier attempt may have joined.
+            let request = WatchRoutingRequest {
+                known: RoutingVersion(0),
+                wait_ms: 0,
+                cluster: None,
+            };
+            let own = managers(env, &key, invitation)?;
+            let asked = own
+                .call::<WatchRouting>(&request, env.now() + ANSWER_LIMIT)
+                .await;
+            asked
+                .map_err(|_| anyhow::Error::msg(refused.message))
+                .context("cannot join the cluster")?;
+        }
+    }
+    fs::rename(&joining, file).with_context(unwritable)
 }
 
 /// Creates the directory of the first manager of a new cluster, and the cluster file of its first operator. Does nothing
@@ -218,7 +271,7 @@ fn managers(env: &Env, key: &SecretKey, invitation: &Invitation) -> anyhow::Resu
     };
     let transports = Transports::default().protected(config.protection()?);
     let endpoint = Endpoint::new(env, transports, BufPool::new(0), NetConfig::default());
-    let id = ClientId(env.random_u128());
+    let id = endpoint.new_client_id();
     Ok(MgmtdClient::new(env, endpoint, config.mgmtd, id))
 }
 

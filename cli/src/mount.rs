@@ -25,7 +25,7 @@ use crate::{
     args::{MountArgs, UmountArgs},
     cluster,
     error::{self, Usage},
-    mount_log, mount_table, out, serve,
+    join, mount_log, mount_table, out, serve,
 };
 
 mod holder;
@@ -49,6 +49,9 @@ pub(crate) async fn mount(env: &Env, args: MountArgs) -> anyhow::Result<()> {
         Err(error) => return Err(Usage(format!("-o {}: {error}", args.options)).into()),
     };
     let cluster = cluster::file(&args.cluster)?;
+    if let Some(invitation) = args.join.as_ref().filter(|_| !args.serve) {
+        join::as_client(env, invitation, &cluster).await?;
+    }
     if args.serve || args.foreground {
         start_logging(args.log_file.as_deref())?;
     }

@@ -107,15 +107,6 @@ impl Client {
     ) -> BoxFuture<'a, Result<Self, Status>> {
         Box::pin(async move {
             let handover = options.handover;
-            let predecessor = handover.found::<ClientId>(Kind::Process).pop();
-            let (id, kept) = match predecessor {
-                Some(found) => (found.content, found.kept),
-                None => {
-                    let id = ClientId(env.random_u128());
-                    (id, handover.keep(Kind::Process, &id))
-                }
-            };
-            kept.leave();
             let buffers = match handover.is_kept() {
                 // A successor needs them, whatever the transports need.
                 true => BufPool::shared(options.free_buffer_bytes),
@@ -127,7 +118,11 @@ impl Client {
             }
             let transports = options.transports.protected(config.protection()?);
             let endpoint = Endpoint::new(env, transports, buffers, options.net);
+            let id = own_id(&handover, &endpoint);
             let mgmtd = MgmtdClient::new(env, endpoint.clone(), config.mgmtd, id);
+            let routing = RoutingCache::new(env, mgmtd.clone());
+            let (network, map) = (endpoint.clone(), routing.clone());
+            let meta = MetaClient::continuing(env, network, map, id, &handover);
             let deadline = env.now() + options.connect_limit;
             let session = ClientSession {
                 client: id,
@@ -136,11 +131,11 @@ impl Client {
             let renewals = Renewals {
                 env: env.clone(),
                 mgmtd: mgmtd.clone(),
+                meta: meta.clone(),
                 handover: handover.clone(),
             };
             renewals.resume();
             renewals.renew(&session, deadline).await?;
-            let routing = RoutingCache::new(env, mgmtd.clone());
             let _watch = routing.start(shutdown.clone());
             first_map(env, &routing, deadline).await?;
             let renewal = SessionRenewal {
@@ -149,12 +144,11 @@ impl Client {
                 failures: 0,
             };
             let _renewal = Workers::default().start(env, shutdown, renewal);
-            let (network, map) = (endpoint.clone(), routing.clone());
-            let meta = MetaClient::continuing(env, network, map, id, &handover);
             // Of its own, because the numbers of the predecessor's updates are not known.
-            let updates = ClientId(env.random_u128());
+            let updates = endpoint.new_client_id();
             let options = StorageOptions {
                 handover: handover.clone(),
+                capabilities: Some(meta.clone()),
                 ..options.storage
             };
             let (network, map) = (endpoint.clone(), routing.clone());
@@ -185,6 +179,19 @@ impl Client {
     }
 }
 
+/// The id of the predecessor of this process, or a new one.
+fn own_id(handover: &Handover, endpoint: &Endpoint) -> ClientId {
+    let (id, kept) = match handover.found::<ClientId>(Kind::Process).pop() {
+        Some(found) => (found.content, found.kept),
+        None => {
+            let id = endpoint.new_client_id();
+            (id, handover.keep(Kind::Process, &id))
+        }
+    };
+    kept.leave();
+    id
+}
+
 async fn first_map(env: &Env, routing: &RoutingCache, deadline: Instant) -> Result<(), Status> {
     while env.now() < deadline {
         let until = deadline.min(env.now() + Duration::from_secs(1));
@@ -202,6 +209,8 @@ async fn first_map(env: &Env, routing: &RoutingCache, deadline: Instant) -> Resu
 struct Renewals {
     env: Env,
     mgmtd: MgmtdClient,
+    /// Gets the grant that each reply contains.
+    meta: MetaClient,
     handover: Handover,
 }
 
@@ -226,7 +235,7 @@ impl Renewals {
     async fn renew(&self, session: &ClientSession, deadline: Instant) -> Result<(), Status> {
         let (sent, clock) = (self.env.now(), monotonic_ns());
         let renewed = self.mgmtd.call::<ExtendClientSession>(session, deadline);
-        renewed.await?;
+        self.meta.granted().set_grant(renewed.await?);
         self.mgmtd.session().renewed(sent);
         let losses = self.mgmtd.session().losses(self.env.now());
         for (counter, value) in [

@@ -524,8 +524,8 @@ async fn poll(
         open,
         ends,
     };
-    let root = Identity::root();
-    let asked = meta.call_until::<Poll>(&root, &request, deadline);
+    let own = Identity::of_client();
+    let asked = meta.call_until::<Poll>(&own, &request, deadline);
     // It usually waits, and so it would be reported as slow.
     trace::untraced(pin!(asked)).await
 }

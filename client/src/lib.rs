@@ -6,6 +6,7 @@
 #![warn(missing_docs)]
 
 mod client;
+mod granted;
 mod leases;
 mod meta;
 mod metrics;
@@ -17,6 +18,7 @@ mod tree;
 
 pub use crate::{
     client::{Client, ClientOptions},
+    granted::Granted,
     leases::{Answers, Leases, Listener, MaySend, Since},
     meta::MetaClient,
     origin::{Appended, Origin, Origins, unique_id},

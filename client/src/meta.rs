@@ -16,16 +16,22 @@ use futures::future::BoxFuture;
 use handover::Handover;
 use net::{Bulk, EncodedRequest, Endpoint};
 use types::{
+    capability::{Capability, Right},
+    codec,
     id::{ClientId, InodeId},
     lease::{ALONE, KEPT},
     node::{NodeKind, NodeStatus},
     routing::RoutingInfo,
-    rpc::{Caller, Rpc},
+    rpc::{
+        Caller, Rpc,
+        meta::{GetCapability, InodeRequest},
+    },
     status::{Detail, Status, StatusCode},
     user::Identity,
 };
 
 use crate::{
+    granted::Granted,
     leases::Answers,
     origin::{Origin, Origins, What},
 };
@@ -56,6 +62,7 @@ struct Shared {
     routing: RoutingCache,
     client: ClientId,
     origins: Origins,
+    granted: Granted,
     /// The address of the server that is asked. Another one is chosen when it fails.
     current: Mutex<Option<Arc<str>>>,
     /// Owners that did not answer, by address, and until when they are not asked.
@@ -84,6 +91,7 @@ impl MetaClient {
             routing,
             client,
             origins,
+            granted: Granted::default(),
             current: Mutex::default(),
             silent: Mutex::default(),
         };
@@ -98,6 +106,53 @@ impl MetaClient {
     /// The operations of this client that a successor may have to repeat.
     pub fn origins(&self) -> &Origins {
         &self.shared.origins
+    }
+
+    /// The grant of this client.
+    pub fn granted(&self) -> &Granted {
+        &self.shared.granted
+    }
+
+    /// The capability with which this client has a right to the chunks of a file. `None` if it needs none (protocol AU12).
+    ///
+    /// # Errors
+    /// `AccessDenied` if its grant does not allow this; `Stale` if the file was removed; or why no server has answered in time.
+    pub async fn capability(
+        &self,
+        inode: InodeId,
+        right: Right,
+        deadline: Instant,
+    ) -> Result<Option<Capability>, Status> {
+        if !self.granted().needs_capabilities() {
+            return Ok(None);
+        }
+        match self.granted().capability(inode) {
+            Some(known) if known.rights.include(right) => Ok(Some(known)),
+            _ => self.ask_for_capability(inode, right, deadline).await,
+        }
+    }
+
+    fn ask_for_capability(
+        &self,
+        inode: InodeId,
+        right: Right,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Option<Capability>, Status>> {
+        Box::pin(async move {
+            let (own, request) = (Identity::of_client(), InodeRequest { inode });
+            let asked = self.call_until::<GetCapability>(&own, &request, deadline);
+            let Some(issued) = asked.await? else {
+                self.granted().set_needs_capabilities(false);
+                return Ok(None);
+            };
+            self.granted().learn([(inode, issued)]);
+            if issued.rights.include(right) {
+                return Ok(Some(issued));
+            }
+            let message =
+                format!("the grant of this client does not allow this use of inode {inode}");
+            Err(Status::new(StatusCode::AccessDenied, message))
+        })
     }
 
     /// A client for the requests of an operation that a successor may have to repeat.
@@ -160,11 +215,22 @@ impl MetaClient {
         };
         let response = response.inspect_err(|status| note(status.detail == Detail::Kept))?;
         let (response, rest) = EncodedRequest::split_response::<M>(&response)?;
-        note(rest == [KEPT] || rest == [ALONE]);
-        if let Some(answers) = self.answers.as_ref().filter(|_| rest == [ALONE]) {
+        let mark = self.take_appendix(rest);
+        note(matches!(mark, Some(KEPT | ALONE)));
+        if let Some(answers) = self.answers.as_ref().filter(|_| mark == Some(ALONE)) {
             answers.note_alone();
         }
         Ok(response)
+    }
+
+    /// Keeps the capabilities that follow a response. Returns the byte before them, which says whether the response may be kept.
+    fn take_appendix(&self, appendix: &[u8]) -> Option<u8> {
+        let (mark, issued) = appendix.split_first()?;
+        if !issued.is_empty() {
+            let issued: Vec<(InodeId, Capability)> = codec::decode_body(issued).ok()?;
+            self.granted().learn(issued);
+        }
+        Some(*mark)
     }
 
     /// The future is boxed, so that its code is compiled once here and not for each type of request.
@@ -202,6 +268,7 @@ impl MetaClient {
             client: shared.client,
             request: id,
             identity: identity.clone(),
+            grant: None,
         };
         let mut retries = Retries::new(&shared.env, &shared.routing, request.name, deadline);
         let mut about = self.about;

@@ -42,16 +42,20 @@ use discovery::{OPERATION_LIMIT, Retries, RoutingCache};
 use handover::Handover;
 use net::Endpoint;
 use types::{
-    id::{ClientId, RequestId},
+    capability::{Capability, Right},
+    id::{ClientId, InodeId, RequestId},
     routing::RoutingInfo,
     rpc::Caller,
     status::Status,
     user::Identity,
 };
 
-use crate::storage::{
-    channel::ChannelPool, gather::Gather, hedge::Hedging, read_request::ReadEntry,
-    target_choice::TargetChoice, write_request::UpdateEntry,
+use crate::{
+    meta::MetaClient,
+    storage::{
+        channel::ChannelPool, gather::Gather, hedge::Hedging, read_request::ReadEntry,
+        target_choice::TargetChoice, write_request::UpdateEntry,
+    },
 };
 
 /// Requests of one operation that are under way at a time: enough to use every chain of a stripe.
@@ -76,6 +80,8 @@ pub struct StorageOptions {
     pub hedge_delay_min: Duration,
     /// Keeps the updates whose outcome is not known.
     pub handover: Handover,
+    /// Where capabilities come from. `None` for a process that cannot have a grant.
+    pub capabilities: Option<MetaClient>,
 }
 
 impl Default for StorageOptions {
@@ -88,6 +94,7 @@ impl Default for StorageOptions {
             hedge_percent: 5,
             hedge_delay_min: Duration::from_millis(5),
             handover: Handover::default(),
+            capabilities: None,
         }
     }
 }
@@ -165,11 +172,32 @@ impl Shared {
             client: self.client,
             request: RequestId(self.next_request.fetch_add(1, Ordering::Relaxed)),
             identity: Identity::root(),
+            grant: None,
         }
     }
 
     fn deadline(&self) -> Instant {
         self.env.now() + self.options.operation_limit
+    }
+
+    /// What the next attempt shows to a server. See `MetaClient::capability`.
+    async fn capability(
+        &self,
+        inode: InodeId,
+        right: Right,
+        deadline: Instant,
+    ) -> Result<Option<Capability>, Status> {
+        match &self.options.capabilities {
+            Some(meta) => meta.capability(inode, right, deadline).await,
+            None => Ok(None),
+        }
+    }
+
+    /// Notes that an attempt has failed, so that the next one gets another capability if that was the reason.
+    fn failed_with(&self, shown: Option<Capability>, inode: InodeId, status: &Status) {
+        if let Some(meta) = &self.options.capabilities {
+            meta.granted().failed(inode, shown, status);
+        }
     }
 
     fn retries(&self, operation: &'static str, deadline: Instant) -> Retries<'_> {

@@ -5,7 +5,8 @@
 #
 # IMAGE must have the program at /usr/local/bin/penstock, a shell, and nsenter (util-linux). Before the first use:
 #
-#   kubectl -n kube-system create configmap penstock \
+#   penstock admin access create kubernetes cluster.toml
+#   kubectl -n kube-system create secret generic penstock \
 #     --from-file=cluster.toml --from-file=mount.service=penstock-mount@.service
 apiVersion: apps/v1
 kind: DaemonSet
@@ -32,10 +33,10 @@ spec:
               # Runs a command on the node.
               node() { nsenter --target 1 --mount --uts --ipc --net -- "$@"; }
               # put FILE MODE: writes its input to a file on the node.
-              put() { node sh -ec 'mkdir -p "${1%/*}"; cat >"$1.new"; chmod "$2" "$1.new"; mv "$1.new" "$1"' put "$@"; }
+              put() { node sh -ec 'mkdir -p "${1%/*}"; umask 077; cat >"$1.new"; chmod "$2" "$1.new"; mv "$1.new" "$1"' put "$@"; }
 
               put /usr/local/bin/penstock 755 </usr/local/bin/penstock
-              put /etc/penstock/cluster.toml 644 </config/cluster.toml
+              put /etc/penstock/cluster.toml 600 </config/cluster.toml
               put /etc/systemd/system/penstock-mount@.service 644 </config/mount.service
               node mkdir -p /mnt/penstock
               node systemctl daemon-reload
@@ -45,7 +46,7 @@ spec:
               exec sleep infinity
       volumes:
         - name: config
-          configMap: {name: penstock}
+          secret: {secretName: penstock}
 ---
 # A pod that uses the mount.
 apiVersion: v1

@@ -88,8 +88,11 @@ fn reply_entry(
     // Before the answer, because the kernel may forget the inode right after it.
     inodes.remember(inode, since);
     inodes.named(inode.id, directory, name);
+    let mut attributes = attr::of(inode);
+    // The kernel looks up `..` in directories that it has forgotten.
+    attributes.ino = core.top.number(inode.id);
     let entry = Entry {
-        attributes: attr::of(inode),
+        attributes,
         valid: answers.validity(core, inode.id, since),
         named: core.name_validity((directory, name), inode, since),
     };
@@ -170,9 +173,14 @@ impl Adapter {
         self.groups.identity(self.core.env(), uid, gid, thread)
     }
 
+    /// The inode that the kernel knows by this number.
+    fn inode(&self, number: u64) -> InodeId {
+        self.core.top.inode(number)
+    }
+
     /// Who makes a request about a name in a directory, and which name.
     fn named(&self, header: Header, name: &[u8]) -> (Identity, InodeId, Vec<u8>) {
-        let directory = InodeId(header.inode);
+        let directory = self.inode(header.inode);
         (self.identity(header), directory, name.to_vec())
     }
 

@@ -211,6 +211,7 @@ mod tests {
             data: InodeData::Symlink {
                 target: vec![b'x'; 513],
             },
+            tree: None,
         };
         let attr = of(&inode);
         assert_eq!((attr.ino, attr.size, attr.blocks), (9, 513, 2));

@@ -19,7 +19,7 @@ use futures::future::BoxFuture;
 use ring_server::{LeftRings, RingServer, Users};
 use types::{
     acl::Acls,
-    id::{InodeId, LockOwner, ROOT_INODE, SessionId},
+    id::{InodeId, LockOwner, SessionId},
     inode::{FileKind, Inode},
     lease::Fact,
     lock::FileLock,
@@ -36,6 +36,7 @@ use crate::{
     flags,
     kernel_cache::{self, KernelCache},
     options::{CloseWait, MountOptions},
+    top::Top,
 };
 
 /// File capabilities (capabilities(7)).
@@ -52,8 +53,9 @@ pub(crate) struct Core {
     pub(crate) cache: Arc<KernelCache>,
     /// `None` if its socket cannot be made.
     pub(crate) rings: Option<RingServer>,
+    pub(crate) top: Top,
     /// The attributes of the top directory.
-    top: LastKnown<Inode>,
+    top_attributes: LastKnown<Inode>,
     space: LastKnown<StatFsReply>,
     /// How long the kernel uses names and attributes if there are no leases.
     cache_time: Duration,
@@ -62,7 +64,8 @@ pub(crate) struct Core {
 impl Core {
     /// The state of the mount at `point`. Must be called on the runtime.
     pub(crate) fn new(client: Client, point: &Path, options: &MountOptions) -> Self {
-        let cache = Arc::new(KernelCache::new(&client.env, &client.leases));
+        let top = Top(client.meta.granted().top());
+        let cache = Arc::new(KernelCache::new(&client.env, &client.leases, top));
         let files = FileSystem::new(client, options.requests_max, Some(cache.clone()));
         files.limit_read_ahead((options.prefetch_mib as usize) << 20);
         if options.close == CloseWait::Always {
@@ -79,7 +82,8 @@ impl Core {
                 .ok(),
             files,
             cache,
-            top: LastKnown::default(),
+            top,
+            top_attributes: LastKnown::default(),
             space: LastKnown::default(),
             cache_time: options.cache,
         }
@@ -133,8 +137,8 @@ impl Core {
         }
         let (inodes, answers) = (&self.cache.inodes, self.files.leases().asks());
         let asked_for = FileSystem::noting(&answers, self.files.stat(identity, inode));
-        let found = match inode == ROOT_INODE {
-            true => match self.top.or_last(self.env(), asked_for).await? {
+        let found = match inode == self.top.0 {
+            true => match self.top_attributes.or_last(self.env(), asked_for).await? {
                 Known::Now(found) => Ok(found),
                 Known::Earlier(found) => return Ok((found, Duration::ZERO)),
             },
@@ -241,9 +245,9 @@ impl Core {
 
     /// Asks what `df` wants to know, for the time when no server answers.
     pub(crate) async fn prepare_for_outages(&self) {
-        let root = Identity::root();
+        let own = Identity::of_client();
         // If this fails, `df` will have to wait.
-        let _known = tokio::join!(self.stat(&root, ROOT_INODE), self.space(&root));
+        let _known = tokio::join!(self.stat(&own, self.top.0), self.space(&own));
     }
 
     /// Opens a file with the flags of open(2). Also returns `FOPEN_*` flags.
@@ -280,8 +284,9 @@ impl Core {
         inode: InodeId,
         flags: i32,
     ) -> Option<(Result<Opened, Status>, Since)> {
-        let can_be_known =
-            flags::access(flags) == Access::Read && self.files.leases().are_granted();
+        let can_be_known = flags::access(flags) == Access::Read && self.files.leases().are_granted()
+            // The kernel does not know that the grant replaces this user.
+            && !self.files.is_replaced(identity);
         let known = can_be_known.then(|| self.known_since(inode))?;
         // The metadata server knows whether a file with extended attributes has lost chunks.
         let known = known.filter(|(known, _)| known.layout().is_some() && !known.has_extras);
@@ -305,8 +310,8 @@ impl Core {
                 break;
             }
             let answers = leases.asks();
-            let root = Identity::root();
-            let found = FileSystem::noting(&answers, self.files.stat(&root, inode));
+            let own = Identity::of_client();
+            let found = FileSystem::noting(&answers, self.files.stat(&own, inode));
             let found = found.await?;
             if found.nlink == 0 && opened.nlink > 0 {
                 let message = format!("inode {inode} was removed while it was opened");
@@ -437,10 +442,10 @@ impl Core {
             && !self.files.leases().name_validity().is_zero()
             && let Some((directory, name)) = self.cache.inodes.doubtful_name(&locked)
         {
-            let root = Identity::root();
-            match self.files.lookup(&root, directory, &name).await {
+            let own = Identity::of_client();
+            match self.files.lookup(&own, directory, &name).await {
                 Ok(found) if found.id == inode => self.cache.inodes.confirm_name(&locked),
-                _ => self.cache.drop_name(root.uid, directory, name).await,
+                _ => self.cache.drop_name(own.uid, directory, name).await,
             }
         }
         Ok(())
@@ -523,8 +528,8 @@ impl Core {
         name: &[u8],
     ) -> Result<(), Status> {
         let is_by_kernel = name == CAPABILITY && identity.uid != 0;
-        let root = Identity::root();
-        let identity = if is_by_kernel { &root } else { identity };
+        let own = Identity::of_client();
+        let identity = if is_by_kernel { &own } else { identity };
         let _change = self.cache.inodes.change(inode);
         match self.files.remove_xattr(identity, inode, name).await {
             // A report of earlier writes has removed them meanwhile.
@@ -547,8 +552,8 @@ impl Follower {
         }
         self.0.env().spawn_detached("open-files", async move {
             for inode in files {
-                let root = Identity::root();
-                if let Ok((found, _)) = core.stat(&root, inode).await {
+                let own = Identity::of_client();
+                if let Ok((found, _)) = core.stat(&own, inode).await {
                     // The change that has ended the lease may still be under way. If this fails, the file was removed.
                     let unknown = core.files.leases().asks().since();
                     let _removed = core.protect(&found, unknown).await.is_err();

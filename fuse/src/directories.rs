@@ -98,6 +98,7 @@ mod tests {
                 parent: InodeId(1),
                 layout: None,
             },
+            tree: None,
         };
         let start = Env::real().now();
         let mut known = KnownDirectory::new(&inode, start);

@@ -17,7 +17,7 @@ use std::{
 use client::{Answers, Leases, Since};
 use common::{env::Instant, sync::Mutex};
 use types::{
-    id::{InodeId, ROOT_INODE},
+    id::InodeId,
     inode::{FileKind, Inode},
     lease::Fact,
     version::TruncateVersion,
@@ -37,6 +37,8 @@ const ANSWERED_MAX: Duration = Duration::from_secs(1);
 /// See the module documentation.
 #[derive(Debug)]
 pub(crate) struct InodeTable {
+    /// The top directory of the mount.
+    top: InodeId,
     inodes: Mutex<HashMap<InodeId, Remembered>>,
     /// How many changes of each inode are under way here.
     changes: Mutex<HashMap<InodeId, usize>>,
@@ -138,14 +140,15 @@ impl ContentStamp {
 }
 
 impl InodeTable {
-    pub(crate) fn new(leases: &Leases) -> Self {
+    pub(crate) fn new(leases: &Leases, top: InodeId) -> Self {
         // The kernel remembers the root without a lookup, until the end of the mount.
         let root = Remembered {
             lookups: 1,
             ..Remembered::default()
         };
         Self {
-            inodes: Mutex::new(HashMap::from([(ROOT_INODE, root)])),
+            inodes: Mutex::new(HashMap::from([(top, root)])),
+            top,
             changes: Mutex::default(),
             leases: leases.clone(),
             is_resumed: AtomicBool::new(false),
@@ -256,7 +259,7 @@ impl InodeTable {
     /// The last known path of an inode, from the top of the mount.
     pub(crate) fn path(&self, inode: InodeId) -> Option<String> {
         let (table, mut names, mut at) = (self.inodes.lock(), Vec::new(), inode);
-        while at != ROOT_INODE {
+        while at != self.top {
             let (directory, name) = table.get(&at)?.name.as_ref()?;
             names.push(String::from_utf8_lossy(name));
             at = *directory;
@@ -498,6 +501,8 @@ mod tests {
         lease::TERM,
     };
 
+    use types::id::ROOT_INODE;
+
     use super::*;
 
     const FILE: InodeId = InodeId(5);
@@ -523,13 +528,14 @@ mod tests {
             has_extras: false,
             data_set: None,
             data: InodeData::Symlink { target: Vec::new() },
+            tree: None,
         }
     }
 
     /// A table without leases, and something that was just asked for.
     fn remembered(times: usize) -> (InodeTable, Since) {
         let leases = Leases::new(&Env::real());
-        let (table, now) = (InodeTable::new(&leases), leases.asks().since());
+        let (table, now) = (InodeTable::new(&leases, ROOT_INODE), leases.asks().since());
         for _ in 0..times {
             table.remember(&inode(), now);
         }
@@ -639,7 +645,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn what_is_known_is_valid_until_a_change_here_ends() {
         let env = Env::seeded(1);
-        let table = InodeTable::new(&Leases::granted(&env));
+        let table = InodeTable::new(&Leases::granted(&env), ROOT_INODE);
         table.remember(&inode(), kept(&table));
         assert!(table.has_no_acls(FILE) && table.has_no_xattrs(FILE));
         assert!(!table.has_no_acls(InodeId(6)));

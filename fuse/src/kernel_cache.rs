@@ -27,6 +27,7 @@ use crate::{
     known_names::KnownNames,
     page_images::PageImages,
     refreshes::Refreshes,
+    top::Top,
 };
 
 /// Threads that wait for the kernel on behalf of one user: a small part of those that the runtime has for such work.
@@ -56,7 +57,7 @@ pub(crate) trait Listener: Send + Sync {
     fn drop_name(&self, directory: InodeId, name: &[u8]) -> io::Result<()>;
 }
 
-impl Listener for Notifier {
+impl Listener for (Notifier, Top) {
     fn drop_stale(&self, inode: InodeId, what: Stale) -> io::Result<bool> {
         let signed = |bytes| i64::try_from(bytes).unwrap_or(i64::MAX);
         let (offset, length) = match what {
@@ -65,11 +66,13 @@ impl Listener for Notifier {
             Stale::Pages => (0, 0),
             Stale::SomePages(start, end) => (signed(start), signed(end - start)),
         };
-        self.drop_inode(inode.0, offset, length)
+        let (notifier, top) = self;
+        notifier.drop_inode(top.number(inode), offset, length)
     }
 
     fn drop_name(&self, directory: InodeId, name: &[u8]) -> io::Result<()> {
-        Notifier::drop_name(self, directory.0, name)
+        let (notifier, top) = self;
+        notifier.drop_name(top.number(directory), name)
     }
 }
 
@@ -195,10 +198,10 @@ impl PageCache for KernelCache {
 
 impl KernelCache {
     /// `leases` say for how long the kernel may keep something.
-    pub(crate) fn new(env: &Env, leases: &Leases) -> Self {
+    pub(crate) fn new(env: &Env, leases: &Leases, top: Top) -> Self {
         Self {
             env: env.clone(),
-            inodes: InodeTable::new(leases),
+            inodes: InodeTable::new(leases, top.0),
             names: KnownNames::new(leases),
             images: PageImages::default(),
             open: Mutex::default(),

@@ -25,6 +25,7 @@ mod mount_point;
 mod options;
 mod page_images;
 mod refreshes;
+mod top;
 mod unmount;
 
 pub use crate::{

@@ -112,7 +112,7 @@ impl Mount {
             });
             let session = mounted.await.map_err(|source| refused(&point, source))?;
             let session = Arc::new(session);
-            core.cache.connect(session.notifier());
+            core.cache.connect((session.notifier(), core.top));
             let ended = match serve(&env, &session, &adapter) {
                 Ok(ended) => ended,
                 Err(source) => {
@@ -170,7 +170,7 @@ impl Mount {
             let repeated = unanswered.iter().map(Unanswered::number).collect();
             tracing::info!(requests = unanswered.len(), "taking over the mount");
             core.resume(&repeated);
-            core.cache.connect(session.notifier());
+            core.cache.connect((session.notifier(), core.top));
             let ended = serve(&env, &session, &adapter);
             let ended = ended.map_err(|source| MountError::Threads { source })?;
             let asked = session.clone();

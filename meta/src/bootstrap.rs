@@ -61,6 +61,7 @@ async fn make_root(txn: &mut dyn Transaction, new: Owner, now_ns: u64) -> Result
             parent: ROOT_INODE,
             layout: None,
         },
+        tree: None,
     };
     store::inode::store(txn, &root);
     store::counters::count(txn, ROOT_INODE, 1);

@@ -57,6 +57,12 @@ pub enum MetaError {
         /// The rule that forbids it.
         reason: &'static str,
     },
+    /// EROFS
+    #[error("the grant of this client is read-only")]
+    ReadOnly,
+    /// EXDEV
+    #[error("a name cannot be moved or linked into another tree; copy the file instead")]
+    OtherTree,
     /// ENAMETOOLONG
     #[error("{length} bytes are too many for {what}")]
     TooLong {
@@ -232,6 +238,8 @@ impl From<MetaError> for Status {
             MetaError::NotEmpty { .. } => StatusCode::NotEmpty,
             MetaError::AccessDenied { .. } => StatusCode::AccessDenied,
             MetaError::NotPermitted { .. } => StatusCode::NotPermitted,
+            MetaError::ReadOnly => StatusCode::ReadOnly,
+            MetaError::OtherTree => StatusCode::OtherTree,
             MetaError::TooLong { .. } => StatusCode::NameTooLong,
             MetaError::InvalidArgument { .. } => StatusCode::InvalidArgument,
             MetaError::LinkLimit { .. } => StatusCode::LinkLimit,

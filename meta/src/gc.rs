@@ -460,6 +460,7 @@ async fn empty_tree(namespace: &Namespace, entry: Entry) -> Result<(), MetaError
         client: ClientId(0),
         request: RequestId(0),
         identity: Identity::root(),
+        grant: None,
     };
     for _ in 0..TREE_STEPS {
         let ctx = &namespace.context(&caller, InodeId(0));

@@ -12,6 +12,7 @@ pub mod config;
 pub mod error;
 
 pub mod acl;
+pub mod grant;
 pub mod length;
 pub mod permission;
 pub mod resolve;

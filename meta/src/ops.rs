@@ -10,6 +10,7 @@ pub mod change_data_set;
 pub mod close;
 pub mod count_use;
 pub mod create;
+pub mod create_tree;
 pub mod get_attr;
 pub mod get_lock;
 pub mod get_xattr;
@@ -39,6 +40,7 @@ pub mod symlink;
 pub mod sync;
 pub mod unlink;
 pub mod uploads;
+pub mod uses;
 
 use std::sync::{
     Arc,
@@ -54,7 +56,7 @@ use types::{
     lease::Fact,
     routing::RoutingInfo,
     rpc::{
-        Caller, Rpc,
+        Caller,
         meta::{ChangedNames, NewName},
     },
     session::FileSession,
@@ -75,7 +77,7 @@ use crate::{
 
 /// An operation on the namespace.
 #[async_trait]
-pub trait Operation: Rpc {
+pub trait Operation: uses::Using {
     /// Whether results are stored, so that a retry of a request gets the first result (protocol N2). The other
     /// operations do no harm when they run twice.
     const RECORDED: bool;
@@ -96,6 +98,11 @@ pub trait Operation: Rpc {
 
     /// What the caller knows by this response, as long as nothing changes it.
     fn seen(_request: &Self::Request, _response: &Self::Response) -> Vec<Fact> {
+        Vec::new()
+    }
+
+    /// The inodes in this response that a program may open next. A client with a grant gets capabilities for them.
+    fn files(_response: &Self::Response) -> Vec<&Inode> {
         Vec::new()
     }
 
@@ -149,15 +156,18 @@ pub async fn attempt<M: Operation>(
             txn.prefetch(keys).await?;
         }
     }
-    if !M::is_recorded(request) {
-        return M::run(txn, ctx, request).await;
-    }
-    if let Some(response) = store::idempotency::replay::<M>(txn, ctx.caller).await? {
+    let is_recorded = M::is_recorded(request);
+    if is_recorded && let Some(response) = store::idempotency::replay::<M>(txn, ctx.caller).await? {
         ctx.replayed.store(true, Ordering::Relaxed);
         return Ok(response);
     }
+    if let Some(grant) = &ctx.caller.grant {
+        uses::check(txn, (grant, ctx.identity()), M::uses(request)).await?;
+    }
     let response = M::run(txn, ctx, request).await?;
-    store::idempotency::record::<M>(txn, ctx.caller, ctx.now_ns, &response);
+    if is_recorded {
+        store::idempotency::record::<M>(txn, ctx.caller, ctx.now_ns, &response);
+    }
     Ok(response)
 }
 
@@ -293,6 +303,7 @@ fn new_inode(ctx: &Context<'_>, owner: Ownership, data: InodeData) -> Inode {
         has_extras: false,
         data_set: None,
         data,
+        tree: owner.tree,
     }
 }
 

@@ -10,8 +10,9 @@
 use types::{
     acl::Acls,
     dentry::NAME_LENGTH_MAX,
+    id::InodeId,
     inode::{FileKind, Inode},
-    user::{Groups, Identity},
+    user::Identity,
 };
 
 use crate::error::MetaError;
@@ -63,7 +64,7 @@ fn allows(who: &Identity, inode: &Inode, access: Access) -> bool {
     }
     // The group bits are the mask of all entries of the ACL. Linux ignores the ACL when the mask is empty.
     let acl = inode.acls.access.as_ref();
-    let unknown = who.groups == Groups::CheckedByKernel;
+    let unknown = who.has_unknown_groups();
     let Some(acl) = acl.filter(|_| group & 0o7 != 0) else {
         let granted = grants(if who.may_be_member(inode.gid) {
             group
@@ -153,6 +154,8 @@ pub struct Ownership {
     pub mode: u32,
     /// The ACLs.
     pub acls: Acls,
+    /// The tree of its directory.
+    pub tree: Option<InodeId>,
 }
 
 /// Owner and permissions of what `who` creates in `parent`, from the requested mode and the umask. A default ACL of the
@@ -192,6 +195,7 @@ pub fn of_new(
         gid,
         mode,
         acls,
+        tree: parent.tree,
     }
 }
 
@@ -338,6 +342,8 @@ mod tests {
         inode::{InodeData, Times, WrittenBy},
     };
 
+    use types::user::Groups;
+
     use super::*;
 
     fn who(uid: u32, gid: u32, groups: &[u32]) -> Identity {
@@ -381,6 +387,7 @@ mod tests {
             has_extras: false,
             data_set: None,
             data,
+            tree: None,
         }
     }
 

@@ -155,6 +155,7 @@ impl SessionPruner {
             client: session.client,
             request: RequestId(0),
             identity: Identity::root(),
+            grant: None,
         };
         let deadline = self.namespace.env.now() + CALL_TIME;
         self.namespace

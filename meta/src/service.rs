@@ -1,6 +1,7 @@
 //! Runs the operations on the namespace: in transactions, with retries and stored results. Gets for them what they need
 //! from outside.
 
+mod capabilities;
 mod changes;
 mod leasing;
 mod lock_waits;
@@ -25,11 +26,11 @@ use types::{
         Caller,
         meta::{
             AcceptLoss, AddDataSet, BeginBackup, BindUpload, ChangeDataSet, Close, CloseAll,
-            CountUse, Create, EndBackup, GetAttr, GetLock, GetWriters, GetXattr, GiveBack,
-            ImportObjects, LastBackup, Link, ListDataSets, ListLacking, ListObjects, ListUploaded,
-            ListUploads, ListXattrs, Lookup, MakeNode, Mkdir, NoteBackup, NoteUpload, Open, Poll,
-            PruneDataSet, ReadBackup, ReadDir, RemoveTree, RemoveXattr, Rename, Rmdir, Run,
-            SetAttr, SetAttrRequest, SetLayout, SetXattr, StatFs, StatFsReply, Symlink, Sync,
+            CountUse, Create, CreateTree, EndBackup, GetAttr, GetLock, GetWriters, GetXattr,
+            GiveBack, ImportObjects, LastBackup, Link, ListDataSets, ListLacking, ListObjects,
+            ListUploaded, ListUploads, ListXattrs, Lookup, MakeNode, Mkdir, NoteBackup, NoteUpload,
+            Open, Poll, PruneDataSet, ReadBackup, ReadDir, RemoveTree, RemoveXattr, Rename, Rmdir,
+            Run, SetAttr, SetAttrRequest, SetLayout, SetXattr, StatFs, StatFsReply, Symlink, Sync,
             SyncRequest, Unlink,
         },
     },
@@ -345,6 +346,7 @@ impl Namespace {
                 client,
                 request: RequestId(0),
                 identity: Identity::root(),
+                grant: None,
             };
             let ended = self.end_lost_session(&caller, deadline, inode, session);
             if let Err(error) = Box::pin(ended).await {
@@ -480,6 +482,7 @@ pub fn router(namespace: &Arc<Namespace>) -> Router {
     let router = on::<RemoveXattr>(router, namespace);
     let router = on::<GetLock>(router, namespace);
     let router = on::<SetLayout>(router, namespace);
+    let router = on::<CreateTree>(router, namespace);
     let router = on::<RemoveTree>(router, namespace);
     let router = on::<ListLacking>(router, namespace);
     let router = on::<AcceptLoss>(router, namespace);
@@ -500,6 +503,7 @@ pub fn router(namespace: &Arc<Namespace>) -> Router {
     let (stat_fs, polls, returns) = (namespace.clone(), namespace.clone(), namespace.clone());
     router
         .merge(backup_routes(namespace))
+        .merge(capabilities::routes(namespace))
         .merge(lock_waits::routes(namespace))
         .merge(change_routes(namespace))
         .on::<Poll, _, _>(move |request, incoming| {
@@ -605,9 +609,6 @@ fn on<M: Operation>(router: Router, namespace: &Arc<Namespace>) -> Router {
     let namespace = namespace.clone();
     router.on_encoded::<M, _, _>(move |request, incoming| {
         let namespace = namespace.clone();
-        async move {
-            let (caller, deadline) = (&incoming.caller, incoming.deadline);
-            namespace.answer::<M>(caller, deadline, &request).await
-        }
+        async move { namespace.answer::<M>(&incoming, &request).await }
     })
 }

@@ -71,6 +71,7 @@ async fn in_context<T>(work: impl AsyncFnOnce(&Context<'_>) -> T) -> T {
         client: ClientId(1),
         request: RequestId(2),
         identity: Identity::root(),
+        grant: None,
     };
     let picker = ChainPicker::new(1 << 20, 1, 0);
     let ctx = Context {
@@ -490,6 +491,7 @@ async fn a_stored_result_adds_its_own_key() {
         client: ClientId(1),
         request: RequestId(2),
         identity: Identity::root(),
+        grant: None,
     };
     let mut txn = world.kv.begin();
     let replayed = meta::store::idempotency::replay::<SetXattr>(&mut *txn, &caller).await;

@@ -232,6 +232,7 @@ async fn invalid_requests_to_every_method_damage_neither_the_store_nor_files_of_
             client: ClientId(13),
             request: RequestId(request),
             identity: stranger.clone(),
+            grant: None,
         };
         let victim = Victim {
             env: &world.env,

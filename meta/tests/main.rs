@@ -11,6 +11,7 @@ mod concurrency;
 mod conflicts;
 mod data_sets;
 mod garbage;
+mod grants;
 mod hostile;
 mod idempotency;
 mod locks;

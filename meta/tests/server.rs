@@ -90,6 +90,7 @@ impl Outside {
             client: ClientId(9),
             request: RequestId(number.fetch_add(1, Ordering::Relaxed)),
             identity: Identity::root(),
+            grant: None,
         };
         let deadline = self.env.now() + Duration::from_secs(10);
         let address = server.address();
@@ -125,6 +126,7 @@ fn manager(env: &Env, heartbeats: Arc<Mutex<Vec<Heartbeat>>>, recorded: Recorded
                 lease_ms: 2000,
                 routing_version: RoutingVersion(1),
                 step_down: Vec::new(),
+                secret: None,
             }))
         })
         .on::<RecordNamespace, _, _>(move |namespace, _| {

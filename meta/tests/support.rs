@@ -300,6 +300,7 @@ impl World {
             client: CLIENT,
             request: RequestId::new(channel, number),
             identity: who.clone(),
+            grant: None,
         }
     }
 

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use types::{
     access::{Principal, PublicKey, Role},
+    grant::Grant,
     id::NodeId,
     version::RoutingVersion,
 };
@@ -15,9 +16,11 @@ use types::{
 pub(crate) struct Access {
     /// The version of the state in which the list has changed last.
     pub(crate) version: RoutingVersion,
-    /// The version in which an entry was removed last.
+    /// The version in which an entry was removed last, or its grant was changed.
     pub(crate) removed: RoutingVersion,
     pub(crate) principals: BTreeMap<PublicKey, Principal>,
+    /// The grants of clients, by their names.
+    pub(crate) grants: BTreeMap<String, Grant>,
 }
 
 impl Access {
@@ -51,6 +54,12 @@ impl Access {
         names.sort_unstable();
         if let Some(twice) = names.windows(2).find(|pair| pair[0] == pair[1]) {
             wrong.push(format!("two keys have the name `{}`", twice[0]));
+        }
+        let is_client = |entry: &&Principal| entry.role == Role::Client;
+        let clients = self.principals.values().filter(is_client);
+        let limited = clients.filter(|entry| self.grants.contains_key(&entry.name));
+        if limited.count() != self.grants.len() {
+            wrong.push("a grant belongs to no client".to_owned());
         }
         for principal in self.principals.values() {
             if principal.role.node_kind().is_some() != principal.node.is_some() {

@@ -49,7 +49,8 @@ impl AccessList {
         for (key, manager) in managers {
             current.entry(*key).or_insert_with(|| manager.clone());
         }
-        self.protection.set_principals(current);
+        let grants = state.access.grants.clone();
+        self.protection.set_principals(current, grants);
     }
 
     /// Follows the log and the members of the group, until shutdown.

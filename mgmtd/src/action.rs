@@ -70,7 +70,13 @@ pub(crate) fn act(cluster: &mut Cluster, action: &Action) -> Result<(Change, Act
             target,
             loss,
         } => force(cluster, *chain, *target, *loss),
-        Action::Admit { key, principal } => access::admit(cluster, *key, principal),
+        Action::Admit { key, principal } => access::admit(cluster, *key, principal, None),
+        Action::AdmitLimited {
+            key,
+            principal,
+            grant,
+        } => access::admit(cluster, *key, principal, Some(grant)),
+        Action::SetGrant { name, grant } => access::set_grant(cluster, name, grant.as_ref()),
         Action::Join { invitation, key } => access::join(cluster, *invitation, *key),
         Action::Expel { name } => access::expel(cluster, name),
     }

@@ -59,11 +59,17 @@ pub(crate) struct Cluster {
 pub(crate) const NEVER_SERVED: ChainVersion = ChainVersion(0);
 
 impl Versioned for Cluster {
-    const VERSION: u16 = 5;
+    const VERSION: u16 = 6;
 
     fn from_older(version: u16, body: &[u8]) -> Option<Result<Self, DecodeError>> {
-        // Version 4 ends before `access`, whose default value is encoded as three zeros.
-        (version == 4).then(|| codec::decode_body(&[body, &[0; 3]].concat()))
+        // Version 4 ends before `access`, and version 5 after its first three fields. Default values are encoded as zeros.
+        let empty = codec::encode_body(&Access::default());
+        let missing = match version {
+            4 => &empty[..],
+            5 => &empty[3..],
+            _ => return None,
+        };
+        Some(codec::decode_body(&[body, missing].concat()))
     }
 }
 

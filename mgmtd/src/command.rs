@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use types::{
     access::{Principal, PublicKey},
     chain::Chain,
+    grant::Grant,
     id::{
         ChainId, ChainTableId, ClientId, ClusterId, DiskId, DiskIndex, NamespaceId, NodeId,
         RequestId, TargetId,
@@ -96,6 +97,17 @@ pub(crate) enum Action {
     Expel {
         name: String,
     },
+    /// Lets a client connect that has a grant.
+    AdmitLimited {
+        key: PublicKey,
+        principal: Principal,
+        grant: Grant,
+    },
+    /// Replaces the grant of the client with this name.
+    SetGrant {
+        name: String,
+        grant: Option<Grant>,
+    },
 }
 
 /// The result of an action that was carried out.
@@ -108,7 +120,7 @@ pub(crate) enum Acted {
     Rotating(RotateChainReply),
     Forced(Loss),
     Admitted,
-    /// The version of the list without the entry.
+    /// The version of the list without the entry, or without its old grant.
     Expelled(RoutingVersion),
 }
 

@@ -33,7 +33,7 @@ mod raft;
 mod readiness;
 mod service;
 
-pub use config::MgmtdConfig;
+pub use config::{FirstPrincipal, MgmtdConfig};
 pub use membership::MembershipError;
 #[cfg(fuzzing)]
 pub use raft::fuzzing;

@@ -18,6 +18,7 @@ use net::protection::Principals;
 use tokio::sync::Notify;
 use types::{
     access::PublicKey,
+    capability::Secret,
     id::{ClientId, DiskIndex, NamespaceId, NodeId},
     node::{NodeKind, NodeStatus},
     routing::RoutingInfo,
@@ -109,6 +110,8 @@ pub(crate) struct Memory {
     confirmed: BTreeMap<NodeId, RoutingVersion>,
     /// When invitations were made.
     invitations: BTreeMap<PublicKey, Instant>,
+    /// The secret for capabilities, and when it was made.
+    secret: Option<(Secret, Instant)>,
 }
 
 impl Manager {
@@ -206,6 +209,7 @@ impl Manager {
             sessions: ClientSessions::new(self.times.client_session, now),
             confirmed: BTreeMap::new(),
             invitations: BTreeMap::new(),
+            secret: None,
         }));
         // Read while the memory is locked: a node that was declared failed gets a lease again only after
         // `LeaseTable::decided`, and then its fence is in this state.
@@ -280,6 +284,7 @@ impl Manager {
             lease_ms: u64::try_from(accepted.lease.as_millis()).unwrap_or(u64::MAX),
             routing_version,
             step_down,
+            secret: None,
         })
     }
 

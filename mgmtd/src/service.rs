@@ -9,6 +9,7 @@ use net::{Endpoint, Incoming, Router};
 use types::{
     access::{PublicKey, Roles, at_with_key_of},
     id::{ClientId, NodeId, RequestId},
+    node::NodeKind,
     rpc::{
         Caller, Rpc, Service, callers,
         mgmtd::{
@@ -16,7 +17,8 @@ use types::{
             EnlistManager, EnlistManagerRequest, ExtendClientSession, ForceLastServing,
             GetManagers, GetSpace, Heartbeat, HeartbeatReply, Join, ListClientSessions, ListLosses,
             ManagersReply, RecordNamespace, RemoveManager, RemovePrincipal, RemoveTarget,
-            RotateChain, SendHeartbeat, SetPreferred, TakeVersion, WatchPrincipals, WatchRouting,
+            RotateChain, SendHeartbeat, SetGrant, SetPreferred, TakeVersion, WatchPrincipals,
+            WatchRouting,
         },
     },
     status::Status,
@@ -95,7 +97,11 @@ fn state_routes(manager: &Arc<Manager>) -> Router {
             let manager = beats.clone();
             async move {
                 check_sender(incoming.identified.as_deref(), &heartbeat)?;
-                manager.heartbeat(&heartbeat, incoming.deadline).await
+                let mut reply = manager.heartbeat(&heartbeat, incoming.deadline).await?;
+                if incoming.identified.is_some() && heartbeat.kind != NodeKind::Mgmtd {
+                    reply.secret = Some(manager.secret()?);
+                }
+                Ok(reply)
             }
         })
         .on::<WatchRouting, _, _>(move |request, incoming| {
@@ -156,6 +162,7 @@ operator_methods! {
     RemoveManager = remove_manager;
     AddPrincipal = add_principal;
     RemovePrincipal = remove_principal;
+    SetGrant = set_grant;
 }
 
 fn asked(incoming: &Incoming) -> Asked {
@@ -191,13 +198,19 @@ fn session_routes(manager: &Arc<Manager>) -> Router {
     let (extends, lists, ends) = (manager.clone(), manager.clone(), manager.clone());
     Router::new()
         .on::<ExtendClientSession, _, _>(move |session, incoming| {
-            std::future::ready(extends.extend_client_session(session, owner(&incoming)))
+            let allowed = incoming.check_client(session.client);
+            let extended =
+                allowed.and_then(|()| extends.extend_client_session(session, owner(&incoming)));
+            std::future::ready(extended.map(|()| incoming.caller.grant.as_deref().cloned()))
         })
         .on::<ListClientSessions, _, _>(move |(), _| {
             std::future::ready(lists.list_client_sessions())
         })
         .on::<EndClientSession, _, _>(move |client, incoming| {
-            std::future::ready(ends.end_client_session(client, owner(&incoming)))
+            let allowed = incoming.check_client(client);
+            std::future::ready(
+                allowed.and_then(|()| ends.end_client_session(client, owner(&incoming))),
+            )
         })
 }
 
@@ -230,6 +243,7 @@ impl NetPeers {
                 client: process,
                 request: RequestId(0),
                 identity: Identity::root(),
+                grant: None,
             },
             configured,
             membership,

@@ -258,6 +258,7 @@ impl Asker {
             client: ClientId(1),
             request: RequestId(request),
             identity: Identity::root(),
+            grant: None,
         }
     }
 

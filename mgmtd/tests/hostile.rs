@@ -156,6 +156,7 @@ async fn attack(group: &Group, cases: &[Case]) {
         client: ClientId(13),
         request: RequestId(2),
         identity: Identity::root(),
+        grant: None,
     };
     let address = address(0);
     let victim = Victim {

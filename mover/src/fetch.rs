@@ -16,6 +16,7 @@ use common::{
 use net::{Incoming, Router};
 use tokio::sync::watch;
 use types::{
+    capability::Right,
     checksum::Checksum,
     chunk::ChunkId,
     id::ChainId,
@@ -98,6 +99,7 @@ impl Fetches {
         request: FetchRequest,
         incoming: &Incoming,
     ) -> Result<FetchReply, Status> {
+        incoming.check_capability(request.capability.as_ref(), request.inode, Right::Read)?;
         let early = incoming.deadline.checked_sub(ANSWER_EARLIER);
         let deadline = early.unwrap_or(incoming.deadline);
         let file = self.files.get(request.inode, deadline).await?;

@@ -163,3 +163,18 @@ fn files_are_immutable_for_root_and_have_no_holes() {
         .unwrap();
     assert_eq!(start, content(1, 10)[..]);
 }
+
+/// Protocol AU14 and AU21.
+#[test]
+fn a_data_set_in_a_tree_is_read_with_the_key_of_its_team() {
+    let world = World::new(&["--storage", "1", "--replicas", "1"]);
+    world.bucket.put("train/0.bin", content(1, 100_000), 1);
+    let tree = world.cluster.command(&["admin", "tree", "create", "/team"]);
+    tree.expect_ok("tree create");
+    let added = world.dataset(&["add", "s3://lake", "/team/data"]);
+    added.expect_ok("dataset add");
+    let grant = ["--tree", "/team", "--read-only"];
+    let mount = SecondMount::invited(&world.cluster, "gpu-7", &grant, &[]);
+    let read = fs::read(mount.path().join("data/train/0.bin")).unwrap();
+    assert!(read == content(1, 100_000));
+}

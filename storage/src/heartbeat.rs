@@ -73,6 +73,7 @@ impl Reporter for Heartbeats {
             .call_within::<SendHeartbeat>(heartbeat, limit, ATTEMPT);
         match call.await {
             Ok(reply) => {
+                self.mgmtd.learn_secret(&reply);
                 let lease = Duration::from_millis(reply.lease_ms);
                 node.lease.renew(sent, lease);
                 node.readiness.ready("mgmtd");

@@ -31,6 +31,7 @@ mod heartbeat;
 mod lease;
 mod lifecycle;
 mod metrics;
+mod neighbours;
 mod node;
 mod pace;
 mod parts;

@@ -124,6 +124,7 @@ impl Node {
             client: self.client,
             request: RequestId(self.next_request.fetch_add(1, Ordering::Relaxed)),
             identity: Identity::root(),
+            grant: None,
         }
     }
 

@@ -123,6 +123,7 @@ async fn fetch(
         length: meta.length,
         destination: BulkIndex(0),
         destination_offset: 0,
+        capability: None,
     };
     let request = ReadRequest {
         reads: vec![item],

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use net::{Incoming, Router, SharedBuf};
 use types::{
+    capability::Right,
     layout::CHUNK_SIZE_MAX,
     rpc::{
         BulkIndex,
@@ -18,6 +19,7 @@ use types::{
 
 use crate::{
     confirm, file_chunks,
+    neighbours::{self, Sender},
     node::Node,
     parts::{self, Manner, Results, part},
     resync, serve_forwarded, serve_read, serve_write,
@@ -32,35 +34,36 @@ const READS_BYTES: u32 = CHUNK_SIZE_MAX;
 /// The handlers of a node.
 pub(crate) fn router(node: &Arc<Node>) -> Router {
     let with = || node.clone();
-    let (updates, forwards, reads) = (with(), with(), with());
-    let (versions, lasts, files) = (with(), with(), with());
-    let (lists, channels, ends) = (with(), with(), with());
-    let (all_files, sizes) = (with(), with());
-    Router::new()
+    let (updates, reads, lasts) = (with(), with(), with());
+    let (files, all_files, sizes) = (with(), with(), with());
+    neighbour_routes(node)
         .on::<UpdateChunks, _, _>(move |request, incoming| {
             update_chunks(updates.clone(), request, incoming)
-        })
-        .on::<ForwardUpdate, _, _>(move |request, incoming| {
-            let node = forwards.clone();
-            async move {
-                let payload = pull(&incoming, request.payload).await?;
-                serve_forwarded::forward(&node, request, payload, incoming.deadline).await
-            }
         })
         .on::<ReadChunks, _, _>(move |request, incoming| {
             read_chunks(reads.clone(), request, incoming)
         })
-        .on::<ConfirmVersions, _, _>(move |request, incoming| {
-            let node = versions.clone();
-            async move { confirm::answer(&node, request, incoming.deadline).await }
-        })
         .on::<QueryLastChunk, _, _>(move |request, incoming| {
             let node = lasts.clone();
-            async move { serve_read::last_chunk(&node, &request, incoming.deadline).await }
+            async move {
+                incoming.check_capability(
+                    request.capability.as_ref(),
+                    request.inode,
+                    Right::Query,
+                )?;
+                serve_read::last_chunk(&node, &request, incoming.deadline).await
+            }
         })
         .on::<QueryChunks, _, _>(move |request, incoming| {
             let node = files.clone();
-            async move { file_chunks::query_chunks(&node, &request, incoming.deadline).await }
+            async move {
+                incoming.check_capability(
+                    request.capability.as_ref(),
+                    request.inode,
+                    Right::Query,
+                )?;
+                file_chunks::query_chunks(&node, &request, incoming.deadline).await
+            }
         })
         .on::<ListFiles, _, _>(move |request, incoming| {
             let node = all_files.clone();
@@ -70,17 +73,54 @@ pub(crate) fn router(node: &Arc<Node>) -> Router {
             let node = sizes.clone();
             async move { file_chunks::measure_files(&node, &request, incoming.deadline).await }
         })
+}
+
+/// The handlers of requests that only other storage nodes send.
+fn neighbour_routes(node: &Arc<Node>) -> Router {
+    let with = || node.clone();
+    let (forwards, versions) = (with(), with());
+    let (lists, channels, ends) = (with(), with(), with());
+    Router::new()
+        .on::<ForwardUpdate, _, _>(move |request, incoming| {
+            let node = forwards.clone();
+            async move {
+                let chain = (request.chain, request.chain_version);
+                neighbours::check(&node, &incoming, chain, Sender::Predecessor).await?;
+                let payload = pull(&incoming, request.payload).await?;
+                serve_forwarded::forward(&node, request, payload, incoming.deadline).await
+            }
+        })
+        .on::<ConfirmVersions, _, _>(move |request, incoming| {
+            let node = versions.clone();
+            async move {
+                let chain = (request.chain, request.chain_version);
+                neighbours::check(&node, &incoming, chain, Sender::Member).await?;
+                confirm::answer(&node, request, incoming.deadline).await
+            }
+        })
         .on::<ListChunks, _, _>(move |request, incoming| {
             let node = lists.clone();
-            async move { resync::list_chunks(&node, &request, incoming.deadline).await }
+            async move {
+                let chain = (request.chain, request.chain_version);
+                neighbours::check(&node, &incoming, chain, Sender::Predecessor).await?;
+                resync::list_chunks(&node, &request, incoming.deadline).await
+            }
         })
         .on::<AdoptChannels, _, _>(move |request, incoming| {
             let node = channels.clone();
-            async move { resync::adopt_channels(&node, &request, incoming.deadline).await }
+            async move {
+                let chain = (request.chain, request.chain_version);
+                neighbours::check(&node, &incoming, chain, Sender::Predecessor).await?;
+                resync::adopt_channels(&node, &request, incoming.deadline).await
+            }
         })
         .on::<FinishSync, _, _>(move |request, incoming| {
             let node = ends.clone();
-            async move { resync::finish_sync(&node, &request, incoming.deadline).await }
+            async move {
+                let chain = (request.chain, request.chain_version);
+                neighbours::check(&node, &incoming, chain, Sender::Predecessor).await?;
+                resync::finish_sync(&node, &request, incoming.deadline).await
+            }
         })
 }
 
@@ -94,6 +134,8 @@ async fn update_chunks(
     check_batch(request.updates.len())?;
     let (node, incoming) = (&*node, &*incoming);
     let update = |item: UpdateItem| async move {
+        incoming.check_client(item.tag.client)?;
+        incoming.check_capability(item.capability.as_ref(), item.chunk.inode, Right::Write)?;
         let payload = pull(incoming, item.payload).await?;
         serve_write::update(node, item, payload, incoming.deadline).await
     };
@@ -119,7 +161,14 @@ async fn read_chunks(
 ) -> Result<ReadReply, Status> {
     check_batch(request.reads.len())?;
     let (node, incoming, mode) = (&*node, &*incoming, request.mode);
-    let read = |item: ReadItem| async move { serve_read::read(node, mode, &item, incoming).await };
+    let read = |item: ReadItem| async move {
+        if !node.env.makes_mistake("skip-capability") {
+            incoming.check_capability(item.capability.as_ref(), item.chunk.inode, Right::Read)?;
+        }
+        let chain = (item.chain, item.chain_version);
+        neighbours::check(node, incoming, chain, Sender::Member).await?;
+        serve_read::read(node, mode, &item, incoming).await
+    };
     let longest = request.reads.iter().map(|item| item.length).max();
     let parallel = (READS_BYTES / longest.unwrap_or(0).max(1)) as usize;
     let manner = Manner {

@@ -244,3 +244,24 @@ text.write("kept"), data.write(b"kept too")
         b"kept",
         b"kept too",
     ]
+
+
+def test_a_key_for_one_user_and_one_tree(directory, mounted, tmp_path):
+    """Protocol AU11."""
+    key = tmp_path / "job.toml"
+    admin = [os.environ.get("PENSTOCK_BIN", "penstock"), "admin"]
+    subprocess.run([*admin, "tree", "create", f"{directory}/team", "--owner", "1000:1000"], check=True)
+    grant = ["--user", "1000:1000", "--tree", f"{directory}/team"]
+    subprocess.run([*admin, "access", "create", directory[1:], key, *grant], check=True)
+    (mounted / "outside").write_bytes(b"outside")
+    (mounted / "team/secret").write_bytes(b"secret")
+    (mounted / "team/secret").chmod(0o600)
+    with penstock.Client(key) as job:
+        with job.open("/result", "wb") as file:
+            file.write(b"result")
+        assert sorted(job.listdir("/..")) == ["result", "secret"]
+        assert not job.exists("/../outside")
+        with pytest.raises(PermissionError):
+            job.open("/secret", "rb")
+    result = mounted / "team/result"
+    assert (result.read_bytes(), result.stat().st_uid) == (b"result", 1000)

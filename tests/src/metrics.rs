@@ -17,6 +17,11 @@ pub type Calls = BTreeMap<String, u64>;
 
 /// The requests that this process has sent to servers.
 pub fn calls(admin_address: &str) -> Calls {
+    page(admin_address).lines().filter_map(call).collect()
+}
+
+/// All metrics of a process as text.
+pub fn page(admin_address: &str) -> String {
     let mut stream = TcpStream::connect(admin_address).expect("the admin port is open");
     let request =
         format!("GET /metrics HTTP/1.1\r\nHost: {admin_address}\r\nConnection: close\r\n\r\n");
@@ -25,10 +30,10 @@ pub fn calls(admin_address: &str) -> Calls {
     let mut page = String::new();
     let read = stream.read_to_string(&mut page);
     read.expect("the metrics are text");
-    page.lines().filter_map(call).collect()
+    page
 }
 
-/// The same, once no request has ended for a moment.
+/// The requests that a process has sent, once no request has ended for a moment.
 pub fn calls_when_quiet(admin_address: &str) -> Calls {
     let mut before = calls(admin_address);
     loop {

@@ -5,6 +5,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use serde_json::Value;
+
 use crate::{cluster::Cluster, run};
 
 /// A second mount. Dropping it unmounts it, also if the test has failed, because a remaining mount would block all later
@@ -25,6 +27,49 @@ impl SecondMount {
         let mounted = cluster.mount_at(&dir.display().to_string(), "");
         mounted.expect_ok("mount");
         Self(dir)
+    }
+
+    /// Mounts as a new machine does: with an invitation for a client with this name. `grant` are options of the invitation, and `options`
+    /// those of the command that mounts.
+    pub fn invited(cluster: &Cluster, name: &str, grant: &[&str], options: &[&str]) -> Self {
+        let invite = [
+            "admin", "access", "invite", "client", "--json", "--name", name,
+        ];
+        let invited = cluster
+            .command(&[&invite, grant].concat())
+            .expect_ok("access invite");
+        let invited: Value = serde_json::from_str(&invited.stdout).expect("JSON");
+        let token = invited["token"].as_str().expect("a token");
+        let dir = cluster.local(name);
+        fs::create_dir_all(&dir).expect("a directory can be made");
+        let log = cluster.dir().join(format!("logs/{name}.log"));
+        let [point, file, log] =
+            [&dir, &dir.with_extension("toml"), &log].map(|path| path.display().to_string());
+        let mount = [
+            "mount",
+            &point,
+            "--join",
+            token,
+            "--cluster",
+            &file,
+            "--log-file",
+            &log,
+        ];
+        run::penstock([&mount, options].concat()).expect_ok("mount");
+        Self(dir)
+    }
+
+    /// The process that serves it.
+    pub fn serving_pid(&self) -> u32 {
+        let point = self.0.display().to_string();
+        let processes = fs::read_dir("/proc").expect("/proc is mounted").flatten();
+        let mut found = processes.filter_map(|entry| {
+            let line = fs::read_to_string(entry.path().join("cmdline")).ok()?;
+            let has = |word: &str| line.split('\0').any(|found| found == word);
+            let pid = entry.file_name().to_str()?.parse().ok()?;
+            (has("--serve") && has(&point)).then_some(pid)
+        });
+        found.next().expect("a process serves the mount")
     }
 
     /// Where it is mounted.

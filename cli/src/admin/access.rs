@@ -1,27 +1,33 @@
 //! `penstock admin access`: lists and changes who may use the cluster.
 
+use std::time::Duration;
+
 use anyhow::{Context as _, bail};
 use discovery::ClusterConfig;
 use net::protection::SecretKey;
 use serde::Serialize;
 use types::{
     access::{Principal, PublicKey, Role},
+    grant::Grant,
     id::NodeId,
     rpc::{
-        access::{AddPrincipalRequest, WatchPrincipalsRequest},
-        mgmtd::{AddPrincipal, GetManagers, RemovePrincipal, WatchPrincipals},
+        access::{AddPrincipalRequest, RemovePrincipalReply, WatchPrincipalsRequest},
+        mgmtd::{AddPrincipal, GetManagers, RemovePrincipal, SetGrant, WatchPrincipals},
     },
     version::RoutingVersion,
 };
 
-use super::word;
+use super::{grant, word};
 use crate::{
-    args::{AccessCreateArgs, AccessInviteArgs, AccessVerb},
+    args::{AccessChangeArgs, AccessCreateArgs, AccessInviteArgs, AccessVerb},
     cluster::Cluster,
     error::Usage,
     invitation::Invitation,
     out,
 };
+
+/// How long a change may take that all servers have to confirm.
+const CONFIRM_LIMIT: Duration = Duration::from_secs(10);
 
 /// One entry of the list. The JSON form is a stable interface.
 #[derive(Debug, PartialEq, Eq, Serialize)]
@@ -33,6 +39,8 @@ struct AccessLine {
     key: String,
     /// Whether the key is that of an invitation that was not used yet.
     invited: bool,
+    /// The limits of a client.
+    grant: Option<Grant>,
 }
 
 /// The answer to `invite`. The JSON form is a stable interface.
@@ -50,6 +58,7 @@ pub(super) async fn run(cluster: &Cluster, verb: &AccessVerb, json: bool) -> any
         AccessVerb::List => list(cluster, json).await,
         AccessVerb::Invite(args) => invite(cluster, args, json).await,
         AccessVerb::Create(args) => create(cluster, args, json).await,
+        AccessVerb::Change(args) => change(cluster, args, json).await,
         AccessVerb::Remove { name } => remove(cluster, name, json).await,
     }
 }
@@ -60,8 +69,12 @@ async fn list(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
         wait_ms: 0,
     };
     let listed = cluster.ask::<WatchPrincipals>(&request).await?;
-    let entries = listed.unwrap_or_default().principals.into_iter();
-    let lines: Vec<AccessLine> = entries.map(|(key, entry)| line(key, entry)).collect();
+    let listed = listed.unwrap_or_default();
+    let lines = listed
+        .principals
+        .iter()
+        .map(|(key, entry)| line(*key, entry.clone(), listed.grants.get(&entry.name).cloned()));
+    let lines: Vec<AccessLine> = lines.collect();
     if json {
         return out::json(&lines);
     }
@@ -72,35 +85,46 @@ async fn list(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
     let rows = lines.into_iter().map(|line| {
         let node = line.node.map(|node| node.to_string()).unwrap_or_default();
         let state = if line.invited { "invited" } else { "" };
+        let grant = match line.role {
+            Role::Client => grant::describe(line.grant.as_ref()),
+            _ => String::new(),
+        };
         vec![
             line.name,
             word(&line.role),
             node,
             line.key,
             state.to_owned(),
+            grant,
         ]
     });
     out::table(
-        &["NAME", "ROLE", "NODE", "PUBLIC KEY", "STATE"],
+        &["NAME", "ROLE", "NODE", "PUBLIC KEY", "STATE", "GRANT"],
         rows.collect(),
     );
     Ok(())
 }
 
-fn line(key: PublicKey, entry: Principal) -> AccessLine {
+fn line(key: PublicKey, entry: Principal, grant: Option<Grant>) -> AccessLine {
     AccessLine {
         name: entry.name,
         role: entry.role,
         node: entry.node,
         key: key.to_string(),
         invited: entry.invited,
+        grant,
     }
 }
 
 async fn invite(cluster: &Cluster, args: &AccessInviteArgs, json: bool) -> anyhow::Result<()> {
-    if args.role.node_kind().is_none() {
+    if args.role == Role::Client && args.name.is_none() {
+        bail!(Usage(
+            "a client needs a name, for example that of its machine: --name gpu-7".to_owned()
+        ));
+    }
+    if matches!(args.role, Role::Viewer | Role::Admin) {
         bail!(Usage(format!(
-            "only servers are invited; run `penstock admin access create NAME FILE --role {}` instead",
+            "only servers and mounts are invited; run `penstock admin access create NAME FILE --role {}` instead",
             args.role.word()
         )));
     }
@@ -116,6 +140,7 @@ async fn invite(cluster: &Cluster, args: &AccessInviteArgs, json: bool) -> anyho
         role: args.role,
         node: args.node.map(NodeId),
         invited: true,
+        grant: grant::of(cluster, args.role, &args.grant).await?,
     };
     let entry = cluster.ask::<AddPrincipal>(&request).await?;
     let managers = addresses(cluster).await?;
@@ -128,11 +153,20 @@ async fn invite(cluster: &Cluster, args: &AccessInviteArgs, json: bool) -> anyho
             token,
         });
     }
-    let role = args.role.word();
+    let name = entry.name;
+    let command = match args.role {
+        Role::Client => {
+            out::say(&format!(
+                "the grant of `{name}`: {}",
+                grant::describe(request.grant.as_ref())
+            ));
+            format!("mount /mnt --cluster /etc/penstock/{name}.toml")
+        }
+        role => format!("{} --data /var/lib/penstock/{name}", role.word()),
+    };
     out::say(&format!(
         "run this on the new machine, within an hour; choose another directory if you like:\n\n  \
-         PENSTOCK_JOIN='{token}' penstock {role} --data /var/lib/penstock/{}\n",
-        entry.name
+         PENSTOCK_JOIN='{token}' penstock {command}\n"
     ));
     Ok(())
 }
@@ -160,6 +194,7 @@ async fn create(cluster: &Cluster, args: &AccessCreateArgs, json: bool) -> anyho
             args.file.display()
         );
     }
+    let grant = grant::of(cluster, args.role, &args.grant).await?;
     let key = SecretKey::generate()?;
     let config = ClusterConfig {
         mgmtd: addresses(cluster).await?,
@@ -174,6 +209,7 @@ async fn create(cluster: &Cluster, args: &AccessCreateArgs, json: bool) -> anyho
         role: args.role,
         node: None,
         invited: false,
+        grant,
     };
     let entry = match cluster.ask::<AddPrincipal>(&request).await {
         Ok(entry) => entry,
@@ -183,7 +219,14 @@ async fn create(cluster: &Cluster, args: &AccessCreateArgs, json: bool) -> anyho
         }
     };
     if json {
-        return out::json(&line(request.key, entry));
+        return out::json(&line(request.key, entry, request.grant));
+    }
+    if entry.role == Role::Client {
+        out::say(&format!(
+            "the grant of `{}`: {}",
+            entry.name,
+            grant::describe(request.grant.as_ref())
+        ));
     }
     out::say(&format!(
         "{} has the key of `{}`; everyone who can read it can use the cluster like its owner",
@@ -193,24 +236,61 @@ async fn create(cluster: &Cluster, args: &AccessCreateArgs, json: bool) -> anyho
     Ok(())
 }
 
+async fn change(cluster: &Cluster, args: &AccessChangeArgs, json: bool) -> anyhow::Result<()> {
+    let (name, grant) = (
+        &args.name,
+        grant::of(cluster, Role::Client, &args.grant).await?,
+    );
+    let done = format!(
+        "the grant of `{name}` is now: {}",
+        grant::describe(grant.as_ref())
+    );
+    let request = (name.clone(), grant);
+    let changed = cluster.change::<SetGrant>(&request, CONFIRM_LIMIT).await?;
+    report(
+        changed,
+        (
+            &format!("the grant of `{name}` was changed"),
+            "use the old one",
+        ),
+        &done,
+        json,
+    )
+}
+
 async fn remove(cluster: &Cluster, name: &String, json: bool) -> anyhow::Result<()> {
-    let limit = std::time::Duration::from_secs(10);
-    let removed = cluster.change::<RemovePrincipal>(name, limit).await?;
-    let rest = removed.unconfirmed;
+    let removed = cluster
+        .change::<RemovePrincipal>(name, CONFIRM_LIMIT)
+        .await?;
+    let done = format!("`{name}` was removed; no server accepts its key any more");
+    report(
+        removed,
+        (&format!("`{name}` was removed"), "accept its key"),
+        &done,
+        json,
+    )
+}
+
+/// Prints `done` if all servers have confirmed a change. Otherwise the error says what has `happened`, and what the others `still` do.
+fn report(
+    reply: RemovePrincipalReply,
+    (happened, still): (&str, &str),
+    done: &str,
+    json: bool,
+) -> anyhow::Result<()> {
+    let rest = reply.unconfirmed;
     if json {
         out::json(&rest)?;
     }
     if !rest.is_empty() {
         let rest: Vec<String> = rest.iter().map(ToString::to_string).collect();
         bail!(
-            "`{name}` was removed, but these nodes have not confirmed it, and accept its key until they reach a manager: {}",
+            "{happened}, but these nodes have not confirmed it, and {still} until they reach a manager: {}",
             rest.join(", ")
         );
     }
     if !json {
-        out::say(&format!(
-            "`{name}` was removed; no server accepts its key any more"
-        ));
+        out::say(done);
     }
     Ok(())
 }

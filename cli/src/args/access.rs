@@ -5,14 +5,18 @@ use std::path::PathBuf;
 use clap::{Args as ClapArgs, Subcommand};
 use types::access::Role;
 
+use super::grant::{AccessChangeArgs, GrantArgs};
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum AccessVerb {
     /// List the processes and people that may connect.
     List,
-    /// Print the command with which a new server joins the cluster.
+    /// Print the command with which a new server or mount joins the cluster.
     Invite(AccessInviteArgs),
     /// Make a key for a mount or a person, and write the cluster file that contains it.
     Create(AccessCreateArgs),
+    /// Replace the grant of a client. Returns when no server uses the old one any more.
+    Change(AccessChangeArgs),
     /// Remove a process or person. Returns when no server accepts its key any more.
     Remove {
         /// The name; see `penstock admin access list`.
@@ -27,17 +31,20 @@ its own, which never leaves it.
 
 Examples:
   penstock admin access invite storage
-  penstock admin access invite storage --name rack3-node7")]
+  penstock admin access invite storage --name rack3-node7
+  penstock admin access invite client --name gpu-7 --read-only")]
 pub(crate) struct AccessInviteArgs {
-    /// What the server will do: storage, meta or mover.
+    /// What the machine will be: storage, meta, mover, or client for a mount.
     pub(crate) role: Role,
-    /// The name in the list [default: the role and the node id].
+    /// The name in the list. A client needs one [default: the role and the node id].
     #[arg(long)]
     pub(crate) name: Option<String>,
     /// The node id, for a server that returns with its data but has lost its key. First remove its old entry
     /// [default: an unused one].
     #[arg(long, value_name = "ID")]
     pub(crate) node: Option<u32>,
+    #[command(flatten)]
+    pub(crate) grant: GrantArgs,
 }
 
 #[derive(Debug, Clone, ClapArgs)]
@@ -47,6 +54,7 @@ and remove it from the list when a machine is lost or given away.
 
 Examples:
   penstock admin access create gpu-7 gpu-7.toml        a key for a mount: penstock mount DIR --cluster gpu-7.toml
+  penstock admin access create job job.toml --user 1000:1000 --tree /vision
   penstock admin access create ada ada.toml --role admin")]
 pub(crate) struct AccessCreateArgs {
     /// The name in the list.
@@ -56,4 +64,6 @@ pub(crate) struct AccessCreateArgs {
     /// client: use files; viewer: see the state of the cluster; admin: everything.
     #[arg(long, default_value = "client")]
     pub(crate) role: Role,
+    #[command(flatten)]
+    pub(crate) grant: GrantArgs,
 }

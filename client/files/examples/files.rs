@@ -9,7 +9,7 @@ use client::ClientOptions;
 use common::env::Env;
 use discovery::ClusterConfig;
 use files::{Access, CreateOptions, FileSystem, ListContent, NewMode, WriteOptions};
-use types::{id::ROOT_INODE, rpc::meta::RenameMode, user::Identity};
+use types::{rpc::meta::RenameMode, user::Identity};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
@@ -34,7 +34,7 @@ async fn use_files(files: &FileSystem) -> Result<(), Box<dyn Error>> {
         is_exclusive: false,
         truncates: true,
     };
-    let created = files.create(&user, ROOT_INODE, b"draft", mode, options);
+    let created = files.create(&user, files.top(), b"draft", mode, options);
     let file = created.await?.handle;
     let text = files
         .buffers()
@@ -43,13 +43,16 @@ async fn use_files(files: &FileSystem) -> Result<(), Box<dyn Error>> {
     files.write(file, 0, text, WriteOptions::default()).await?;
     // The text, its length and its name survive a power failure from here on.
     files.sync(file).await?;
-    files.sync_dir(&user, ROOT_INODE).await?;
+    files.sync_dir(&user, files.top()).await?;
     files.close(file);
 
-    let (from, to) = ((ROOT_INODE, &b"draft"[..]), (ROOT_INODE, &b"hello.txt"[..]));
+    let (from, to) = (
+        (files.top(), &b"draft"[..]),
+        (files.top(), &b"hello.txt"[..]),
+    );
     files.rename(&user, from, to, RenameMode::Replace).await?;
 
-    let directory = files.open_dir(&user, ROOT_INODE);
+    let directory = files.open_dir(&user, files.top());
     let mut number = 0;
     loop {
         let listing = files.readdir(directory, number, ListContent::Names);
@@ -62,7 +65,7 @@ async fn use_files(files: &FileSystem) -> Result<(), Box<dyn Error>> {
     }
     files.close_dir(directory);
 
-    let inode = files.lookup(&user, ROOT_INODE, b"hello.txt").await?;
+    let inode = files.lookup(&user, files.top(), b"hello.txt").await?;
     let file = files.open(&user, inode.id, Access::Read).await?.handle;
     let text = files.read(file, 0, 4096).await?;
     files.close(file);

@@ -66,9 +66,9 @@ impl FileSystem {
 
     /// Whether another client has changed the content of a file since this time.
     async fn was_written_since(&self, inode: InodeId, since_ns: u64) -> Result<bool, Status> {
-        let (root, request) = (Identity::root(), InodeRequest { inode });
+        let (own, request) = (Identity::of_client(), InodeRequest { inode });
         loop {
-            match self.ask::<GetAttr>(&root, &request).await {
+            match self.ask::<GetAttr>(&own, &request).await {
                 Ok(found) => {
                     let client = self.shared.client.id;
                     return Ok(match found.data {

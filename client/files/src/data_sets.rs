@@ -57,8 +57,8 @@ impl FileSystem {
             let request = CountUseRequest { data_set, added };
             let deadline = self.env().now() + REPORT_LIMIT;
             let meta = &self.shared.client.meta;
-            let root = Identity::root();
-            let counted = meta.call_until::<CountUse>(&root, &request, deadline);
+            let own = Identity::of_client();
+            let counted = meta.call_until::<CountUse>(&own, &request, deadline);
             if let Err(status) = counted.await {
                 tracing::debug!(%data_set, %status, "cannot report what was read");
             }

@@ -27,6 +27,8 @@ pub fn errno(code: StatusCode) -> i32 {
         StatusCode::Locked => libc::EAGAIN,
         StatusCode::LockLimit => libc::ENOLCK,
         StatusCode::ProgramRuns => libc::ETXTBSY,
+        StatusCode::ReadOnly => libc::EROFS,
+        StatusCode::OtherTree => libc::EXDEV,
         StatusCode::Internal
         | StatusCode::Malformed
         | StatusCode::DeadlineExceeded
@@ -52,6 +54,7 @@ pub fn errno(code: StatusCode) -> i32 {
         | StatusCode::VersionGone
         | StatusCode::NotAtEnd
         | StatusCode::ChunkChanged
+        | StatusCode::NoCapability
         | StatusCode::TruncateVersionMismatch
         | StatusCode::DataLost
         | StatusCode::StoreFailed

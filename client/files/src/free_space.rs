@@ -108,7 +108,7 @@ impl FileSystem {
     /// Asks for the free space. If there is no answer, the last one stays valid.
     pub(crate) async fn ask_for_space(&self) {
         let asked = self.env().now();
-        let identity = Identity::root();
+        let identity = Identity::of_client();
         let answer = self.env().timeout(ASK_LIMIT, self.space(&identity)).await;
         let mut known = self.shared.space.known.lock();
         known.asked = Some(asked.max(self.env().now()));

@@ -189,7 +189,7 @@ pub trait PageCache: fmt::Debug + Send + Sync {
 /// The files of a cluster. Cheap to clone; clones share everything.
 ///
 /// An operation runs with the rights of an [`Identity`]. It names a file by the inode id of the directory
-/// (`types::id::ROOT_INODE` at the top) and a name, which is a byte string without `/`. Offsets and lengths are in
+/// ([`top`](Self::top) at the top) and a name, which is a byte string without `/`. Offsets and lengths are in
 /// bytes.
 ///
 /// Errors are a [`Status`], whose code tells what happened. Each method lists the codes that are specific to it. If a
@@ -377,6 +377,18 @@ impl FileSystem {
     /// The clock, randomness and threads of this process.
     pub fn env(&self) -> &Env {
         &self.shared.client.env
+    }
+
+    /// The directory at which paths begin: the root, or the top of the tree to which the key of this client is limited.
+    pub fn top(&self) -> InodeId {
+        self.shared.client.meta.granted().top()
+    }
+
+    /// Whether the servers check other permissions than those of this user, because the grant of this client does not include the user or
+    /// one of the groups.
+    pub fn is_replaced(&self, identity: &Identity) -> bool {
+        let grant = self.shared.client.meta.granted().grant();
+        grant.is_some_and(|grant| grant.apply(identity.clone()) != *identity)
     }
 
     /// What this process leaves to a successor.

@@ -438,7 +438,7 @@ impl FileSystem {
 impl FileSystem {
     /// Reports the length of a file with another session, whatever the rights of the user are. Returns false if that fails.
     async fn report_again(&self, file: &OpenFile, draft: &Draft) -> bool {
-        let (root, session) = (Identity::root(), self.new_session());
+        let (own, session) = (Identity::of_client(), self.new_session());
         // A write lease would move to this session, and end with it.
         file.is_shared();
         let open = OpenRequest {
@@ -446,10 +446,10 @@ impl FileSystem {
             read: false,
             session: Some(session),
         };
-        if let Err(status) = self.ask::<Open>(&root, &open).await {
+        if let Err(status) = self.ask::<Open>(&own, &open).await {
             tracing::warn!(inode = file.inode.0, %status, "the length of a closed file cannot be reported yet");
             // The server may have opened the file.
-            self.end_session_later(&root, file.inode, session);
+            self.end_session_later(&own, file.inode, session);
             return status.retry() == Retry::Never;
         }
         let close = CloseRequest {
@@ -458,10 +458,10 @@ impl FileSystem {
             length: Some(draft.report),
             keeps_removed: false,
         };
-        let closed = self.change_inode::<Close>(&root, file.inode, &close).await;
+        let closed = self.change_inode::<Close>(&own, file.inode, &close).await;
         match &closed {
             Ok(inode) => file.closed(draft, inode),
-            Err(_) => self.end_session_later(&root, file.inode, session),
+            Err(_) => self.end_session_later(&own, file.inode, session),
         }
         closed.is_ok()
     }

@@ -239,8 +239,8 @@ impl FileSystem {
                 kept: found.kept,
             };
             if let Err(session) = self.shared.files.hold(inode, session) {
-                let root = Identity::root();
-                self.end_kept_later(&root, inode, session);
+                let own = Identity::of_client();
+                self.end_kept_later(&own, inode, session);
             }
         }
     }

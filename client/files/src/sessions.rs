@@ -169,16 +169,16 @@ impl FileSystem {
         // Before the request, so that a successor knows of the session. It does not know whether the server has it.
         handle.note_writer(Writer::Ending(session));
         // The rights were checked when the file was opened.
-        let root = Identity::root();
+        let own = Identity::of_client();
         let request = OpenRequest {
             inode: file.inode,
             read: false,
             session: Some(session),
         };
-        match self.ask::<Open>(&root, &request).await {
+        match self.ask::<Open>(&own, &request).await {
             Ok(inode) => file.learn(&inode),
             Err(status) => {
-                self.end_session_later(&root, file.inode, session);
+                self.end_session_later(&own, file.inode, session);
                 handle.seed.store(earlier_seed, Ordering::Relaxed);
                 handle.note_writer(*writer);
                 return Err(status);
@@ -190,7 +190,7 @@ impl FileSystem {
         handle.set_writer(&mut writer, Writer::Open(session));
         if let Some(before) = before {
             file.remove_session(before.id);
-            self.end_kept_later(&root, file.inode, before);
+            self.end_kept_later(&own, file.inode, before);
         }
         Ok(())
     }

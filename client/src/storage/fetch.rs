@@ -13,6 +13,7 @@ use discovery::is_silence;
 use futures::future::join_all;
 use net::Bulk;
 use types::{
+    capability::Right,
     checksum::Checksum,
     chunk::ChunkId,
     id::InodeId,
@@ -155,16 +156,24 @@ impl StorageClient {
     ) -> (Result<FetchReply, Status>, RegisteredBuf) {
         let (shared, length) = (&*self.shared, buf.len());
         let mut retries = shared.retries("mover.fetch", deadline);
-        let request = FetchRequest {
+        let mut request = FetchRequest {
             inode: chunk.chunk.inode,
             index: chunk.chunk.index,
             offset: chunk.offset,
             length: chunk.length,
             destination: BulkIndex(0),
+            capability: None,
         };
         let (mut buf, mut silent) = (Some(buf), 0);
         let new = || shared.endpoint.buffers().allocate(length);
         loop {
+            request.capability = match shared
+                .capability(request.inode, Right::Read, deadline)
+                .await
+            {
+                Ok(capability) => capability,
+                Err(status) => return (Err(status), buf.take().unwrap_or_else(new)),
+            };
             let map = shared.routing.current();
             let movers = map.movers_for(chunk.chunk);
             let mover = movers.get(silent % movers.len().max(1));
@@ -200,6 +209,7 @@ impl StorageClient {
                 ),
                 Err(status) => status,
             };
+            shared.failed_with(request.capability, request.inode, &status);
             if is_silence(status.code) || status.code == StatusCode::NotReady {
                 silent += 1;
             }

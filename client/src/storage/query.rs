@@ -12,6 +12,7 @@ use discovery::{Retries, is_silence};
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use types::{
+    capability::{Capability, Right},
     chain::Chain,
     chunk::{ChunkId, Update},
     id::{ChainId, InodeId},
@@ -271,7 +272,7 @@ impl StorageClient {
         from: ChunkId,
     ) -> BoxFuture<'a, Result<ListFilesReply, Status>> {
         Box::pin(async move {
-            let request = |chain: &Chain| files_from(chain, from);
+            let request = |chain: &Chain, _| files_from(chain, from);
             let is_good = |page: &ListFilesReply| {
                 let rising = page.files.windows(2).all(|pair| pair[0] < pair[1]);
                 let begins = page.files.first().is_none_or(|first| *first >= from.inode);
@@ -283,7 +284,7 @@ impl StorageClient {
             };
             let deadline = self.deadline();
             self.shared
-                .ask_head::<ListFiles>(chain, request, is_good, deadline)
+                .ask_head::<ListFiles>((chain, None), request, is_good, deadline)
                 .await
         })
     }
@@ -298,7 +299,7 @@ impl StorageClient {
         from: ChunkId,
     ) -> BoxFuture<'a, Result<MeasureFilesReply, Status>> {
         Box::pin(async move {
-            let request = |chain: &Chain| files_from(chain, from);
+            let request = |chain: &Chain, _| files_from(chain, from);
             let is_good = |page: &MeasureFilesReply| {
                 let files = &page.files;
                 let rising = files.windows(2).all(|pair| pair[0].inode < pair[1].inode);
@@ -311,7 +312,7 @@ impl StorageClient {
             };
             let deadline = self.deadline();
             self.shared
-                .ask_head::<MeasureFiles>(chain, request, is_good, deadline)
+                .ask_head::<MeasureFiles>((chain, None), request, is_good, deadline)
                 .await
         })
     }
@@ -380,10 +381,12 @@ impl Shared {
         let mut retries = self.retries("storage.query_last_chunk", deadline);
         let mut tried = Vec::new();
         loop {
+            let shown = self.capability(inode, Right::Query, deadline).await?;
             let map = self.routing.current();
-            let result = self
-                .last_chunk_once(chain, inode, &map, &mut tried, &retries)
-                .await;
+            let asked = self.last_chunk_once(chain, (inode, shown), &map, &mut tried, &retries);
+            let result = asked
+                .await
+                .inspect_err(|status| self.failed_with(shown, inode, status));
             match result {
                 Ok(last) => return Ok(last),
                 Err(status) => retries.wait(status, map.version).await?,
@@ -394,7 +397,7 @@ impl Shared {
     async fn last_chunk_once(
         &self,
         chain: ChainId,
-        inode: InodeId,
+        (inode, capability): (InodeId, Option<Capability>),
         map: &Arc<RoutingInfo>,
         tried: &mut Vec<types::id::TargetId>,
         retries: &Retries<'_>,
@@ -414,6 +417,7 @@ impl Shared {
             chain_version: chain.version,
             target: ticket.target,
             inode,
+            capability,
         };
         let address = stripe::address_of(map, ticket.target)?;
         let until = retries.attempt_deadline(self.options.read_attempt);
@@ -479,31 +483,40 @@ impl Shared {
         from_index: u32,
         deadline: Instant,
     ) -> Result<QueryChunksReply, Status> {
-        let request = |chain: &Chain| QueryChunksRequest {
+        let request = |chain: &Chain, capability| QueryChunksRequest {
             chain: chain.id,
             chain_version: chain.version,
             inode,
             from_index,
             limit: CHUNKS_LIMIT,
+            capability,
         };
         let is_good = |page: &QueryChunksReply| makes_sense(page, from_index);
-        self.ask_head::<QueryChunks>(chain, request, is_good, deadline)
+        self.ask_head::<QueryChunks>((chain, Some(inode)), request, is_good, deadline)
             .await
     }
 
-    /// Asks the head of a chain until its answer is valid.
+    /// Asks the head of a chain until its answer is valid. A request about one `file` shows its capability.
     async fn ask_head<M: Rpc>(
         &self,
-        chain: ChainId,
-        request: impl Fn(&Chain) -> M::Request,
+        (chain, file): (ChainId, Option<InodeId>),
+        request: impl Fn(&Chain, Option<Capability>) -> M::Request,
         is_good: impl Fn(&M::Response) -> bool,
         deadline: Instant,
     ) -> Result<M::Response, Status> {
         let mut retries = self.retries(M::NAME, deadline);
         loop {
+            let shown = match file {
+                Some(inode) => self.capability(inode, Right::Query, deadline).await?,
+                None => None,
+            };
+            let request = |chain: &Chain| request(chain, shown);
             let map = self.routing.current();
             let until = retries.attempt_deadline(self.options.write_attempt);
             let asked = self.ask_head_once::<M>(&map, chain, &request, until).await;
+            if let (Some(inode), Err(status)) = (file, &asked) {
+                self.failed_with(shown, inode, status);
+            }
             let malformed = || {
                 let why = format!("{} of chain {chain} was answered with nonsense", M::NAME);
                 Status::new(StatusCode::Malformed, why)

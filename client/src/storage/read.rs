@@ -17,7 +17,7 @@ use common::{
 };
 use discovery::is_for_another_replica;
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
-use types::{id::InodeId, layout::Layout, status::Status};
+use types::{capability::Right, id::InodeId, layout::Layout, status::Status};
 
 use crate::{
     metrics,
@@ -101,6 +101,7 @@ impl StorageClient {
                 layout,
                 chunk,
                 tried: Vec::new(),
+                capability: None,
             };
             let length = buf.len();
             let done = self
@@ -173,6 +174,7 @@ impl<'a> Reads<'a> {
                     layout,
                     chunk,
                     tried: Vec::new(),
+                    capability: None,
                 };
                 parts.push((part, buf.split_to(chunk.length as usize)));
             }
@@ -266,7 +268,12 @@ impl Shared {
         deadline: Instant,
     ) -> Attempted {
         let mut retries = None;
+        let inode = part.chunk.chunk.inode;
         loop {
+            part.capability = match self.capability(inode, Right::Read, deadline).await {
+                Ok(capability) => capability,
+                Err(status) => return (Err(status), buf),
+            };
             let place = BatchLimit::pass(limit, buf.len()).await;
             let map = self.routing.current();
             let attempted = self.read_once(&map, &mut part, buf, deadline).await;
@@ -275,6 +282,7 @@ impl Shared {
                 return attempted;
             };
             buf = attempted.1;
+            self.failed_with(part.capability, inode, &status);
             // Another replica may answer at once, so there is a pause only after each of them has failed.
             if has_untried(&map, &part) && is_for_another_replica(status.code) {
                 discovery::retried("storage.read", status.code);

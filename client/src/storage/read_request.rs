@@ -20,6 +20,7 @@ use futures::future::{Either, select};
 use net::{Bulk, Parts};
 use tokio::sync::oneshot;
 use types::{
+    capability::Capability,
     checksum::Checksum,
     id::{NodeId, TargetId},
     layout::{ChunkRange, Layout},
@@ -57,6 +58,8 @@ pub(super) struct Part<'a> {
     pub(super) chunk: ChunkRange,
     /// Replicas that failed since the last pause, or that are being asked.
     pub(super) tried: Vec<TargetId>,
+    /// What the present attempt shows.
+    pub(super) capability: Option<Capability>,
 }
 
 /// A replica that is asked for a part.
@@ -149,6 +152,7 @@ impl Shared {
             length: range.length,
             destination: BulkIndex(0),
             destination_offset: 0,
+            capability: part.capability,
         };
         Ok(Asked { item, ticket })
     }

@@ -10,6 +10,7 @@ use std::{collections::VecDeque, fmt, sync::Arc};
 use common::{buf::SharedBuf, env::Instant};
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use types::{
+    capability::Right,
     checksum::Checksum,
     chunk::{ChunkId, Update, UpdateTag},
     id::InodeId,
@@ -388,14 +389,23 @@ impl Shared {
         let mut map = self.routing.current();
         let mut chain = job.chain(&map);
         let mut retries = None;
+        let inode = job.chunk.inode;
         loop {
+            let shown = match self.capability(inode, Right::Write, deadline).await {
+                Ok(capability) => capability,
+                Err(status) if may_have_run => return (Err(status.unknown()), false),
+                Err(status) => return (Err(status.refused()), true),
+            };
             let place = BatchLimit::pass(limit, job.payload.as_ref().map_or(0, |p| p.len())).await;
             let newest = self.routing.current();
             if !Arc::ptr_eq(&newest, &map) {
                 (chain, map) = (job.chain(&newest), newest);
             }
             let result = match &chain {
-                Ok(chain) => self.update_once(&map, *chain, job, tag, deadline).await,
+                Ok(chain) => {
+                    self.update_once(&map, *chain, job, (tag, shown), deadline)
+                        .await
+                }
                 Err(status) => Err(NotDone::NotRun(status.clone())),
             };
             drop(place);
@@ -409,6 +419,7 @@ impl Shared {
                 NotDone::NotRun(status) => retries.wait(status, map.version).await,
                 NotDone::Unknown(status) => {
                     may_have_run = true;
+                    self.failed_with(shown, inode, &status);
                     retries.wait_when_unknown(status, map.version).await
                 }
             };

@@ -11,6 +11,7 @@ use futures::FutureExt;
 use net::{Bulk, Parts};
 use tokio::sync::oneshot;
 use types::{
+    capability::Capability,
     checksum::Checksum,
     chunk::{ChunkId, Update, UpdateTag},
     id::{ChainId, NodeId},
@@ -151,7 +152,7 @@ impl Shared {
         map: &RoutingInfo,
         chain: ChainId,
         job: &Job<'_>,
-        tag: UpdateTag,
+        (tag, capability): (UpdateTag, Option<Capability>),
         deadline: Instant,
     ) -> Result<UpdateDone, NotDone> {
         let route = || {
@@ -172,6 +173,7 @@ impl Shared {
                 checksum: job.checksum,
                 tag,
                 guard: job.guard,
+                capability,
             },
             payload: job.payload.clone(),
             until: deadline.min(self.env.now() + self.options.write_attempt),

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use files::{HandleId, Needs};
 use fuse_session::{Header, Reply, abi};
 use rustix::io::Errno;
-use types::id::{InodeId, LockOwner};
+use types::id::LockOwner;
 
 use super::{Adapter, replies};
 use crate::{core::Core, errno, flags};
 
 impl Adapter {
     pub(super) fn open(&self, header: Header, flags: i32, reply: Reply) {
-        let (identity, inode) = (self.identity(header), InodeId(header.inode));
+        let (identity, inode) = (self.identity(header), self.inode(header.inode));
         let work = move |core: Arc<Core>| async move {
             match core.open(&identity, inode, flags).await {
                 Ok((handle, flags)) => {
@@ -27,7 +27,7 @@ impl Adapter {
     }
 
     pub(super) fn read(&self, header: Header, arguments: &abi::fuse_read_in, reply: Reply) {
-        let file = (HandleId(arguments.fh), InodeId(header.inode));
+        let file = (HandleId(arguments.fh), self.inode(header.inode));
         let (offset, size) = (arguments.offset, arguments.size);
         let flags = arguments.flags.cast_signed();
         // Only reads that go past the page cache have an owner (fuse_direct_io in Linux).
@@ -59,7 +59,7 @@ impl Adapter {
         reply: Reply,
     ) {
         let (files, offset) = (&self.core.files, arguments.offset);
-        let (handle, inode) = (HandleId(arguments.fh), InodeId(header.inode));
+        let (handle, inode) = (HandleId(arguments.fh), self.inode(header.inode));
         if arguments.write_flags & abi::FUSE_WRITE_CACHE != 0 {
             return self.write_back((handle, inode), offset, data, reply);
         }
@@ -127,7 +127,7 @@ impl Adapter {
         arguments: &abi::fuse_fallocate_in,
         reply: Reply,
     ) {
-        let (identity, inode) = (self.identity(header), InodeId(header.inode));
+        let (identity, inode) = (self.identity(header), self.inode(header.inode));
         let (handle, mode) = (HandleId(arguments.fh), arguments.mode.cast_signed());
         let range = arguments.offset..arguments.offset.saturating_add(arguments.length);
         let work = move |core: Arc<Core>| async move {
@@ -142,7 +142,7 @@ impl Adapter {
     }
 
     pub(super) fn lseek(&self, header: Header, arguments: &abi::fuse_lseek_in, reply: Reply) {
-        let (identity, inode) = (self.identity(header), InodeId(header.inode));
+        let (identity, inode) = (self.identity(header), self.inode(header.inode));
         let Some(target) = flags::seek(arguments.whence.cast_signed()) else {
             return reply.error(Errno::INVAL.raw_os_error());
         };

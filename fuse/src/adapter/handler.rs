@@ -5,17 +5,14 @@ use std::{sync::Arc, time::Duration};
 use files::{FileSystem, HandleId, Needs};
 use fuse_session::{Forgotten, Handler, Header, Interrupted, Operation, Reply, Request, abi};
 use rustix::io::Errno;
-use types::{
-    id::{InodeId, LockOwner},
-    inode::Inode,
-};
+use types::{id::LockOwner, inode::Inode};
 
 use super::{Adapter, interrupts, replies};
 use crate::{attr, core::Core, errno};
 
 impl Handler for Adapter {
     fn request(&self, request: Request<'_>, message: &[u8], reply: Reply) {
-        let inode = InodeId(request.header.inode);
+        let inode = self.inode(request.header.inode);
         let is_end = matches!(
             request.operation,
             Operation::Release { .. } | Operation::ReleaseDir { .. }
@@ -40,7 +37,7 @@ impl Handler for Adapter {
 
     fn forget(&self, forgotten: Forgotten<'_>) {
         for (inode, count) in forgotten {
-            self.core.cache.forget(InodeId(inode), count);
+            self.core.cache.forget(self.inode(inode), count);
         }
     }
 
@@ -126,7 +123,7 @@ impl Adapter {
 
     /// `send` sends the attributes in the form that the kernel has asked for.
     fn getattr(&self, header: Header, reply: Reply, send: fn(Reply, &Inode, Duration)) {
-        let inode = InodeId(header.inode);
+        let inode = self.inode(header.inode);
         if let Some((inode, valid)) = self.core.known(inode) {
             return send(reply, &inode, valid);
         }
@@ -141,7 +138,7 @@ impl Adapter {
     }
 
     fn setattr(&self, header: Header, arguments: &abi::fuse_setattr_in, reply: Reply) {
-        let (identity, inode) = (self.identity(header), InodeId(header.inode));
+        let (identity, inode) = (self.identity(header), self.inode(header.inode));
         let has_handle = arguments.valid & abi::FATTR_FH != 0;
         let handle = has_handle.then_some(HandleId(arguments.fh));
         let change = attr::change(arguments);
@@ -175,7 +172,7 @@ impl Adapter {
     }
 
     fn setxattr(&self, header: Header, (name, value): (&[u8], &[u8]), flags: i32, reply: Reply) {
-        let (identity, inode) = (self.identity(header), InodeId(header.inode));
+        let (identity, inode) = (self.identity(header), self.inode(header.inode));
         let (name, value) = (name.to_vec(), value.to_vec());
         let work = move |core: Arc<Core>| async move {
             let attribute = (&*name, &*value);
@@ -185,7 +182,7 @@ impl Adapter {
     }
 
     fn getxattr(&self, header: Header, name: &[u8], size: u32, reply: Reply) {
-        let (identity, inode) = (self.identity(header), InodeId(header.inode));
+        let (identity, inode) = (self.identity(header), self.inode(header.inode));
         let name = name.to_vec();
         let work = move |core: Arc<Core>| async move {
             let value = core.get_xattr(&identity, inode, &name).await;
@@ -195,7 +192,7 @@ impl Adapter {
     }
 
     fn listxattr(&self, header: Header, size: u32, reply: Reply) {
-        let (identity, inode) = (self.identity(header), InodeId(header.inode));
+        let (identity, inode) = (self.identity(header), self.inode(header.inode));
         let work = move |core: Arc<Core>| async move {
             let names = core.list_xattrs(&identity, inode).await;
             replies::xattr("listxattr", names.map(replies::name_list), size, reply);
@@ -204,7 +201,7 @@ impl Adapter {
     }
 
     fn removexattr(&self, header: Header, name: &[u8], reply: Reply) {
-        let (identity, inode) = (self.identity(header), InodeId(header.inode));
+        let (identity, inode) = (self.identity(header), self.inode(header.inode));
         let name = name.to_vec();
         let work =
             move |core: Arc<Core>| async move { core.remove_xattr(&identity, inode, &name).await };
@@ -212,7 +209,7 @@ impl Adapter {
     }
 
     fn getlk(&self, header: Header, arguments: &abi::fuse_lk_in, reply: Reply) {
-        let (identity, inode) = (self.identity(header), InodeId(header.inode));
+        let (identity, inode) = (self.identity(header), self.inode(header.inode));
         let (owner, range) = (LockOwner(arguments.owner), arguments.lk);
         let work = move |core: Arc<Core>| async move {
             let found = match attr::lock(range) {
@@ -225,7 +222,7 @@ impl Adapter {
     }
 
     fn setlk(&self, header: Header, arguments: &abi::fuse_lk_in, waits: bool, reply: Reply) {
-        let file = (HandleId(arguments.fh), InodeId(header.inode));
+        let file = (HandleId(arguments.fh), self.inode(header.inode));
         let (owner, range) = (LockOwner(arguments.owner), attr::lock_range(arguments));
         let files = &self.core.files;
         match attr::lock(range) {

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use files::{HandleId, ListContent, Needs, NewMode};
 use fuse_session::{Entry, Header, Reply, abi};
 use rustix::io::Errno;
-use types::id::InodeId;
 
 use super::{Adapter, Answers, replies, reply_entry};
 use crate::{core::Core, errno, flags};
@@ -17,7 +16,7 @@ fn new_mode((mode, umask): (u32, u32)) -> NewMode {
 
 impl Adapter {
     pub(super) fn lookup(&self, header: Header, name: &[u8], reply: Reply) {
-        let parent = InodeId(header.inode);
+        let parent = self.inode(header.inode);
         match self.core.known_name(parent, name) {
             Some(Some((inode, since))) => {
                 let (found, place) = ((&inode, since), (parent, name));
@@ -35,7 +34,7 @@ impl Adapter {
     }
 
     pub(super) fn readlink(&self, header: Header, reply: Reply) {
-        let (identity, inode) = (self.identity(header), InodeId(header.inode));
+        let (identity, inode) = (self.identity(header), self.inode(header.inode));
         let work = move |core: Arc<Core>| async move {
             match core.read_link(&identity, inode).await {
                 Ok(target) => reply.data(&target),
@@ -104,7 +103,7 @@ impl Adapter {
         reply: Reply,
     ) {
         let (identity, parent, name) = self.named(header, name);
-        let (new_parent, new_name) = (InodeId(new_parent), new_name.to_vec());
+        let (new_parent, new_name) = (self.inode(new_parent), new_name.to_vec());
         let work = move |core: Arc<Core>| async move {
             let (from, to) = ((parent, &*name), (new_parent, &*new_name));
             let mode = flags::rename(flags)?;
@@ -117,7 +116,7 @@ impl Adapter {
         let (identity, parent, name) = self.named(header, name);
         let entry = (parent, name.clone());
         let work = move |core: Arc<Core>| async move {
-            let linked = core.link(&identity, InodeId(inode), (parent, &name));
+            let linked = core.link(&identity, core.top.inode(inode), (parent, &name));
             linked.await
         };
         self.run_entry(header, "link", entry, (reply, Answers::Change), work);
@@ -158,14 +157,14 @@ impl Adapter {
     pub(super) fn opendir(&self, header: Header, reply: Reply) {
         let handle = self
             .core
-            .open_dir(&self.identity(header), InodeId(header.inode));
+            .open_dir(&self.identity(header), self.inode(header.inode));
         if !reply.opened(handle.0, 0) {
             self.core.close_dir(handle);
         }
     }
 
     pub(super) fn readdir(&self, header: Header, arguments: &abi::fuse_read_in, reply: Reply) {
-        let directory = (HandleId(arguments.fh), InodeId(header.inode));
+        let directory = (HandleId(arguments.fh), self.inode(header.inode));
         let (offset, size) = (arguments.offset, arguments.size);
         let work = move |core: Arc<Core>| async move {
             let listed = core.readdir(directory, offset, ListContent::Names);
@@ -175,7 +174,7 @@ impl Adapter {
     }
 
     pub(super) fn readdirplus(&self, header: Header, arguments: &abi::fuse_read_in, reply: Reply) {
-        let directory = (HandleId(arguments.fh), InodeId(header.inode));
+        let directory = (HandleId(arguments.fh), self.inode(header.inode));
         let (offset, size) = (arguments.offset, arguments.size);
         let work = move |core: Arc<Core>| async move {
             let listed = core.readdir(directory, offset, ListContent::Attributes);
@@ -191,7 +190,7 @@ impl Adapter {
     }
 
     pub(super) fn fsyncdir(&self, header: Header, reply: Reply) {
-        let (identity, inode) = (self.identity(header), InodeId(header.inode));
+        let (identity, inode) = (self.identity(header), self.inode(header.inode));
         let work =
             move |core: Arc<Core>| async move { core.files.sync_dir(&identity, inode).await };
         self.run_empty((header, Needs::Metadata), "fsyncdir", reply, work);

@@ -4,7 +4,7 @@ use client::Since;
 use files::{Access, Created, FileSystem, HandleId, Names, NewMode};
 use ring_server::Program;
 use types::{
-    id::{InodeId, ROOT_INODE},
+    id::InodeId,
     inode::{Inode, InodeData},
     lease::Fact,
     rpc::meta::{AttrChange, ChangedNames, NewName, RenameMode},
@@ -345,8 +345,8 @@ impl Core {
         let changed = self.files.set_attributes(identity, inode, change, handle);
         let changed = FileSystem::noting(&under_way.answers, changed).await?;
         under_way.done(&changed);
-        if inode == ROOT_INODE {
-            self.top.set(changed.clone());
+        if inode == self.top.0 {
+            self.top_attributes.set(changed.clone());
         }
         Ok(changed)
     }

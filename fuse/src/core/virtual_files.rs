@@ -10,7 +10,7 @@ use files::{DirEntry, Listing};
 use ring_server::{Link, Program, RingServer};
 use types::{
     acl::Acls,
-    id::{InodeId, ROOT_INODE},
+    id::InodeId,
     inode::{FileKind, Inode, InodeData, Times},
     status::{Status, StatusCode},
 };
@@ -45,6 +45,7 @@ fn inode(id: InodeId, mode: u32, data: InodeData) -> Inode {
         has_extras: false,
         data_set: None,
         data,
+        tree: None,
     }
 }
 
@@ -95,7 +96,7 @@ pub(super) fn read_only() -> Status {
 impl Core {
     /// The servers of rings, for a name or an inode of the virtual directory.
     pub(super) fn rings_of(&self, parent: InodeId, name: &[u8]) -> Option<&RingServer> {
-        let is_its = is_virtual(parent) || (parent == ROOT_INODE && name == NAME);
+        let is_its = is_virtual(parent) || (parent == self.top.0 && name == NAME);
         self.rings.as_ref().filter(|_| is_its)
     }
 
@@ -107,7 +108,7 @@ impl Core {
     ) -> Option<Result<Inode, Status>> {
         let rings = self.rings_of(parent, name)?;
         let found = match (parent, name) {
-            (ROOT_INODE, _) => self.virtual_inode(DIRECTORY),
+            _ if parent == self.top.0 => self.virtual_inode(DIRECTORY),
             (DIRECTORY, SOCKET_NAME) => self.virtual_inode(SOCKET),
             (DIRECTORY, LINKS_NAME) => self.virtual_inode(LINKS),
             (LINKS, name) => rings.links().find(name).map(link),
@@ -120,7 +121,7 @@ impl Core {
     pub(super) fn virtual_inode(&self, id: InodeId) -> Option<Inode> {
         let rings = self.rings.as_ref()?;
         match id {
-            DIRECTORY => Some(directory(id, ROOT_INODE, 0o555)),
+            DIRECTORY => Some(directory(id, self.top.0, 0o555)),
             // Like /tmp: all users can make links, and remove their own.
             LINKS => Some(directory(id, DIRECTORY, 0o1777)),
             SOCKET => {
@@ -182,7 +183,7 @@ impl Core {
             DIRECTORY => {
                 let files = [(SOCKET_NAME, SOCKET), (LINKS_NAME, LINKS)];
                 (
-                    ROOT_INODE,
+                    self.top.0,
                     files.map(|(name, id)| (name.to_vec(), id)).to_vec(),
                 )
             }

@@ -23,7 +23,7 @@ use futures::future::BoxFuture;
 use net::{Bulk, EncodedRequest, Endpoint};
 use types::{
     id::{ClientId, ClusterId, RequestId},
-    rpc::{Caller, Rpc},
+    rpc::{Caller, Rpc, mgmtd::HeartbeatReply},
     status::{Detail, Status, StatusCode},
     user::Identity,
 };
@@ -89,6 +89,13 @@ impl MgmtdClient {
         self.0.endpoint.join_cluster(cluster);
     }
 
+    /// Takes the secret for capabilities from the reply to a heartbeat (protocol AU13).
+    pub fn learn_secret(&self, reply: &HeartbeatReply) {
+        if let (Some(protection), Some(secret)) = (self.0.endpoint.protection(), &reply.secret) {
+            protection.learn_secret(secret.clone(), self.0.env.now());
+        }
+    }
+
     /// Sets the current managers. The managers of the configuration are asked after these, because they may be
     /// available when the current ones are not.
     pub fn learn_managers(&self, mut addresses: Vec<String>) {
@@ -150,6 +157,7 @@ impl MgmtdClient {
             client: shared.client,
             request: RequestId(shared.next_request.fetch_add(1, Ordering::Relaxed)),
             identity: Identity::root(),
+            grant: None,
         };
         let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(200));
         let started = shared.env.now();

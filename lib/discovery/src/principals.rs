@@ -53,8 +53,8 @@ async fn watch(env: &Env, mgmtd: &MgmtdClient, protection: &Protection) {
         match trace::untraced(pin!(asked)).await {
             Ok(Some(list)) => {
                 // The next request confirms that removed keys are not accepted any more.
-                protection.set_list(list.principals, list.version);
                 known = list.version;
+                protection.set_list(list);
                 backoff = first();
             }
             Ok(None) => backoff = first(),

@@ -102,7 +102,7 @@ fn cause(code: StatusCode) -> Cause {
             Cause::Replica
         }
         C::ChecksumMismatch | C::ChunkCorrupt | C::DiskFailed | C::VersionGone => Cause::Replica,
-        C::ChainVersionMismatch | C::UnknownEntity => Cause::Chain,
+        C::ChainVersionMismatch | C::UnknownEntity | C::NoCapability => Cause::Chain,
         C::ChannelBusy | C::MissingUpdate | C::ReplicaDiverged | C::ChannelStale => Cause::Chain,
         C::InvalidArgument | C::Unauthorized | C::OutOfRange => Cause::Request,
         C::ChunkNotFound | C::NoSpace | C::NotAtEnd | C::ChunkChanged => Cause::Request,
@@ -119,7 +119,7 @@ fn cause(code: StatusCode) -> Cause {
         | C::LockLimit
         | C::DataLost
         | C::ProgramRuns => Cause::Other,
-        C::TruncateVersionMismatch | C::NoChains => Cause::Other,
+        C::TruncateVersionMismatch | C::NoChains | C::ReadOnly | C::OtherTree => Cause::Other,
         C::TransactionConflict | C::StoreFailed | C::TransactionTooLarge => Cause::Other,
         C::BucketRefused | C::BucketUnavailable => Cause::Other,
     }
@@ -308,6 +308,8 @@ mod tests {
         C::NotSupported,
         C::TransactionTooLarge,
         C::BucketRefused,
+        C::ReadOnly,
+        C::OtherTree,
     ];
     const TRANSIENT: &[C] = &[
         C::Overloaded,
@@ -323,6 +325,7 @@ mod tests {
         C::StoreFailed,
         C::BucketUnavailable,
         C::NotListed,
+        C::NoCapability,
     ];
     const REFRESH: &[C] = &[
         C::DeadlineExceeded,

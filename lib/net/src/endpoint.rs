@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 use types::{
     access::without_key,
     codec::{self, DecodeError},
-    id::ClusterId,
+    id::{ClientId, ClusterId},
     rpc::{Caller, Rpc},
     status::{Status, StatusCode},
 };
@@ -34,7 +34,7 @@ use crate::{
     },
     metrics,
     pool::Pool,
-    protection::Protection,
+    protection::{Protection, client_id},
     rpc::{
         METHOD_VERSION,
         server::{self, Handler},
@@ -144,6 +144,13 @@ impl Endpoint {
     /// How this process proves who it is, if it has a key.
     pub fn protection(&self) -> Option<&Protection> {
         self.0.transports.protection.as_ref()
+    }
+
+    /// A new id for a client that sends its requests through this endpoint (protocol AU9).
+    pub fn new_client_id(&self) -> ClientId {
+        let number = self.0.env.random_u128();
+        let own = |protection: &Protection| client_id(protection.own_key(), number);
+        self.protection().map_or(ClientId(number), own)
     }
 
     /// Notes which cluster this process belongs to. Servers of other clusters refuse its connections from now on, and it
@@ -333,7 +340,8 @@ impl Endpoint {
                 return Err(ServeError::NoTransport { address });
             };
             let Inner { env, config, .. } = &*self.0;
-            return network.listen(env, config, name, accept, shutdown);
+            let served = (accept, self.protection().cloned());
+            return network.listen(env, config, without_key(name), served, shutdown);
         }
         let context = Context {
             env: self.0.env.clone(),

@@ -41,6 +41,7 @@ use crate::{
         unreachable,
     },
     frame::Lane,
+    protection::Protection,
 };
 
 type Attempt = watch::Receiver<Option<Result<Arc<dyn Connection>, Status>>>;
@@ -263,7 +264,8 @@ impl ConnectOptions {
             let Some(network) = &self.transports.mem else {
                 return Err(unreachable(format!("{address}: no such transport here")));
             };
-            return network.connect(&self.env, &self.config, name);
+            let own = self.transports.protection.as_ref().map(Protection::own_key);
+            return network.connect(&self.env, &self.config, without_key(name), own);
         }
         let context = Context {
             env: self.env.clone(),

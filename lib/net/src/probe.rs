@@ -5,12 +5,7 @@ use std::time::Duration;
 
 use common::env::Env;
 use futures::future::join_all;
-use types::{
-    id::{ClientId, RequestId},
-    rpc::Caller,
-    status::Status,
-    user::Identity,
-};
+use types::{id::RequestId, rpc::Caller, status::Status, user::Identity};
 
 use crate::{
     buf::Bulk,
@@ -49,9 +44,10 @@ pub async fn measure(
     duration: Duration,
 ) -> Result<Measured, Status> {
     let caller = Caller {
-        client: ClientId(env.random_u128()),
+        client: endpoint.new_client_id(),
         request: RequestId(0),
         identity: Identity::root(),
+        grant: None,
     };
     let ask = async || {
         let deadline = env.now() + LIMIT;

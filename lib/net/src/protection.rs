@@ -15,6 +15,7 @@ use std::{
     time::Duration,
 };
 
+use common::env::Instant;
 use rustls::{
     CertificateError, ClientConfig, ClientConnection, DigitallySignedStruct, DistinguishedName,
     Error, ServerConfig, ServerConnection, SignatureScheme,
@@ -38,8 +39,15 @@ use rustls::{
 use tokio::sync::watch;
 use types::{
     access::{ParseKeyError, Principal, PublicKey, parse_key, without_key},
+    capability::Secret,
+    grant::Grant,
+    id::ClientId,
+    rpc::access::PrincipalList,
+    status::{Status, StatusCode},
     version::RoutingVersion,
 };
+
+use crate::capabilities::{Limited, Secrets};
 
 /// What precedes the 32 bytes of a secret key in its standard form (PKCS #8, RFC 8410).
 const SECRET_PREFIX: [u8; 16] = [
@@ -52,6 +60,25 @@ const PUBLIC_PREFIX: [u8; 12] = [
 
 /// The processes and people that may connect, by their keys.
 pub type Principals = BTreeMap<PublicKey, Principal>;
+
+/// The grants of clients, by their names.
+pub type Grants = BTreeMap<String, Grant>;
+
+/// Who may connect, and with which limits.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct List {
+    principals: Principals,
+    grants: Grants,
+}
+
+impl List {
+    /// Whether the list still has a client as it was when its connection began.
+    pub(crate) fn has(&self, client: &Identified) -> bool {
+        let grant = client.limited.as_ref().map(|limited| &*limited.grant);
+        self.principals.get(&client.key) == Some(&client.principal)
+            && self.grants.get(&client.principal.name) == grant
+    }
+}
 
 /// A secret key (Ed25519, RFC 8032). **Everyone who has it can do everything that its owner can do.** As text it has 64
 /// hexadecimal digits.
@@ -89,10 +116,7 @@ impl SecretKey {
     /// # Errors
     /// `Random`
     pub fn generate() -> Result<Self, KeyError> {
-        let mut bytes = [0; 32];
-        let filled = provider().secure_random.fill(&mut bytes);
-        filled.map_err(|_| KeyError::Random)?;
-        Ok(Self(bytes))
+        random().map(Self)
     }
 
     /// The text that `from_str` reads. It must be kept secret.
@@ -119,6 +143,31 @@ impl SecretKey {
         let shown = CertificateDer::from([&PUBLIC_PREFIX[..], &public.0].concat());
         Ok((Arc::new(CertifiedKey::new(vec![shown], signing)), public))
     }
+}
+
+/// Makes a new secret for capabilities.
+///
+/// # Errors
+/// `Random`
+pub fn new_secret() -> Result<Secret, KeyError> {
+    Ok(Secret {
+        id: random()?,
+        key: random()?,
+    })
+}
+
+/// Bytes that cannot be guessed, unlike those of `Env`.
+fn random<const LENGTH: usize>() -> Result<[u8; LENGTH], KeyError> {
+    let mut bytes = [0; LENGTH];
+    let filled = provider().secure_random.fill(&mut bytes);
+    filled.map(|()| bytes).map_err(|_| KeyError::Random)
+}
+
+/// The id of a client with this key. Its upper half is the beginning of the key, and its lower half that of `number` (protocol AU9).
+pub(crate) fn client_id(key: PublicKey, number: u128) -> ClientId {
+    let mut bytes = number.to_be_bytes();
+    bytes[..8].copy_from_slice(&key.0[..8]);
+    ClientId(u128::from_be_bytes(bytes))
 }
 
 /// The key in its standard form; `None` if it is of another kind.
@@ -148,12 +197,30 @@ impl TimeProvider for NoClock {
 }
 
 /// Who has opened a connection to a protected server.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub struct Identified {
     /// Its key.
     pub key: PublicKey,
     /// Its entry on the list.
     pub principal: Principal,
+    /// Its limits, if it has a grant.
+    pub limited: Option<Limited>,
+}
+
+impl Identified {
+    /// Checks that it may use the id of a client. With the id of another one, it could end the locks and sessions of that client, or
+    /// use up the numbers of its requests (protocol AU9).
+    ///
+    /// # Errors
+    /// `Unauthorized`
+    pub fn check_client(&self, client: ClientId) -> Result<(), Status> {
+        if self.limited.is_none() || client_id(self.key, client.0) == client {
+            return Ok(());
+        }
+        let name = &self.principal.name;
+        let message = format!("the id of the client does not belong to the key of `{name}`");
+        Err(Status::new(StatusCode::Unauthorized, message).refused())
+    }
 }
 
 /// What is sent after both sides have greeted each other.
@@ -173,10 +240,11 @@ struct Keys {
     own: PublicKey,
     certified: Arc<CertifiedKey>,
     server: Arc<ServerConfig>,
-    known: watch::Sender<Arc<Principals>>,
+    known: watch::Sender<Arc<List>>,
     /// The version of the list.
     version: AtomicU64,
     afterwards: Afterwards,
+    secrets: Arc<Secrets>,
 }
 
 impl fmt::Debug for Protection {
@@ -192,7 +260,7 @@ impl Protection {
     /// When the key cannot be used.
     pub fn new(key: &SecretKey, afterwards: Afterwards) -> Result<Self, KeyError> {
         let (certified, own) = key.certify()?;
-        let known = watch::Sender::new(Arc::<Principals>::default());
+        let known = watch::Sender::new(Arc::<List>::default());
         let verifier = KnownClients(known.subscribe());
         let builder = ServerConfig::builder_with_details(provider().clone(), Arc::new(NoClock));
         let versions = builder.with_protocol_versions(&[&TLS13]);
@@ -212,6 +280,7 @@ impl Protection {
             known,
             version: AtomicU64::new(0),
             afterwards,
+            secrets: Arc::default(),
         })))
     }
 
@@ -225,21 +294,27 @@ impl Protection {
         format!("{}#{}", without_key(host), self.0.own)
     }
 
-    /// Replaces the list of those who may connect. Connections of others are closed.
-    pub fn set_principals(&self, principals: Principals) {
+    /// Replaces the list of those who may connect. Connections of others are closed, and so are those of clients whose grant has changed.
+    pub fn set_principals(&self, principals: Principals, grants: Grants) {
+        let list = List { principals, grants };
         self.0.known.send_if_modified(|known| {
-            let is_new = **known != principals;
+            let is_new = **known != list;
             if is_new {
-                *known = Arc::new(principals);
+                *known = Arc::new(list);
             }
             is_new
         });
     }
 
     /// Does the same for a list with a version, which the server confirms to the manager.
-    pub fn set_list(&self, principals: Principals, version: RoutingVersion) {
-        self.set_principals(principals);
-        self.0.version.store(version.0, Ordering::Release);
+    pub fn set_list(&self, list: PrincipalList) {
+        self.set_principals(list.principals, list.grants);
+        self.0.version.store(list.version.0, Ordering::Release);
+    }
+
+    /// Takes the secret for capabilities that a manager has just sent.
+    pub fn learn_secret(&self, secret: Secret, now: Instant) {
+        self.0.secrets.learn(secret, now);
     }
 
     /// The version of the list that is used; 0 for none.
@@ -248,7 +323,7 @@ impl Protection {
     }
 
     /// A receiver of every new list.
-    pub(crate) fn subscribe(&self) -> watch::Receiver<Arc<Principals>> {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Arc<List>> {
         self.0.known.subscribe()
     }
 
@@ -281,15 +356,30 @@ impl Protection {
     /// Who is at the other end of a connection that has begun.
     pub(crate) fn identify(&self, session: &rustls::Connection) -> Option<Identified> {
         let key = session.peer_certificates()?.first()?;
-        let key = public_key(key)?;
-        let principal = self.0.known.borrow().get(&key).cloned()?;
-        Some(Identified { key, principal })
+        self.identify_key(public_key(key)?)
+    }
+
+    /// Who has this key.
+    pub(crate) fn identify_key(&self, key: PublicKey) -> Option<Identified> {
+        let list = self.0.known.borrow().clone();
+        let principal = list.principals.get(&key).cloned()?;
+        let limited = |grant| Limited::new(&principal.name, grant, self.0.secrets.clone());
+        Some(Identified {
+            key,
+            limited: list.grants.get(&principal.name).map(limited),
+            principal,
+        })
+    }
+
+    /// Whether this server has a list yet.
+    pub(crate) fn has_list(&self) -> bool {
+        !self.0.known.borrow().principals.is_empty()
     }
 }
 
 /// Accepts the clients on the list.
 #[derive(Debug)]
-struct KnownClients(watch::Receiver<Arc<Principals>>);
+struct KnownClients(watch::Receiver<Arc<List>>);
 
 /// Accepts one server.
 #[derive(Debug)]
@@ -322,7 +412,7 @@ impl ClientCertVerifier for KnownClients {
         _now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let key = public_key(key).ok_or_else(denied)?;
-        let known = self.0.borrow();
+        let known = &self.0.borrow().principals;
         match known.contains_key(&key) {
             true => Ok(ClientCertVerified::assertion()),
             // The client tries again for longer than after a refusal.

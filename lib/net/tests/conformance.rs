@@ -18,7 +18,7 @@ use futures::future::join_all;
 use net::{
     Bulk, Endpoint, Incoming, MemNetwork, NetConfig, Parts, Rdma, Reply, Router, ServeError,
     Server, Transports,
-    protection::{Afterwards, Protection, SecretKey},
+    protection::{Afterwards, Grants, Protection, SecretKey},
 };
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Barrier, Semaphore};
@@ -103,7 +103,7 @@ impl Subject {
             node: None,
             invited: false,
         };
-        protection.set_principals([(protection.own_key(), principal)].into());
+        protection.set_principals([(protection.own_key(), principal)].into(), Grants::new());
         Self {
             dead: protection.address(&self.dead),
             transports: self.transports.protected(Some(protection)),
@@ -298,6 +298,7 @@ fn caller() -> Caller {
             gid: 100,
             groups: Groups::Known(vec![4, 20]),
         },
+        grant: None,
     }
 }
 

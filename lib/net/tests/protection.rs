@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use common::{buf::BufPool, env::Env, shutdown::Shutdown};
 use net::{
     Endpoint, NetConfig, Router, Server, Transports,
-    protection::{Afterwards, Principals, Protection, SecretKey},
+    protection::{Afterwards, Grants, Principals, Protection, SecretKey},
 };
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -103,6 +103,7 @@ async fn ask<M: Rpc<Request = ()>>(
         client: ClientId(1),
         request: RequestId(1),
         identity: Identity::root(),
+        grant: None,
     };
     let deadline = fixture.env.now() + LIMIT;
     endpoint.ask::<M>(address, &caller, &(), deadline).await
@@ -116,7 +117,7 @@ async fn a_role_decides_what_a_key_may_call() {
         let (viewer, mut list) = principal("ada", Role::Viewer);
         let (admin, other) = principal("grace", Role::Admin);
         list.extend(other);
-        fixture.protection.set_principals(list);
+        fixture.protection.set_principals(list, Grants::new());
         let viewer = endpoint(&fixture.env, Some(viewer));
         let admin = endpoint(&fixture.env, Some(admin));
         let name = ask::<ForAll>(&fixture, &viewer, &address).await;
@@ -150,7 +151,7 @@ async fn a_key_that_is_not_listed_is_refused_and_told_so() {
     );
     fixture
         .protection
-        .set_principals(principal("ada", Role::Admin).1);
+        .set_principals(principal("ada", Role::Admin).1, Grants::new());
     let until = fixture.env.now() + LIMIT;
     let refused = loop {
         // For a moment, calls get the last failure without another attempt.
@@ -183,7 +184,7 @@ async fn the_key_of_an_invitation_can_only_join() {
     let (invited, mut list) = principal("new", Role::Admin);
     list.values_mut()
         .for_each(|principal| principal.invited = true);
-    fixture.protection.set_principals(list);
+    fixture.protection.set_principals(list, Grants::new());
     let invited = endpoint(&fixture.env, Some(invited));
     let address = fixture.server.address();
     let refused = ask::<ForAdmins>(&fixture, &invited, &address)
@@ -196,7 +197,9 @@ async fn the_key_of_an_invitation_can_only_join() {
             .is_ok()
     );
     // The connection stays open for the answer when the invitation has been used.
-    fixture.protection.set_principals(Principals::new());
+    fixture
+        .protection
+        .set_principals(Principals::new(), Grants::new());
     assert!(
         ask::<ForInvited>(&fixture, &invited, &address)
             .await
@@ -208,7 +211,7 @@ async fn the_key_of_an_invitation_can_only_join() {
 async fn a_server_with_another_key_gets_no_request() {
     let fixture = serve(server_key(Afterwards::Encrypted)).await;
     let (admin, list) = principal("ada", Role::Admin);
-    fixture.protection.set_principals(list);
+    fixture.protection.set_principals(list, Grants::new());
     let address = fixture.server.address();
     let expected = server_key(Afterwards::Encrypted).address(&address);
     let admin = endpoint(&fixture.env, Some(admin));
@@ -236,12 +239,12 @@ async fn the_connections_of_a_removed_key_are_closed() {
     let (removed, mut list) = principal("ada", Role::Client);
     let (kept, other) = principal("grace", Role::Client);
     list.extend(other.clone());
-    fixture.protection.set_principals(list);
+    fixture.protection.set_principals(list, Grants::new());
     let removed = endpoint(&fixture.env, Some(removed));
     let kept = endpoint(&fixture.env, Some(kept));
     ask::<ForAll>(&fixture, &removed, &address).await.unwrap();
     ask::<ForAll>(&fixture, &kept, &address).await.unwrap();
-    fixture.protection.set_principals(other);
+    fixture.protection.set_principals(other, Grants::new());
     let until = fixture.env.now() + LIMIT;
     while ask::<ForAll>(&fixture, &removed, &address).await.is_ok() {
         assert!(fixture.env.now() < until, "a removed key is still served");

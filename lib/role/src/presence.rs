@@ -44,7 +44,7 @@ impl Reporter for Presence {
         let call = self
             .mgmtd
             .call_within::<SendHeartbeat>(heartbeat, limit, ATTEMPT);
-        match call.await {
+        match call.await.inspect(|reply| self.mgmtd.learn_secret(reply)) {
             Ok(_lease) if self.routing.current().version.0 == 0 => {
                 let reason = "there is no routing map yet";
                 self.readiness.not_ready("mgmtd", reason);

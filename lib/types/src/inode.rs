@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     acl::Acls,
-    codec::Versioned,
+    codec::{self, DecodeError, Versioned},
     id::{ClientId, InodeId},
     layout::Layout,
     version::TruncateVersion,
@@ -230,10 +230,17 @@ pub struct Inode {
     pub data_set: Option<InodeId>,
     /// The attributes that depend on the kind.
     pub data: InodeData,
+    /// The tree that it belongs to, by its top directory (protocol AU21). Inodes get it from their directory, and never leave it.
+    pub tree: Option<InodeId>,
 }
 
 impl Versioned for Inode {
-    const VERSION: u16 = 5;
+    const VERSION: u16 = 6;
+
+    fn from_older(version: u16, body: &[u8]) -> Option<Result<Self, DecodeError>> {
+        // Version 5 ends before `tree`. `None` is encoded as a zero.
+        (version == 5).then(|| codec::decode_body(&[body, &[0]].concat()))
+    }
 }
 
 impl Inode {

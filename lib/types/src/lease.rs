@@ -19,6 +19,9 @@ pub const KEPT: u8 = 1;
 /// The same, and the client has the write lease of the file that it has opened (protocol LE10).
 pub const ALONE: u8 = 2;
 
+/// This byte stands for neither of them if capabilities follow (protocol AU12).
+pub const NOT_KEPT: u8 = 0;
+
 /// Inodes with neighbouring ids share a lease: files that were created at about the same time.
 const NEIGHBOURS: u64 = 256;
 

@@ -7,13 +7,16 @@
 
 pub mod access;
 pub mod acl;
+pub mod capability;
 pub mod chain;
 pub mod checksum;
 pub mod chunk;
 pub mod codec;
 pub mod data_set;
 pub mod dentry;
+pub mod grant;
 pub mod id;
+pub mod id_set;
 pub mod inode;
 pub mod layout;
 pub mod lease;

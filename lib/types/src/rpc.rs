@@ -14,10 +14,13 @@ pub mod mover;
 pub mod operator;
 pub mod storage;
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::{
     access::Roles,
+    grant::Grant,
     id::{ClientId, RequestId},
     user::Identity,
 };
@@ -81,6 +84,9 @@ pub struct Caller {
     pub request: RequestId,
     /// The user on whose behalf the request is sent.
     pub identity: Identity,
+    /// The grant of the client's key, if it has one. It is never sent: the server sets it, and applies it to `identity` (protocol AU8).
+    #[serde(skip)]
+    pub grant: Option<Arc<Grant>>,
 }
 
 /// Refers to a buffer that belongs to a request: the n-th source (data sent to the server) or the n-th destination

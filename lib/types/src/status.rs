@@ -127,6 +127,8 @@ status_codes! {
     NotAtEnd = 215, Retry::Never;
     /// The chunk was changed since the version that the update requires.
     ChunkChanged = 216, Retry::Never;
+    /// The client has a grant, and has shown no valid capability for the file. It asks a metadata server for another one.
+    NoCapability = 217, SOON;
 
     // 300..399: meta. Their meaning is the errno of the same name.
     /// ENOENT
@@ -171,6 +173,10 @@ status_codes! {
     DataLost = 319, Retry::Never;
     /// ETXTBSY: another client runs the file as a program.
     ProgramRuns = 320, Retry::Never;
+    /// EROFS: the grant of the client allows no changes.
+    ReadOnly = 321, Retry::Never;
+    /// EXDEV: a name cannot be moved or linked into another tree.
+    OtherTree = 322, Retry::Never;
 
     // 400..499: the key-value store.
     /// Too many conflicts before the deadline.

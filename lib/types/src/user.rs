@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::id_set::IdSet;
+
 /// The user and groups whose permissions apply to a request (POSIX credentials(7)).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
@@ -21,6 +23,11 @@ pub enum Groups {
     /// The client does not know the groups, because the process is in another PID namespace or has ended. The client's
     /// kernel knows them, and has made the checks that depend on them. The server still makes all other checks.
     CheckedByKernel,
+    /// See `Identity::of_client`.
+    OfClient,
+    /// Like `CheckedByKernel`, but they can only be among these groups. A server uses this for a client with a grant. It is never sent.
+    #[serde(skip)]
+    Among(IdSet),
 }
 
 impl Default for Groups {
@@ -35,6 +42,20 @@ impl Identity {
         Self::default()
     }
 
+    /// The identity of the requests that a client sends for itself: it reads ahead, or continues to use a file whose permissions were checked
+    /// when a program opened it. Without a grant this is the superuser. With a grant, such a request may do what some user of the grant may do.
+    pub fn of_client() -> Self {
+        Self {
+            groups: Groups::OfClient,
+            ..Self::root()
+        }
+    }
+
+    /// Whether only the client's kernel knows the supplementary groups.
+    pub fn has_unknown_groups(&self) -> bool {
+        matches!(self.groups, Groups::CheckedByKernel | Groups::Among(_))
+    }
+
     /// Whether the user is certainly a member of the group `gid`.
     pub fn is_member(&self, gid: u32) -> bool {
         self.gid == gid || matches!(&self.groups, Groups::Known(groups) if groups.contains(&gid))
@@ -43,6 +64,11 @@ impl Identity {
     /// Whether the user may be a member of the group `gid`. Use this only for permissions that the client's kernel has
     /// checked before: unknown groups count as a match.
     pub fn may_be_member(&self, gid: u32) -> bool {
-        self.groups == Groups::CheckedByKernel || self.is_member(gid)
+        let is_possible = match &self.groups {
+            Groups::CheckedByKernel => true,
+            Groups::Among(groups) => groups.contains(gid),
+            Groups::Known(_) | Groups::OfClient => false,
+        };
+        is_possible || self.is_member(gid)
     }
 }

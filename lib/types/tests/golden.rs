@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, fmt::Write as _};
 
 use types::{
     acl::{Acl, Acls, ExtendedAcl, NamedRights},
+    capability::{Capability, Rights},
     chain::{Chain, ChainTable, ChainTarget},
     checksum::Checksum,
     chunk::{ChunkId, ChunkMeta, PendingMeta, Update, UpdateTag},
@@ -13,6 +14,7 @@ use types::{
         WorkKind,
     },
     dentry::Dentry,
+    grant::{Account, Grant, Tree},
     id::{
         BootId, ChainId, ChainTableId, ChannelId, ChannelSeq, ClientId, ClusterId, DiskId,
         DiskIndex, InodeId, NamespaceId, NodeId, RequestId, SessionId, TargetId,
@@ -97,6 +99,7 @@ fn inode(data: InodeData) -> Inode {
         has_extras: false,
         data_set: None,
         data,
+        tree: None,
     }
 }
 
@@ -114,27 +117,27 @@ fn inodes() {
             holes: 7,
             written_by,
         }),
-        "0500ac020a14a40301020403040000000000050601028080400403820201090709ad02ac02",
+        "0600ac020a14a40301020403040000000000050601028080400403820201090709ad02ac0200",
     );
     persisted(
         &inode(InodeData::Directory {
             parent: InodeId(1),
             layout: None,
         }),
-        "0500ac020a14a403010204030400000000010100",
+        "0600ac020a14a40301020403040000000001010000",
     );
     persisted(
         &inode(InodeData::Symlink {
             target: b"a/b".to_vec(),
         }),
-        "0500ac020a14a4030102040304000000000203612f62",
+        "0600ac020a14a4030102040304000000000203612f6200",
     );
     persisted(
         &inode(InodeData::Special {
             kind: SpecialKind::BlockDevice,
             device: 300,
         }),
-        "0500ac020a14a4030102040304000000000303ac02",
+        "0600ac020a14a4030102040304000000000303ac0200",
     );
 }
 
@@ -161,16 +164,54 @@ fn acls() {
     directory.data_set = Some(InodeId(300));
     persisted(
         &directory,
-        "0500ac020a14a4030102040304010501ac020701080401e803000101ac02010100",
+        "0600ac020a14a4030102040304010501ac020701080401e803000101ac0201010000",
     );
 }
 
 #[test]
+fn an_inode_of_version_5_is_in_no_tree() {
+    let mut symlink = inode(InodeData::Symlink {
+        target: b"a/b".to_vec(),
+    });
+    let older = [
+        5, 0, 0xac, 2, 10, 20, 0xa4, 3, 1, 2, 4, 3, 4, 0, 0, 0, 0, 2, 3, b'a', b'/', b'b',
+    ];
+    assert_eq!(decode(&older).as_ref(), Ok(&symlink));
+    symlink.tree = Some(InodeId(9));
+    persisted(&symlink, "0600ac020a14a4030102040304000000000203612f620109");
+}
+
+#[test]
+fn grants_and_capabilities() {
+    let grant = Grant {
+        users: "5-7,9".parse().unwrap(),
+        groups: "8".parse().unwrap(),
+        others: Account { uid: 3, gid: 4 },
+        read_only: true,
+        tree: Some(Tree {
+            top: InodeId(300),
+            path: "/a".to_owned(),
+        }),
+    };
+    on_the_wire(&grant, "020507090901080803040101ac02022f61");
+    let capability = Capability {
+        secret: [1, 2, 3, 4],
+        rights: Rights {
+            read: true,
+            write: false,
+        },
+        tag: [7; 16],
+    };
+    on_the_wire(&capability, "01020304010007070707070707070707070707070707");
+    on_the_wire(&Identity::of_client(), "000002");
+}
+
+#[test]
 fn inodes_of_other_versions_are_refused() {
-    for version in [1, 4, 6] {
+    for version in [1, 4, 7] {
         let refused = DecodeError::Version {
             found: version,
-            expected: 5,
+            expected: 6,
         };
         let [low, high] = version.to_le_bytes();
         assert_eq!(decode::<Inode>(&[low, high, 1]), Err(refused));
@@ -284,9 +325,10 @@ fn storage_messages() {
                 checksum: Checksum(0xe306_9283),
                 tag: tag(),
                 guard: storage::Guard::AtEnd,
+                capability: None,
             }],
         },
-        "010102ac02028080400080208040010083a59a980e55060701",
+        "010102ac02028080400080208040010083a59a980e5506070100",
     );
     on_the_wire(
         &storage::ForwardRequest {
@@ -340,10 +382,11 @@ fn reads_and_chunks() {
                 length: 2,
                 destination: BulkIndex(0),
                 destination_offset: 3,
+                capability: None,
             }],
             mode: storage::ReadMode::Linearizable,
         },
-        "0101020bac02020102000300",
+        "0101020bac0202010200030000",
     );
     on_the_wire(
         &ChunkMeta {
@@ -516,6 +559,7 @@ fn manager_messages_and_status() {
                 gid: 4,
                 groups: Groups::Known(vec![5]),
             },
+            grant: None,
         },
         "01020304000105",
     );
@@ -615,8 +659,9 @@ fn manager_group_and_heartbeat_replies() {
                 target: TargetId(11),
                 chain_version: ChainVersion(3),
             }],
+            secret: None,
         },
-        "d00f05010b03",
+        "d00f05010b0300",
     );
     on_the_wire(
         &mgmtd::ManagersReply {
@@ -809,8 +854,9 @@ fn messages_of_movers() {
             offset: 2,
             length: 3,
             destination: BulkIndex(0),
+            capability: None,
         },
-        "ac0201020300",
+        "ac020102030000",
     );
     on_the_wire(
         &mover::FetchReply {

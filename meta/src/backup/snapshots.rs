@@ -182,6 +182,7 @@ mod tests {
             client: ClientId(client),
             request: RequestId(1),
             identity,
+            grant: None,
         }
     }
 

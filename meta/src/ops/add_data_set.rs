@@ -49,7 +49,8 @@ impl Operation for AddDataSet {
             failure: None,
         };
         resolve::check_name(set.name().as_bytes())?;
-        if let Some(existing) = find(txn, ctx, &set).await? {
+        let above = resolve::directory(txn, ctx.identity(), parent, ReadMode::Serializable).await?;
+        if let Some(existing) = find(txn, &set).await? {
             return change_options(txn, existing, request);
         }
         let data = InodeData::Directory {
@@ -61,6 +62,7 @@ impl Operation for AddDataSet {
             gid: set.options.gid,
             mode: directory_mode(set.options.mode),
             acls: types::acl::Acls::default(),
+            tree: above.tree,
         };
         let directory = Inode {
             nlink: 0,
@@ -113,14 +115,9 @@ pub(super) fn check_url(url: &str) -> Result<(), MetaError> {
 }
 
 /// The data set that has this name already, or will have it when it is listed.
-async fn find(
-    txn: &mut dyn Transaction,
-    ctx: &Context<'_>,
-    new: &DataSet,
-) -> Result<Option<DataSet>, MetaError> {
+async fn find(txn: &mut dyn Transaction, new: &DataSet) -> Result<Option<DataSet>, MetaError> {
     let parent = new.parent;
     let mode = ReadMode::Serializable;
-    resolve::directory(txn, ctx.identity(), parent, mode).await?;
     let taken = store::dentry::load(txn, parent, new.name().as_bytes(), mode).await?;
     let sets = store::data_set::all(txn).await?;
     let taken: Option<InodeId> = taken.map(|dentry| dentry.inode);

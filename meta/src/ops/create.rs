@@ -12,7 +12,6 @@ use types::{
     layout::Layout,
     lease::Fact,
     rpc::meta::{Create, CreateReply, CreateRequest, NewName},
-    user::Groups,
     version::TruncateVersion,
 };
 
@@ -45,6 +44,10 @@ impl Operation for Create {
 
     fn written(request: &CreateRequest, reply: &CreateReply) -> Option<(InodeId, SessionId)> {
         Some((reply.inode.id, request.session?))
+    }
+
+    fn files(reply: &CreateReply) -> Vec<&Inode> {
+        vec![&reply.inode]
     }
 
     async fn run(
@@ -144,7 +147,7 @@ async fn existing(
             return Err(MetaError::Stale { inode: inode.id });
         }
     }
-    if ctx.identity().groups == Groups::CheckedByKernel {
+    if ctx.identity().has_unknown_groups() {
         // The kernel treats the file as a new one, so it has checked the directory only. With `Stale` it resolves the
         // path again, finds the file and checks that.
         return Err(MetaError::Stale { inode: inode.id });

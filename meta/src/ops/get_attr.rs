@@ -19,6 +19,10 @@ impl Operation for GetAttr {
         vec![Fact::Inode(inode.id)]
     }
 
+    fn files(inode: &Inode) -> Vec<&Inode> {
+        vec![inode]
+    }
+
     async fn run(
         txn: &mut dyn Transaction,
         _ctx: &Context<'_>,

@@ -93,7 +93,7 @@ impl Operation for ImportObjects {
         let last_known = known.last().map(|(key, _)| key.clone());
         let last = objects.last().map(|object| object.key.clone());
         let steps = compare::steps(objects, known);
-        let mut import = Import::new(ctx, set, applies, &steps)?;
+        let mut import = Import::new(ctx, (set, directory.tree), applies, &steps)?;
         for step in steps {
             import.take(txn, step).await?;
         }
@@ -132,6 +132,8 @@ fn check_page(request: &ImportRequest) -> Result<(), MetaError> {
 struct Import<'a> {
     ctx: &'a Context<'a>,
     set: DataSet,
+    /// The tree of its directory.
+    tree: Option<InodeId>,
     /// The changes are made, and not only counted.
     applies: bool,
     /// The layout of the files, with the widest stripe.
@@ -149,7 +151,7 @@ struct Import<'a> {
 impl<'a> Import<'a> {
     fn new(
         ctx: &'a Context<'a>,
-        set: DataSet,
+        (set, tree): (DataSet, Option<InodeId>),
         applies: bool,
         steps: &[Step<'_>],
     ) -> Result<Self, MetaError> {
@@ -169,6 +171,7 @@ impl<'a> Import<'a> {
         Ok(Self {
             ctx,
             set,
+            tree,
             applies,
             layout: layout.ok_or(MetaError::NoChains)?,
             ids: ctx.more_inodes.iter(),
@@ -437,6 +440,7 @@ impl<'a> Import<'a> {
             has_extras: false,
             data_set: Some(self.set.directory),
             data,
+            tree: self.tree,
         })
     }
 

@@ -52,6 +52,9 @@ impl Operation for Link {
         }
         permission::check_mutable(&inode)?;
         let directory = resolve::free_name(txn, ctx.identity(), *parent, name).await?;
+        if inode.tree != directory.tree {
+            return Err(MetaError::OtherTree);
+        }
         if inode.nlink == 0 {
             // A file that was opened with O_TMPFILE can get a name, and a removed one cannot. The client's kernel knows which it is.
             let session = session.ok_or(MetaError::NotFound { parent: *parent })?;

@@ -28,6 +28,10 @@ impl Operation for Lookup {
         is_missing.then(|| Fact::Name(request.parent, request.name.clone()))
     }
 
+    fn files(inode: &Inode) -> Vec<&Inode> {
+        vec![inode]
+    }
+
     async fn run(
         txn: &mut dyn Transaction,
         ctx: &Context<'_>,

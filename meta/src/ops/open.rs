@@ -37,6 +37,10 @@ impl Operation for Open {
         Some((inode.id, request.session?))
     }
 
+    fn files(inode: &Inode) -> Vec<&Inode> {
+        vec![inode]
+    }
+
     async fn run(
         txn: &mut dyn Transaction,
         ctx: &Context<'_>,
@@ -76,6 +80,10 @@ impl Operation for Run {
 
     fn seen(_request: &RunRequest, inode: &Inode) -> Vec<Fact> {
         vec![Fact::Inode(inode.id)]
+    }
+
+    fn files(inode: &Inode) -> Vec<&Inode> {
+        vec![inode]
     }
 
     async fn run(

@@ -8,7 +8,7 @@ use kv::{ReadMode, Transaction};
 use types::{
     dentry::Dentry,
     id::InodeId,
-    inode::{FileKind, InodeData},
+    inode::{FileKind, Inode, InodeData},
     lease::Fact,
     rpc::meta::{ReadDir, ReadDirEntry, ReadDirReply, ReadDirRequest},
 };
@@ -36,6 +36,11 @@ impl Operation for ReadDir {
         let leases = inodes.map(|inode| Fact::Inode(inode.id).lease());
         let leases: BTreeSet<_> = leases.chain([Fact::Names(request.inode)]).collect();
         leases.into_iter().collect()
+    }
+
+    fn files(reply: &ReadDirReply) -> Vec<&Inode> {
+        let entries = reply.entries.iter();
+        entries.filter_map(|entry| entry.inode.as_ref()).collect()
     }
 
     async fn run(
@@ -95,7 +100,7 @@ async fn attributes(
     txn: &mut dyn Transaction,
     inode: InodeId,
     kind: FileKind,
-) -> Result<Option<types::inode::Inode>, MetaError> {
+) -> Result<Option<Inode>, MetaError> {
     let found = store::inode::load(txn, inode, ReadMode::Snapshot).await?;
     match found {
         Some(inode) if inode.kind() == kind => Ok(Some(shown(txn, inode).await?)),

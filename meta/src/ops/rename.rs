@@ -62,6 +62,12 @@ impl Operation for Rename {
                 inodes.push(found.inode.id);
             }
         }
+        if directories
+            .iter()
+            .any(|directory| directory.tree != old.directory.tree)
+        {
+            return Err(MetaError::OtherTree);
+        }
         directories.dedup_by_key(|directory| directory.id);
         let held = change(txn, ctx, request, old, new).await?;
         for directory in &mut directories {

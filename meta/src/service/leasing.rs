@@ -4,11 +4,12 @@ use std::{cell::Cell, time::Duration};
 
 use common::env::Instant;
 use kv::{Kv as _, transact};
+use net::Incoming;
 use types::{
     codec,
     id::{ClientId, InodeId, SessionId},
     inode::Inode,
-    lease::{ALONE, Fact, KEPT, TERM},
+    lease::{ALONE, Fact, KEPT, NOT_KEPT, TERM},
     rpc::{
         Caller,
         meta::{PollReply, PollRequest},
@@ -16,7 +17,7 @@ use types::{
     status::{Detail, Status, StatusCode},
 };
 
-use super::{Namespace, Ran};
+use super::{Namespace, Ran, capabilities};
 use crate::{
     error::MetaError,
     leases::{Leases, MARGIN, Ticket},
@@ -44,15 +45,21 @@ impl Lease<'_> {
         ran: &Ran<M::Response>,
     ) -> Vec<u8> {
         let mut encoded = codec::encode_body(&ran.response);
+        encoded.extend(self.mark::<M>(request, ran));
+        encoded
+    }
+
+    /// The byte that follows a response if the client may keep it.
+    fn mark<M: Operation>(&self, request: &M::Request, ran: &Ran<M::Response>) -> Option<u8> {
         if ran.is_new && self.ticket.is_some() && self.grant(&M::seen(request, &ran.response)) {
             let written = M::written(request, &ran.response);
             let is_alone = written.is_some_and(|opened| {
                 self.leases.has_lent(self.client, opened)
                     || self.leases.lend(self.client, opened, false)
             });
-            encoded.push(if is_alone { ALONE } else { KEPT });
+            return Some(if is_alone { ALONE } else { KEPT });
         }
-        encoded
+        None
     }
 
     /// The same for sessions that have ended together.
@@ -109,13 +116,22 @@ impl Namespace {
     /// Answers a request, and tells the client whether it may keep what the response says (protocol LE3).
     pub(super) async fn answer<M: Operation>(
         &self,
-        caller: &Caller,
-        deadline: Instant,
+        incoming: &Incoming,
         request: &M::Request,
     ) -> Result<Vec<u8>, Status> {
+        let (caller, deadline) = (&incoming.caller, incoming.deadline);
         let lease = self.lease(caller);
         match self.run_once::<M>(caller, deadline, request).await {
-            Ok(ran) => Ok(lease.encode::<M>(request, &ran)),
+            // An older response may show permissions that have been taken away since.
+            Ok(ran) => match incoming.limited().filter(|_| ran.is_new) {
+                Some(client) => {
+                    let mark = lease.mark::<M>(request, &ran).unwrap_or(NOT_KEPT);
+                    let files = M::files(&ran.response);
+                    let issued = capabilities::for_files(client, files, self.env.now());
+                    Ok(codec::encode_body(&(&ran.response, mark, issued)))
+                }
+                None => Ok(lease.encode::<M>(request, &ran)),
+            },
             Err(error) => {
                 let missing = M::missing(request, &error);
                 let status = Status::from(error);

@@ -76,6 +76,7 @@ mod tests {
             has_extras: false,
             data_set: None,
             data,
+            tree: None,
         }
     }
 

@@ -152,6 +152,7 @@ mod tests {
             client: ClientId(0x1122),
             request: RequestId::new(ChannelId(0), request),
             identity: Identity::root(),
+            grant: None,
         }
     }
 

@@ -87,6 +87,7 @@ mod tests {
             data: InodeData::Symlink {
                 target: b"x".to_vec(),
             },
+            tree: None,
         };
         let mut txn = kv.begin();
         store(&mut *txn, &inode);

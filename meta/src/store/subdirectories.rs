@@ -72,6 +72,7 @@ mod tests {
             has_extras: false,
             data_set: None,
             data,
+            tree: None,
         };
         let kv = MemKv::new();
         let mut txn = kv.begin();

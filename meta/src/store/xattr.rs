@@ -14,7 +14,7 @@ pub(crate) const PREFIX: [u8; 4] = *b"XATR";
 
 /// Programs with this attribute run with additional capabilities (capabilities(7)). It is removed when the content or
 /// the owner changes.
-const CAPABILITY: &[u8] = b"security.capability";
+pub(crate) const CAPABILITY: &[u8] = b"security.capability";
 
 /// The key of an attribute.
 pub fn key(inode: InodeId, name: &[u8]) -> Vec<u8> {
@@ -109,6 +109,7 @@ mod tests {
             has_extras: true,
             data_set: None,
             data: InodeData::Symlink { target: Vec::new() },
+            tree: None,
         };
         drop_capability(&mut *txn, &inode).await.unwrap();
         assert_eq!(load(&mut *txn, one, CAPABILITY).await, Ok(None));

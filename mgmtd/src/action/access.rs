@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use types::{
     access::{Principal, PublicKey, Role},
+    grant::Grant,
     id::NodeId,
     status::StatusCode,
     version::RoutingVersion,
@@ -44,8 +45,8 @@ pub(crate) fn begin(
     }
     let access = Access {
         version: next(cluster),
-        removed: RoutingVersion(0),
         principals: first.clone(),
+        ..Access::default()
     };
     let mut wrong = Vec::new();
     access.check(&mut wrong);
@@ -61,6 +62,7 @@ pub(crate) fn admit(
     cluster: &mut Cluster,
     key: PublicKey,
     principal: &Principal,
+    grant: Option<&Grant>,
 ) -> Result<(Change, Acted), Outcome> {
     let conflict = |message: String| Err(refuse(StatusCode::Conflict, message));
     let Principal {
@@ -79,7 +81,9 @@ pub(crate) fn admit(
         return conflict("this cluster is open: everyone who reaches it can use it".to_owned());
     }
     match known.get(&key) {
-        Some(there) if there == principal => return Ok((Change::NotNeeded, Acted::Admitted)),
+        Some(there) if there == principal && cluster.access.grants.get(name) == grant => {
+            return Ok((Change::NotNeeded, Acted::Admitted));
+        }
         Some(there) => {
             let there = &there.name;
             return conflict(format!(
@@ -99,9 +103,56 @@ pub(crate) fn admit(
         ));
     }
     check_node(cluster, *role, *node)?;
+    if let Some(grant) = grant {
+        check_grant(principal, grant)?;
+        cluster.access.grants.insert(name.clone(), grant.clone());
+    }
     cluster.access.version = next(cluster);
     cluster.access.principals.insert(key, principal.clone());
     Ok((Change::Made, Acted::Admitted))
+}
+
+fn check_grant(principal: &Principal, grant: &Grant) -> Result<(), Outcome> {
+    let Principal { name, role, .. } = principal;
+    let message = match (role, grant.is_valid()) {
+        (Role::Client, true) => return Ok(()),
+        (Role::Client, false) => {
+            "the grant has too many ranges, or its path is too long".to_owned()
+        }
+        _ => format!(
+            "only clients have grants, and `{name}` has the role {}",
+            role.word()
+        ),
+    };
+    Err(refuse(StatusCode::InvalidArgument, message))
+}
+
+/// Replaces the grant of a client. Servers have to confirm this like a removal.
+pub(crate) fn set_grant(
+    cluster: &mut Cluster,
+    name: &str,
+    grant: Option<&Grant>,
+) -> Result<(Change, Acted), Outcome> {
+    let (key, next) = (key_of(cluster, name)?, next(cluster));
+    let access = &mut cluster.access;
+    check_grant(&access.principals[&key], grant.unwrap_or(&Grant::default()))?;
+    if access.grants.get(name) == grant {
+        return Ok((Change::NotNeeded, Acted::Expelled(access.removed)));
+    }
+    match grant {
+        Some(grant) => access.grants.insert(name.to_owned(), grant.clone()),
+        None => access.grants.remove(name),
+    };
+    (access.version, access.removed) = (next, next);
+    Ok((Change::Made, Acted::Expelled(next)))
+}
+
+fn key_of(cluster: &Cluster, name: &str) -> Result<PublicKey, Outcome> {
+    cluster.access.key_of(name).ok_or_else(|| {
+        let name = name.escape_debug();
+        let message = format!("there is no `{name}`; `penstock admin access list` shows all");
+        refuse(StatusCode::UnknownEntity, message)
+    })
 }
 
 fn check_node(cluster: &Cluster, role: Role, node: Option<NodeId>) -> Result<(), Outcome> {
@@ -154,11 +205,7 @@ pub(crate) fn join(
 
 /// Removes an entry.
 pub(crate) fn expel(cluster: &mut Cluster, name: &str) -> Result<(Change, Acted), Outcome> {
-    let Some(key) = cluster.access.key_of(name) else {
-        let name = name.escape_debug();
-        let message = format!("there is no `{name}`; `penstock admin access list` shows all");
-        return Err(refuse(StatusCode::UnknownEntity, message));
-    };
+    let key = key_of(cluster, name)?;
     let principals = &cluster.access.principals;
     let removed = &principals[&key];
     let is_admin = |entry: &&Principal| entry.role == Role::Admin && !entry.invited;
@@ -174,6 +221,7 @@ pub(crate) fn expel(cluster: &mut Cluster, name: &str) -> Result<(Change, Acted)
     }
     let next = next(cluster);
     (cluster.access.version, cluster.access.removed) = (next, next);
+    cluster.access.grants.remove(name);
     let removed = cluster.access.principals.remove(&key);
     // Clients must not ask it any more. A storage node stays in the map with its targets, but gets no lease.
     if let Some(Principal {

@@ -3,9 +3,11 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use common::env::Instant;
-use net::protection::Identified;
+use net::protection::{Identified, KeyError, new_secret};
 use types::{
     access::{Principal, PublicKey, split_address},
+    capability::Secret,
+    grant::Grant,
     id::NodeId,
     node::{NodeKind, NodeStatus},
     rpc::{
@@ -27,6 +29,8 @@ use crate::{
 
 /// How long an invitation can be used.
 const INVITATION_PERIOD: Duration = Duration::from_secs(3600);
+/// How long a secret for capabilities is the newest one.
+const SECRET_PERIOD: Duration = Duration::from_secs(600);
 /// How long the servers have to confirm that they do not accept a removed key any more. It is longer than a lease: a
 /// storage node that has not confirmed by then does not serve.
 const CONFIRM_PERIOD: Duration = Duration::from_secs(5);
@@ -49,6 +53,7 @@ impl Manager {
             (access.version > request.known).then(|| PrincipalList {
                 version: access.version,
                 principals: access.principals.clone(),
+                grants: access.grants.clone(),
             })
         })
         .await
@@ -67,6 +72,7 @@ impl Manager {
             role,
             node,
             invited,
+            grant,
         } = request;
         let node = self.lead(|memory, cluster, now| {
             if invited {
@@ -84,12 +90,17 @@ impl Manager {
             node,
             invited,
         };
-        let action = Action::Admit {
-            key,
-            principal: principal.clone(),
+        let added = principal.clone();
+        let action = match grant {
+            Some(grant) => Action::AdmitLimited {
+                key,
+                principal,
+                grant,
+            },
+            None => Action::Admit { key, principal },
         };
         match self.act(action, asked, deadline).await? {
-            Acted::Admitted => Ok(principal),
+            Acted::Admitted => Ok(added),
             other => Err(operate::unexpected(&other)),
         }
     }
@@ -126,6 +137,7 @@ impl Manager {
         let Some(Identified {
             key: invitation,
             principal,
+            ..
         }) = client
         else {
             let message = "this cluster is open; start the process without --join";
@@ -160,7 +172,41 @@ impl Manager {
         asked: Asked,
         deadline: Instant,
     ) -> Result<RemovePrincipalReply, Status> {
-        let version = match self.act(Action::Expel { name }, asked, deadline).await? {
+        self.withdraw(Action::Expel { name }, asked, deadline).await
+    }
+
+    /// Replaces the grant of a client. Returns when no server uses the old one any more, or after `CONFIRM_PERIOD`.
+    pub(crate) async fn set_grant(
+        &self,
+        (name, grant): (String, Option<Grant>),
+        asked: Asked,
+        deadline: Instant,
+    ) -> Result<RemovePrincipalReply, Status> {
+        let action = Action::SetGrant { name, grant };
+        self.withdraw(action, asked, deadline).await
+    }
+
+    /// The secret for capabilities. It is new in each term, and after each `SECRET_PERIOD` (protocol AU13).
+    pub(crate) fn secret(&self) -> Result<Secret, Status> {
+        self.lead(|memory, _, now| match &memory.secret {
+            Some((secret, made)) if now < *made + SECRET_PERIOD => Ok(secret.clone()),
+            _ => {
+                let failed = |error: KeyError| Status::new(StatusCode::Internal, error.to_string());
+                let secret = new_secret().map_err(failed)?;
+                memory.secret = Some((secret.clone(), now));
+                Ok(secret)
+            }
+        })?
+    }
+
+    /// Carries out an action that takes rights away, and waits until the servers have confirmed it.
+    async fn withdraw(
+        &self,
+        action: Action,
+        asked: Asked,
+        deadline: Instant,
+    ) -> Result<RemovePrincipalReply, Status> {
+        let version = match self.act(action, asked, deadline).await? {
             Acted::Expelled(version) => version,
             other => return Err(operate::unexpected(&other)),
         };
@@ -172,6 +218,9 @@ impl Manager {
                 rest.filter(|node| may_accept(memory, cluster, *node, version))
                     .collect::<Vec<_>>()
             })?;
+            if self.env.makes_mistake("skip-confirmation") {
+                return Ok(RemovePrincipalReply::default());
+            }
             if unconfirmed.is_empty() || self.env.now() >= until {
                 return Ok(RemovePrincipalReply { unconfirmed });
             }
@@ -220,7 +269,7 @@ pub(crate) fn check_sender(
     client: Option<&Identified>,
     heartbeat: &Heartbeat,
 ) -> Result<(), Status> {
-    let Some(Identified { key, principal }) = client else {
+    let Some(Identified { key, principal, .. }) = client else {
         return Ok(());
     };
     let Principal {

@@ -5,7 +5,7 @@
 
 use types::{
     chain::Chain,
-    id::TargetId,
+    id::{ChainId, TargetId},
     routing::RoutingInfo,
     status::{Detail, Status, StatusCode},
     target::{LocalState, PublicState},
@@ -47,6 +47,8 @@ pub(crate) enum Refusal {
     },
     #[error("target {from} does not come directly before target {target}")]
     NotPredecessor { from: TargetId, target: TargetId },
+    #[error("the sender has no target in chain {chain} that may send this request")]
+    OtherSender { chain: ChainId },
 }
 
 impl Refusal {
@@ -60,6 +62,7 @@ impl Refusal {
             Self::NotHead { .. }
             | Self::NotServing { .. }
             | Self::NotSyncing { .. }
+            | Self::OtherSender { .. }
             | Self::NotPredecessor { .. } => StatusCode::WrongRole,
         };
         Status::new(code, self.to_string())

@@ -300,6 +300,7 @@ mod tests {
             checksum: Checksum::default(),
             tag,
             guard: Guard::None,
+            capability: None,
         }
     }
 

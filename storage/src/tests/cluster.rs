@@ -449,6 +449,7 @@ impl Cluster {
             client: ClientId(42),
             request: RequestId(1),
             identity: Identity::root(),
+            grant: None,
         }
     }
 
@@ -514,6 +515,7 @@ impl Cluster {
             checksum: Checksum::default(),
             tag,
             guard: Guard::None,
+            capability: None,
         }
     }
 
@@ -566,6 +568,7 @@ impl Cluster {
             length: CHUNK_SIZE,
             destination: BulkIndex(0),
             destination_offset: 0,
+            capability: None,
         }
     }
 

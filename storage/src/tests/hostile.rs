@@ -67,6 +67,7 @@ fn item(update: Update, index: u32, seq: u64) -> UpdateItem {
             ..foreign_tag()
         },
         guard: Guard::None,
+        capability: None,
     }
 }
 
@@ -99,6 +100,7 @@ fn client_cases(target: u64, version: ChainVersion) -> Vec<Case> {
         length: 4096,
         destination: BulkIndex(0),
         destination_offset: 0,
+        capability: None,
     };
     let reads = ReadRequest {
         reads: vec![read; 2],
@@ -123,6 +125,7 @@ fn client_cases(target: u64, version: ChainVersion) -> Vec<Case> {
         chain_version: version,
         target: TargetId(target),
         inode: chunk(0).inode,
+        capability: None,
     }));
     cases.push(Case::of::<QueryChunks>(QueryChunksRequest {
         chain: CHAIN,
@@ -130,6 +133,7 @@ fn client_cases(target: u64, version: ChainVersion) -> Vec<Case> {
         inode: FILE,
         from_index: 0,
         limit: 10,
+        capability: None,
     }));
     let files = ListFilesRequest {
         chain: CHAIN,

@@ -121,6 +121,7 @@ async fn what_the_head_does_not_have_is_shown_by_nobody() {
             chain_version: cluster.version(),
             target: TargetId(id),
             inode: chunk(0).inode,
+            capability: None,
         };
         let last = cluster.ask::<QueryLastChunk>(id, &last).await;
         assert_eq!(last.unwrap_err().code, StatusCode::VersionGone);

@@ -162,6 +162,7 @@ async fn a_files_chunks_are_listed_in_pages() {
         chain_version: cluster.version(),
         target: types::id::TargetId(2),
         inode: InodeId(7),
+        capability: None,
     };
     let last = cluster.ask::<QueryLastChunk>(2, &ask).await.unwrap();
     assert_eq!(last.unwrap().index, 9);
@@ -173,6 +174,7 @@ async fn a_files_chunks_are_listed_in_pages() {
             inode: InodeId(7),
             from_index,
             limit: 5,
+            capability: None,
         };
         let page = cluster.ask::<QueryChunks>(1, &request).await.unwrap();
         let refused = cluster.ask::<QueryChunks>(2, &request).await;

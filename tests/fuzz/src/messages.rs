@@ -53,6 +53,7 @@ messages! {
     meta::Mkdir, meta::Symlink, meta::Link, meta::Unlink, meta::Rmdir, meta::Rename, meta::ReadDir,
     meta::StatFs, meta::GetXattr, meta::ListXattrs, meta::SetXattr, meta::RemoveXattr, meta::MakeNode,
     meta::SetLock, meta::GetLock, meta::AwaitLock, meta::Run, meta::Poll, meta::GiveBack, meta::CloseAll,
+    meta::GetCapability, manager::AddPrincipal, manager::SetGrant,
     meta::AddDataSet, meta::ListDataSets, meta::ImportObjects, meta::ChangeDataSet, meta::PruneDataSet,
     meta::CountUse, meta::ListObjects, meta::BindUpload, meta::ListUploads,
     meta::NoteUpload, meta::ListUploaded, meta::GetWriters, mover::Fetch,

@@ -218,6 +218,7 @@ mod tests {
             length: 4096,
             destination: BulkIndex(0),
             destination_offset: 0,
+            capability: None,
         };
         ReadRequest {
             reads: vec![item; 2],

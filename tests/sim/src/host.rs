@@ -110,7 +110,10 @@ impl Host {
     pub(crate) async fn start(&mut self) -> Result<(), String> {
         self.starts += 1;
         let name = format!("storage-{}-{}", self.id, self.starts);
-        let (env, endpoint) = (&self.context.env, self.context.endpoint(&name));
+        let endpoint = self
+            .context
+            .endpoint_of(&format!("storage-{}", self.id), &name);
+        let env = &self.context.env;
         let buffers = endpoint.buffers().clone();
         let config = EngineConfig {
             preallocate_bytes: 1 << 20,

@@ -25,6 +25,8 @@ pub mod scenario;
 mod context;
 mod faults;
 mod host;
+mod intruder;
+mod keys;
 mod linearize;
 mod manager;
 mod metadata;

@@ -61,6 +61,7 @@ impl Manager {
                 members
             },
             data: self.data.clone(),
+            access: self.context.first_list.clone().unwrap_or_default(),
             bootstrap: std::mem::take(&mut self.bootstraps),
             ..MgmtdConfig::default()
         };

@@ -10,9 +10,7 @@ use kv::{faulty::FaultyKv, mem::MemKv};
 use meta::{KvKind, MetaConfig, Running};
 use net::Gone;
 
-use crate::context::Context;
-
-const FIRST_NODE_ID: u32 = 101;
+use crate::{context::Context, keys::FIRST_META_ID};
 
 pub(crate) struct Metadata {
     context: Context,
@@ -65,7 +63,7 @@ impl Metadata {
         let name = format!("meta-{}-{}", self.number, self.starts);
         let env = &self.context.env;
         let config = MetaConfig {
-            node_id: FIRST_NODE_ID + self.number,
+            node_id: FIRST_META_ID + self.number,
             listen: format!("mem://{name}"),
             mgmtd: self.context.managers.clone(),
             data: self.data.clone(),
@@ -77,7 +75,10 @@ impl Metadata {
             },
             ..MetaConfig::default()
         };
-        let (shutdown, endpoint) = (Shutdown::new(), self.context.endpoint(&name));
+        let endpoint = self
+            .context
+            .endpoint_of(&format!("meta-{}", self.number), &name);
+        let shutdown = Shutdown::new();
         let store = FaultyKv::new(env, self.store.clone(), 0);
         let served = meta::serve_on(
             config,

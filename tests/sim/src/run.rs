@@ -44,6 +44,8 @@ const MAPS_MAX: u32 = 2000;
 /// - `return-early`: a client gives a write lease, or the right to manage locks, back before others can see what it has written (LE9, LE10).
 /// - `forget-terms`: a new metadata server does not wait for the terms of its predecessor (LE7).
 /// - `unlock-early`: a client releases a lock before others can see what it has written (N9).
+/// - `skip-capability`: a storage node serves reads without checking their capabilities (AU14).
+/// - `skip-confirmation`: the removal of a key returns before the servers have confirmed it (AU4).
 ///
 /// The crash tests of the engine use one more, `reuse-early` (E5).
 pub const MISTAKES: [&str; 5] = [
@@ -55,11 +57,13 @@ pub const MISTAKES: [&str; 5] = [
 ];
 
 /// The same for clients that use files.
-pub const FILE_MISTAKES: [&str; 4] = [
+pub const FILE_MISTAKES: [&str; 6] = [
     "skip-recall",
     "return-early",
     "forget-terms",
     "unlock-early",
+    "skip-capability",
+    "skip-confirmation",
 ];
 
 /// The result of a run.
@@ -186,7 +190,14 @@ async fn live(world: &mut World, faults: &mut Faults) -> Result<(), String> {
     let clients: Vec<Task<()>> = clients
         .map(|client| client.start(share.max(1), stop.signal()))
         .collect();
+    let intruder = world.intruder.clone().map(|intruder| {
+        let attacks = async move { intruder.run().await };
+        world.context.env.spawn("sim-intruder", attacks)
+    });
     faults.run(world).await?;
+    if let Some(intruder) = intruder {
+        intruder.abort();
+    }
     faults.heal(world).await?;
     world.wait_until_recovered().await?;
     stop.trigger();

@@ -51,6 +51,8 @@ pub struct Scenario {
     /// `close` may return before other clients see the data. This is only right while no client and no chain is away for long (protocol
     /// LE10), so there are only short faults then.
     pub closes_early: bool,
+    /// All processes have keys. Clients of files have grants, and there is an attacker.
+    pub protected: bool,
 }
 
 impl Scenario {
@@ -93,6 +95,7 @@ impl Scenario {
             load,
             metadata_servers: 1,
             closes_early: false,
+            protected: env.random_below(2) == 0,
         }
         .with_files(env)
     }

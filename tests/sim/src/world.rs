@@ -1,6 +1,6 @@
 //! The cluster of one run: managers, storage nodes, clients, and the network between them.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use common::{
     env::{Env, Instant},
@@ -20,6 +20,8 @@ use types::{
 use crate::{
     context::Context,
     host::Host,
+    intruder::Intruder,
+    keys::OPERATOR,
     load::{Placement, SimClient, TABLE, view_of},
     manager::{self, Manager},
     metadata::Metadata,
@@ -41,6 +43,8 @@ pub(crate) struct World {
     pub(crate) clients: Vec<SimClient>,
     /// Empty unless clients use files.
     pub(crate) metadata: Vec<Metadata>,
+    /// Only in a protected cluster with files.
+    pub(crate) intruder: Option<Arc<Intruder>>,
     /// The cluster as an operator sees it.
     pub(crate) routing: RoutingCache,
     mgmtd: MgmtdClient,
@@ -55,9 +59,9 @@ impl World {
     /// # Errors
     /// What did not start.
     pub(crate) async fn start(env: &Env, scenario: Scenario) -> Result<Self, String> {
-        let context = Context::new(env, manager::addresses(scenario.managers));
+        let context = Context::new(env, manager::addresses(scenario.managers), &scenario);
         let dir = memory_dir().map_err(|error| format!("no directory for managers: {error}"))?;
-        let (mgmtd, routing) = view_of(&context, context.endpoint("operator"));
+        let (mgmtd, routing) = view_of(&context, context.endpoint(OPERATOR));
         let shutdown = Shutdown::new();
         drop(routing.start(shutdown.signal()));
         let managers = (0..scenario.managers).map(|index| {
@@ -74,6 +78,7 @@ impl World {
             hosts: hosts.collect(),
             clients: Vec::new(),
             metadata: Vec::new(),
+            intruder: None,
             context,
             scenario,
             routing,
@@ -95,12 +100,7 @@ impl World {
             first_inode: FIRST_INODE,
         };
         if world.scenario.load == Load::Files {
-            let count = world.scenario.metadata_servers;
-            world.metadata = Metadata::several(&world.context, count, world._dir.path());
-            for metadata in &mut world.metadata {
-                metadata.start().await?;
-            }
-            world.wait_until_recovered().await?;
+            world.start_metadata().await?;
         }
         for number in 1..=world.scenario.clients {
             let client = match world.scenario.load {
@@ -116,6 +116,22 @@ impl World {
         }
         world.wait_until_recovered().await?;
         Ok(world)
+    }
+
+    async fn start_metadata(&mut self) -> Result<(), String> {
+        let count = self.scenario.metadata_servers;
+        self.metadata = Metadata::several(&self.context, count, self._dir.path());
+        for metadata in &mut self.metadata {
+            metadata.start().await?;
+        }
+        self.wait_until_recovered().await?;
+        if self.scenario.protected {
+            let prepared = Intruder::prepare(&self.context, self.scenario.clients).await;
+            let intruder =
+                prepared.map_err(|status| format!("the operator made no grants: {status}"))?;
+            self.intruder = Some(Arc::new(intruder));
+        }
+        Ok(())
     }
 
     async fn make_chains(&self) -> Result<ChainTableVersion, String> {

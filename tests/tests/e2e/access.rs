@@ -15,7 +15,7 @@ use serde_json::Value;
 use tests::{binary, cluster::Cluster, run, second_mount::SecondMount, wait};
 use types::{
     access::Role,
-    id::{ClientId, RequestId},
+    id::RequestId,
     rpc::{self, Caller, Method, Service},
     status::StatusCode,
     user::Identity,
@@ -222,9 +222,10 @@ async fn call(
         body: Vec::new(),
     };
     let caller = Caller {
-        client: ClientId(1),
+        client: endpoint.new_client_id(),
         request: RequestId(number),
         identity: Identity::root(),
+        grant: None,
     };
     let deadline = env.now() + LIMIT;
     let answer = endpoint.call_encoded(server, &caller, &request, Bulk::default(), deadline);
@@ -252,6 +253,8 @@ fn a_removed_client_is_refused_everywhere_and_others_notice_nothing() {
     with_file(&file, &["mount", &dir, "--log-file", &log]).expect_ok("mount");
     let theirs = PathBuf::from(&dir);
     let _detached = Detached(dir);
+    let change = ["admin", "access", "change", "gpu-7", "--keep-root"];
+    cluster.command(&change).expect_ok("access change");
     let other = SecondMount::new(&cluster);
     let shared = fs::File::create(theirs.join("shared")).expect("a file can be made");
     shared

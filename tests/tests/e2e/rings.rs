@@ -398,3 +398,36 @@ fn memory_can_be_registered_with_a_link(program: &Program, mount: &Path) {
         assert!(File::create(mount.join(path)).is_err(), "{path}");
     }
 }
+
+/// Protocol AU11.
+#[test]
+fn rings_work_with_the_grant_of_their_mount() {
+    let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);
+    let tree = cluster.command(&["admin", "tree", "create", "/team"]);
+    tree.expect_ok("tree create");
+    let everyone = std::os::unix::fs::PermissionsExt::from_mode(0o777);
+    fs::set_permissions(cluster.mount().join("team"), everyone).expect("root may");
+    let mount = SecondMount::invited(&cluster, "gpu-7", &["--tree", "/team"], &[]);
+    let program = Program::new(mount.path());
+    let open = File::create_new(mount.path().join("a")).expect("a file can be made");
+    let file = program.register(&open);
+    assert_eq!(program.write(&file, 0, b"first"), 5);
+    open.sync_all().expect("it can be synced");
+    let change = [
+        "admin",
+        "access",
+        "change",
+        "gpu-7",
+        "--tree",
+        "/team",
+        "--read-only",
+    ];
+    cluster.command(&change).expect_ok("access change");
+    assert_eq!(program.read(&file, 0, 9), Ok(b"first".to_vec()));
+    let written = program.write(&file, 0, b"later");
+    assert!(written < 0 || open.sync_all().is_err());
+    assert_eq!(
+        fs::read(cluster.mount().join("team/a")).ok(),
+        Some(b"first".to_vec())
+    );
+}

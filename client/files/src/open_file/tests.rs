@@ -35,6 +35,7 @@ fn inode(length: u64, version: u64) -> Inode {
             holes: 0,
             written_by: WrittenBy::default(),
         },
+        tree: None,
     }
 }
 

@@ -61,7 +61,7 @@ impl<'a> Border<'a> {
         if self.lock.is_some() || !needs_lock(end, length, self.file.layout.chunk_size) {
             return Ok(());
         }
-        let (files, root, holder) = (self.files, Identity::root(), self.holder());
+        let (files, own, holder) = (self.files, Identity::of_client(), self.holder());
         let turn = self.file.border.clone().lock_owned().await;
         // A previous process may have left the lock. Then this append takes it over, unless its release has begun.
         let mut left = files.shared.locks.take_ending(holder);
@@ -73,7 +73,7 @@ impl<'a> Border<'a> {
         self.lock = Some((turn, kept));
         let until = files.env().now() + LOCK_LIMIT;
         loop {
-            let locked = files.change_lock(&root, holder, LockChange::Lock(LOCK));
+            let locked = files.change_lock(&own, holder, LockChange::Lock(LOCK));
             match locked.await {
                 Err(status) if status.code == StatusCode::Locked => {}
                 locked => return locked,
@@ -86,7 +86,7 @@ impl<'a> Border<'a> {
                 owner: OWNER,
                 lock: LOCK,
             };
-            let free = files.ask_owner::<AwaitLock>(&root, self.file.inode, &request);
+            let free = files.ask_owner::<AwaitLock>(&own, self.file.inode, &request);
             if let Ok(Err(_)) = files.env().timeout_at(until, free).await {
                 files.env().sleep(PAUSE).await;
             }

@@ -132,10 +132,10 @@ impl FileSystem {
             read: false,
             session: Some(session),
         };
-        self.ask::<Open>(&Identity::root(), &request).await?;
+        self.ask::<Open>(&Identity::of_client(), &request).await?;
         let kept = self.keep_session(inode, session);
         if let Err(kept) = self.shared.files.hold(inode, kept) {
-            self.end_kept_later(&Identity::root(), inode, kept);
+            self.end_kept_later(&Identity::of_client(), inode, kept);
         }
         Ok(())
     }

@@ -238,7 +238,7 @@ impl FileSystem {
         max: usize,
     ) -> BoxFuture<'a, Result<Option<Names>, Status>> {
         Box::pin(async move {
-            let root = Identity::root();
+            let own = Identity::of_client();
             let (mut names, mut first): (Vec<(Vec<u8>, InodeId)>, _) = (Vec::new(), None);
             while names.len() <= max {
                 let request = ReadDirRequest {
@@ -251,7 +251,7 @@ impl FileSystem {
                     attributes: false,
                 };
                 let answers = self.leases().asks();
-                let asked = self.ask::<ReadDir>(&root, &request);
+                let asked = self.ask::<ReadDir>(&own, &request);
                 let reply = Self::noting(&answers, asked).await?;
                 let since = answers.begun();
                 if self.leases().left(&Fact::Names(directory), since).is_zero() {
@@ -285,8 +285,8 @@ impl FileSystem {
                 limit: max,
                 attributes: true,
             };
-            let (root, answers) = (Identity::root(), self.leases().asks());
-            let asked = self.ask::<ReadDir>(&root, &request);
+            let (own, answers) = (Identity::of_client(), self.leases().asks());
+            let asked = self.ask::<ReadDir>(&own, &request);
             let reply = Self::noting(&answers, asked).await?;
             let listed = reply.entries.into_iter();
             let named = listed.filter_map(|entry| Some((entry.name, entry.inode?)));

@@ -506,7 +506,9 @@ impl FileSystem {
                 files.until_visible(&file).await;
             }
             let request = GiveBackRequest { inode, session };
-            let given = files.ask::<GiveBack>(&Identity::root(), &request).await;
+            let given = files
+                .ask::<GiveBack>(&Identity::of_client(), &request)
+                .await;
             if let Err(status) = given {
                 // The server does not wait longer than for the end of the term.
                 tracing::debug!(%inode, %status, "a write lease was not given back");

@@ -419,7 +419,7 @@ impl FileSystem {
         }
         let files = self.clone();
         let work = async move {
-            match files.change_lock(&Identity::root(), holder, ALL).await {
+            match files.change_lock(&Identity::of_client(), holder, ALL).await {
                 Ok(()) => files.shared.locks.ended(holder),
                 Err(_) => files.release_locks_later(vec![holder]),
             }
@@ -474,7 +474,10 @@ impl FileSystem {
     /// Repeated until it succeeds, because other clients wait for a lock that is not released until this client ends.
     pub(crate) async fn release(&self, holder: Holder, change: LockChange) {
         for _ in 0..RELEASES_MAX {
-            let Err(status) = self.change_lock(&Identity::root(), holder, change).await else {
+            let Err(status) = self
+                .change_lock(&Identity::of_client(), holder, change)
+                .await
+            else {
                 break;
             };
             tracing::warn!(inode = %holder.0, %status, "cannot release a lock yet");

@@ -2,7 +2,7 @@
 
 use futures::future::BoxFuture;
 use types::{
-    id::{InodeId, ROOT_INODE},
+    id::InodeId,
     inode::{FileKind, Inode, InodeData},
     status::{Status, StatusCode},
     user::Identity,
@@ -49,7 +49,7 @@ impl FileSystem {
         last: LastName,
     ) -> BoxFuture<'a, Result<Location, Status>> {
         Box::pin(async move {
-            let (mut directory, mut links) = (ROOT_INODE, 0);
+            let (mut directory, mut links) = (self.top(), 0);
             // The next one is at the end.
             let mut left = names(path);
             while let Some(name) = left.pop() {
@@ -97,6 +97,7 @@ impl FileSystem {
     /// The directory above a directory.
     async fn parent(&self, identity: &Identity, directory: InodeId) -> Result<InodeId, Status> {
         match self.stat(identity, directory).await?.data {
+            _ if directory == self.top() => Ok(directory),
             InodeData::Directory { parent, .. } => Ok(parent),
             _ => Err(not_directory(directory)),
         }

@@ -103,6 +103,7 @@ fn directory() -> Inode {
             parent: ROOT_INODE,
             layout: None,
         },
+        tree: None,
     }
 }
 
@@ -136,6 +137,7 @@ impl World {
                 holes: 0,
                 written_by: WrittenBy::default(),
             },
+            tree: None,
         }
     }
 

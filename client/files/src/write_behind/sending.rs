@@ -208,7 +208,7 @@ impl FileSystem {
         file: &Arc<OpenFile>,
         batch: &Batch,
     ) -> Result<(), Status> {
-        let identity = Identity::root();
+        let identity = Identity::of_client();
         let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
         for ((expected, bytes), record) in batch.runs.iter().zip(&batch.records) {
             // A predecessor of this process may have sent a part.

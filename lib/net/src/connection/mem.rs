@@ -4,6 +4,8 @@
 //! A pull returns the caller's buffer itself. A push copies into the destination. Destinations lie in a slot that the
 //! caller empties when it stops waiting, so a late push finds nothing to write to. Every request and every reply passes
 //! `MemConnection::travel`, which decides whether it is delayed, lost or doubled (`faults`).
+//!
+//! There is no TLS. A protected server is told the key of the caller, and looks it up for each request.
 
 mod faults;
 
@@ -19,7 +21,10 @@ use common::{
     trace::TraceId,
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
-use types::status::{Status, StatusCode};
+use types::{
+    access::PublicKey,
+    status::{Status, StatusCode},
+};
 
 use self::faults::{Cut, Fate, Faults, Leg};
 pub use self::faults::{Gone, LinkFaults};
@@ -30,6 +35,7 @@ use crate::{
         ServeError, Server, check_reply, unreachable,
     },
     frame::FrameError,
+    protection::{Identified, Protection},
     transport::PushPermit,
 };
 
@@ -60,6 +66,7 @@ struct Listener {
     /// `None` once the server has ended. Callers may keep connections to it, and these must not keep the server's state
     /// alive.
     accept: Mutex<Option<Accept>>,
+    protection: Option<Protection>,
     outstanding: Arc<Semaphore>,
     /// Triggered when the server takes no new calls.
     stopping: Shutdown,
@@ -67,6 +74,21 @@ struct Listener {
 }
 
 impl Listener {
+    /// Who has this key, if this server is protected.
+    fn identify(&self, key: Option<PublicKey>) -> Result<Option<Arc<Identified>>, Status> {
+        let Some(protection) = &self.protection else {
+            return Ok(None);
+        };
+        let refusal = match key.and_then(|key| protection.identify_key(key)) {
+            Some(identified) => return Ok(Some(Arc::new(identified))),
+            None if protection.has_list() => {
+                Status::new(StatusCode::NotListed, "the key is not on the list")
+            }
+            None => unreachable("the server has no list of keys yet"),
+        };
+        Err(refusal.refused())
+    }
+
     /// Drops the server's state. That may run other code, so the lock is not held meanwhile.
     fn release(&self) {
         let accept = self.accept.lock().take();
@@ -147,6 +169,7 @@ impl MemNetwork {
         env: &Env,
         config: &Arc<NetConfig>,
         name: &str,
+        key: Option<PublicKey>,
     ) -> Result<Arc<dyn Connection>, Status> {
         let Some(listener) = self.shared.names.lock().get(name).cloned() else {
             return Err(unreachable(format!("no server listens at mem://{name}")));
@@ -156,6 +179,7 @@ impl MemNetwork {
             config: config.clone(),
             network: self.clone(),
             name: name.to_owned(),
+            key,
             stopping: listener.stopping.signal(),
             closed: listener.closed.signal(),
             listener,
@@ -167,11 +191,14 @@ impl MemNetwork {
         env: &Env,
         config: &NetConfig,
         name: &str,
-        accept: Accept,
+        (accept, protection): (Accept, Option<Protection>),
         mut shutdown: ShutdownSignal,
     ) -> Result<Server, ServeError> {
         let address = format!("mem://{name}");
+        let with_key = protection.as_ref().map(|own| own.address(&address));
+        let address = with_key.unwrap_or(address);
         let listener = Arc::new(Listener {
+            protection,
             env: env.clone(),
             accept: Mutex::new(Some(accept)),
             outstanding: Arc::new(Semaphore::new(config.outstanding_max as usize)),
@@ -230,6 +257,8 @@ struct MemConnection {
     /// The network with the name of the calling host.
     network: MemNetwork,
     name: String,
+    /// The key of the caller.
+    key: Option<PublicKey>,
     listener: Arc<Listener>,
     stopping: ShutdownSignal,
     closed: ShutdownSignal,
@@ -389,7 +418,7 @@ impl MemConnection {
             arrived: now,
             admitted: now,
             peer: "mem".into(),
-            identified: None,
+            identified: self.listener.identify(self.key)?,
             body: message.body.clone(),
             bulk: Box::new(MemBulk {
                 sources: message.sources.clone(),

@@ -17,12 +17,15 @@ use common::{
 use futures::FutureExt;
 use types::{
     access::{Principal, Roles},
+    capability::{Capability, Right},
     codec,
+    id::{ClientId, InodeId},
     rpc::{BulkIndex, Caller, Rpc, Service},
     status::{Status, StatusCode},
 };
 
 use crate::{
+    capabilities::Limited,
     connection::{Accept, Arrived, BulkAccess},
     metrics,
     protection::Identified,
@@ -83,6 +86,34 @@ impl fmt::Debug for Incoming {
 }
 
 impl Incoming {
+    /// The limits of the client, if it has a grant.
+    pub fn limited(&self) -> Option<&Limited> {
+        self.identified.as_ref()?.limited.as_ref()
+    }
+
+    /// Checks that the client has a right to the chunks of a file. Only a client with a grant has to show a capability.
+    ///
+    /// # Errors
+    /// `NoCapability`
+    pub fn check_capability(
+        &self,
+        shown: Option<&Capability>,
+        inode: InodeId,
+        right: Right,
+    ) -> Result<(), Status> {
+        let limited = self.limited();
+        limited.map_or(Ok(()), |limited| limited.check(shown, inode, right))
+    }
+
+    /// Checks that the sender may use the id of a client.
+    ///
+    /// # Errors
+    /// `Unauthorized`
+    pub fn check_client(&self, client: ClientId) -> Result<(), Status> {
+        let sender = self.identified.as_ref();
+        sender.map_or(Ok(()), |sender| sender.check_client(client))
+    }
+
     /// Bytes of a source; `None` when the request has no such source.
     pub fn source_length(&self, source: BulkIndex) -> Option<usize> {
         self.bulk.source_length(usize::from(source.0))
@@ -289,6 +320,9 @@ async fn answer(
         let allowed = known.and_then(|service| handler.callers(service, arrived.method));
         let checked = check_caller(arrived.identified.as_deref(), allowed, name);
         let prepared = checked.and_then(|()| prepare(known, &arrived.body, arrived.method_version));
+        let prepared = prepared.and_then(|(service, caller, body)| {
+            Ok((service, limit(arrived.identified.as_deref(), caller)?, body))
+        });
         match prepared {
             Err(status) => Err(status),
             Ok((service, caller, body)) => {
@@ -346,6 +380,21 @@ fn check_caller(
         ),
     };
     Err(Status::new(StatusCode::Unauthorized, message).refused())
+}
+
+/// Applies the grant of a client to what it says about itself (protocol AU8, AU9).
+fn limit(client: Option<&Identified>, caller: Caller) -> Result<Caller, Status> {
+    let Some((client, limited)) =
+        client.and_then(|client| Some((client, client.limited.as_ref()?)))
+    else {
+        return Ok(caller);
+    };
+    client.check_client(caller.client)?;
+    Ok(Caller {
+        identity: limited.grant.apply(caller.identity),
+        grant: Some(limited.grant.clone()),
+        ..caller
+    })
 }
 
 /// Checks and decodes what every request has, whatever its method.

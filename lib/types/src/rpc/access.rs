@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     access::{Principal, PublicKey, Role},
+    grant::Grant,
     id::NodeId,
     version::RoutingVersion,
 };
@@ -27,6 +28,8 @@ pub struct PrincipalList {
     pub version: RoutingVersion,
     /// The processes and people by their keys.
     pub principals: BTreeMap<PublicKey, Principal>,
+    /// The grants of clients by their names.
+    pub grants: BTreeMap<String, Grant>,
 }
 
 /// Adds a process or person to the list.
@@ -42,11 +45,13 @@ pub struct AddPrincipalRequest {
     pub node: Option<NodeId>,
     /// Whether the key is that of an invitation.
     pub invited: bool,
+    /// The limits of a client.
+    pub grant: Option<Grant>,
 }
 
-/// The result of removing an entry.
+/// The result of removing an entry, or of changing its grant.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RemovePrincipalReply {
-    /// The servers that have not confirmed the removal in time. They accept the key until they reach a manager again.
+    /// The servers that have not confirmed the change in time. They accept the key as before until they reach a manager again.
     pub unconfirmed: Vec<NodeId>,
 }

@@ -12,6 +12,7 @@ pub use self::data_sets::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    capability::Capability,
     data_set::{DataSet, DataSetUse},
     dentry::Dentry,
     id::{ChainId, ChainTableId, InodeId, LockOwner, SessionId},
@@ -99,6 +100,8 @@ methods! { Meta:
     NoteBackup = 35, "meta.note_backup", u64 => (), by ADMINS;
     /// The time of the newest complete backup.
     LastBackup = 36, "meta.last_backup", () => Option<u64>, by VIEWERS;
+    /// Makes an empty directory the top of a tree (protocol AU21).
+    CreateTree = 37, "meta.create_tree", InodeRequest => Inode, by ADMINS;
     /// Renews what the client may know without asking, and waits for a moment for notices of changes (protocol LE3).
     Poll = 40, "meta.poll", PollRequest => PollReply, by CLIENTS;
     /// Gives back a write lease: the server knows of everything that the client has written to the file (protocol LE10).
@@ -106,6 +109,8 @@ methods! { Meta:
     /// Ends write sessions of several files, each as `Close` does. `None` if nothing was changed, because one of them needs a request of its
     /// own.
     CloseAll = 42, "meta.close_all", Vec<CloseRequest> => Option<Vec<Inode>>, by CLIENTS;
+    /// A capability with all rights that the caller's grant has to the chunks of a file (protocol AU12). `None` if the caller has no grant.
+    GetCapability = 43, "meta.get_capability", InodeRequest => Option<Capability>, by CLIENTS;
     /// Binds a new directory to a bucket, or changes the options of a data set that exists (protocol DS1). This and the following
     /// methods are only for the superuser.
     AddDataSet = 50, "meta.add_data_set", AddDataSetRequest => DataSet, by ADMINS;

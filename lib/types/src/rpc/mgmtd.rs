@@ -4,6 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     access::{Principal, PublicKey},
+    capability::Secret,
+    grant::Grant,
     id::{
         BootId, ChainId, ChainTableId, ClientId, ClusterId, DiskId, DiskIndex, NamespaceId, NodeId,
         TargetId,
@@ -32,8 +34,8 @@ methods! { Mgmtd:
     SendHeartbeat = 1, "mgmtd.heartbeat", Heartbeat => HeartbeatReply, by SERVERS;
     /// Returns what has changed since the caller's map: at once, or as soon as something changes (long polling).
     WatchRouting = 2, "mgmtd.watch_routing", WatchRoutingRequest => RoutingNews, by ALL;
-    /// Opens or renews a client's session.
-    ExtendClientSession = 3, "mgmtd.extend_client_session", ClientSession => (), by CLIENTS;
+    /// Opens or renews a client's session. Returns the grant of its key.
+    ExtendClientSession = 3, "mgmtd.extend_client_session", ClientSession => Option<Grant>, by CLIENTS;
     /// The clients whose sessions have not expired.
     ListClientSessions = 4, "mgmtd.list_client_sessions", () => Vec<ClientSession>, by META.and(VIEWERS);
     /// Creates chains on the live storage nodes, and appends a version with them to a chain table.
@@ -76,6 +78,8 @@ methods! { Mgmtd:
     RemovePrincipal = 23, "mgmtd.remove_principal", String => RemovePrincipalReply, by ADMINS;
     /// Replaces the key of an invitation, with which the caller has connected, by the caller's own key.
     Join = 24, "mgmtd.join", PublicKey => Principal, by INVITED;
+    /// Replaces the grant of the client with this name. Returns when no server uses the old one any more.
+    SetGrant = 25, "mgmtd.set_grant", (String, Option<Grant>) => RemovePrincipalReply, by ADMINS;
 }
 
 /// The heartbeat of a node, sent every 500 ms (protocol M3).
@@ -174,6 +178,8 @@ pub struct HeartbeatReply {
     /// Targets of the node that should go out of service for a short time, because an operator wants it or their
     /// predecessor cannot reach them.
     pub step_down: Vec<StepDown>,
+    /// The newest secret for capabilities (protocol AU13). Only for servers that have shown a key.
+    pub secret: Option<Secret>,
 }
 
 /// Asks a node to take a target out of service and to report it Offline. Then no client reads from the target any more

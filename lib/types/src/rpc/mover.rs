@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    capability::Capability,
     checksum::Checksum,
     id::InodeId,
     rpc::{
@@ -30,6 +31,8 @@ pub struct FetchRequest {
     pub length: u32,
     /// The buffer for the bytes.
     pub destination: BulkIndex,
+    /// The capability for the file. Only a client with a grant needs one (protocol AU14).
+    pub capability: Option<Capability>,
 }
 
 /// All bytes have arrived.

@@ -4,6 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    capability::Capability,
     checksum::Checksum,
     chunk::{ChunkId, ChunkMeta, Update, UpdateTag},
     id::{ChainId, InodeId, TargetId},
@@ -77,6 +78,8 @@ pub struct UpdateItem {
     pub tag: UpdateTag,
     /// What must hold when the update runs.
     pub guard: Guard,
+    /// The capability for the file. Only a client with a grant needs one (protocol AU14).
+    pub capability: Option<Capability>,
 }
 
 /// What must hold when an update has the chunk lock. Otherwise it is refused.
@@ -222,6 +225,8 @@ pub struct ReadItem {
     pub destination: BulkIndex,
     /// See `destination`.
     pub destination_offset: u32,
+    /// The capability for the file. Only a client with a grant needs one (protocol AU14).
+    pub capability: Option<Capability>,
 }
 
 /// One result per range.
@@ -271,6 +276,8 @@ pub struct QueryLastChunkRequest {
     pub target: TargetId,
     /// The file.
     pub inode: InodeId,
+    /// The capability for the file. Only a client with a grant needs one (protocol AU14).
+    pub capability: Option<Capability>,
 }
 
 /// The highest chunk of a file on a chain.
@@ -302,6 +309,8 @@ pub struct QueryChunksRequest {
     pub from_index: u32,
     /// How many at most.
     pub limit: u32,
+    /// The capability for the file. Only a client with a grant needs one (protocol AU14).
+    pub capability: Option<Capability>,
 }
 
 /// A chunk of a file.

@@ -2,14 +2,12 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use client::{Client, ClientOptions, Listener};
+use client::{Client, Listener};
 use common::{env::Env, shutdown::Shutdown, sync::Mutex};
-use discovery::ClusterConfig;
 use files::{Access, CreateOptions, FileSystem, HandleId, NewMode, OnConflict, WHOLE_FILE};
 use futures::future::BoxFuture;
-use net::Transports;
 use types::{
-    id::{InodeId, LockOwner, ROOT_INODE, SessionId},
+    id::{InodeId, LockOwner, SessionId},
     lease::Fact,
     lock::{FileLock, LockMode},
     rpc::meta::{AttrChange, RenameMode},
@@ -26,7 +24,6 @@ use crate::{
 const OPERATIONS_MAX: usize = 16;
 /// The only program of each client.
 const OWNER: LockOwner = LockOwner(1);
-const CONNECT_LIMIT: Duration = Duration::from_secs(120);
 
 /// Whether a file stays open, and is locked for each operation.
 pub(crate) fn is_locked(file: u32) -> bool {
@@ -64,18 +61,8 @@ impl Mount {
         closes_early: bool,
     ) -> Result<(Self, Client), String> {
         let (env, name) = (&context.env, super::name(number));
-        let cluster = ClusterConfig {
-            mgmtd: context.managers.clone(),
-            ..ClusterConfig::default()
-        };
-        let options = ClientOptions {
-            description: name.clone(),
-            connect_limit: CONNECT_LIMIT,
-            transports: Transports::with_mem(context.network.at(&name)),
-            ..ClientOptions::default()
-        };
         let shutdown = Arc::new(Shutdown::new());
-        let connected = Client::connect(env, cluster, options, shutdown.signal()).await;
+        let connected = context.connect(&name, shutdown.signal()).await;
         let client = connected.map_err(|status| format!("{name} does not connect: {status}"))?;
         let files = FileSystem::new(client.clone(), OPERATIONS_MAX, None);
         files.start_reports();
@@ -119,7 +106,7 @@ impl Mount {
                     }
                     Action::Truncate { cells } => self.cut(&name, cells * CELL_BYTES).await,
                     Action::Remove => {
-                        let removed = self.files.unlink(&self.root, ROOT_INODE, &name).await;
+                        let removed = self.files.unlink(&self.root, self.files.top(), &name).await;
                         removed.map(|_| Vec::new())
                     }
                     Action::Read => self.read(&name).await,
@@ -205,7 +192,7 @@ impl Mount {
         };
         let created = self
             .files
-            .create(&self.root, ROOT_INODE, name, mode, options);
+            .create(&self.root, self.files.top(), name, mode, options);
         let created = created.await?;
         Ok((created.handle, created.inode.id))
     }
@@ -234,7 +221,7 @@ impl Mount {
         let new = format!("new-{}-{value}", self.number).into_bytes();
         let bytes = cell_bytes(value).repeat(CELLS);
         self.write(&new, first * CELL_BYTES, &bytes).await?;
-        let (from, to) = ((ROOT_INODE, &new[..]), (ROOT_INODE, name));
+        let (from, to) = ((self.files.top(), &new[..]), (self.files.top(), name));
         let renamed = self
             .files
             .rename(&self.root, from, to, RenameMode::Replace)
@@ -243,7 +230,10 @@ impl Mount {
     }
 
     async fn cut(&self, name: &[u8], length: usize) -> Result<Vec<u8>, Status> {
-        let found = self.files.lookup(&self.root, ROOT_INODE, name).await?;
+        let found = self
+            .files
+            .lookup(&self.root, self.files.top(), name)
+            .await?;
         self.cut_inode(found.id, length, None).await
     }
 
@@ -265,7 +255,10 @@ impl Mount {
     }
 
     async fn read(&self, name: &[u8]) -> Result<Vec<u8>, Status> {
-        let found = self.files.lookup(&self.root, ROOT_INODE, name).await?;
+        let found = self
+            .files
+            .lookup(&self.root, self.files.top(), name)
+            .await?;
         let opened = self.files.open(&self.root, found.id, Access::Read).await?;
         let read = self.read_open(opened.handle).await;
         self.close(opened.handle).await?;

@@ -253,7 +253,7 @@ impl FileSystem {
         }
         // Until the outcome is known: the server may have given the right to another client.
         let manager = (inode, MANAGER);
-        while let Err(status) = self.change_lock(&Identity::root(), manager, ALL).await {
+        while let Err(status) = self.change_lock(&Identity::of_client(), manager, ALL).await {
             if status.retry() == Retry::Never || self.check_connected().is_err() {
                 break;
             }
@@ -278,12 +278,12 @@ impl FileSystem {
                 reported?;
             }
         }
-        let root = Identity::root();
+        let own = Identity::of_client();
         for (holder, lock) in locks.all(inode) {
             let change = LockChange::Lock(lock);
             // Before the request, because the server may store the lock although no reply arrives.
             locks.stored(holder);
-            match self.change_lock(&root, holder, change).await {
+            match self.change_lock(&own, holder, change).await {
                 Ok(()) => {}
                 Err(status) if status.retry() != Retry::Never => return Err(status),
                 // The file was removed, or this client was cut off for so long that it has lost its locks.

@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     config::NetConfig,
-    protection::{Identified, Principals},
+    protection::{Identified, List},
     transport::{ClientMemory, rdma::Rdma},
 };
 
@@ -68,10 +68,10 @@ impl Peer {
 
     /// Whether the list still has the client as it was when the connection began. A process that has joined with an
     /// invitation keeps the connection, because the answer is sent over it.
-    pub(super) fn is_listed(&self, principals: &Principals) -> bool {
-        self.identified.as_ref().is_none_or(|client| {
-            client.principal.invited || principals.get(&client.key) == Some(&client.principal)
-        })
+    pub(super) fn is_listed(&self, list: &List) -> bool {
+        self.identified
+            .as_ref()
+            .is_none_or(|client| client.principal.invited || list.has(client))
     }
 
     /// Whether all its requests are answered.
@@ -173,14 +173,14 @@ impl Connections {
         }
     }
 
-    /// Closes the connections of clients that are not on the list any more, or have another role there.
-    pub(super) fn close_removed(&self, principals: &Principals) {
+    /// Closes the connections of clients that are not on the list any more, or have another role or grant there.
+    pub(super) fn close_removed(&self, list: &List) {
         let removed: Vec<u64> = {
             let entries = self.entries.lock();
             let peers = entries
                 .iter()
                 .filter_map(|(id, entry)| Some((id, entry.peer.as_ref()?)));
-            let removed = peers.filter(|(_, peer)| !peer.is_listed(principals));
+            let removed = peers.filter(|(_, peer)| !peer.is_listed(list));
             removed.map(|(id, _)| *id).collect()
         };
         for id in removed {

@@ -55,7 +55,7 @@ use crate::{
         Header, Kind,
     },
     metrics,
-    protection::Principals,
+    protection::List,
     transport::{MemoryError, Sources, shm::PeerMemories},
 };
 
@@ -171,7 +171,7 @@ async fn accept_until(
 }
 
 /// Waits for a new list of those who may connect.
-async fn next_list(list: &mut Option<watch::Receiver<Arc<Principals>>>) -> Arc<Principals> {
+async fn next_list(list: &mut Option<watch::Receiver<Arc<List>>>) -> Arc<List> {
     if let Some(list) = list
         && list.changed().await.is_ok()
     {

@@ -159,6 +159,7 @@ fn caller() -> Caller {
         client: ClientId(1),
         request: RequestId(1),
         identity: Identity::root(),
+        grant: None,
     }
 }
 

@@ -167,6 +167,7 @@ async fn calls_fail_while_the_link_is_down_and_then_use_rdma_again() {
         client: ClientId(1),
         request: RequestId(1),
         identity: Identity::root(),
+        grant: None,
     };
     let call = async |limit| {
         let source = client.buffers().allocate(BYTES).freeze();

@@ -1,0 +1,100 @@
+//! `penstock admin tree`: directories to which the keys of a team can be limited (protocol AU21).
+
+use anyhow::{Context as _, bail};
+use client::Client;
+use types::{
+    grant::Tree,
+    inode::Inode,
+    rpc::meta::{
+        AttrChange, CreateTree, InodeRequest, Mkdir, MkdirRequest, SetAttr, SetAttrRequest,
+    },
+    status::StatusCode,
+};
+
+use super::file::{ask, find};
+use crate::{
+    args::{TreeCreateArgs, TreeVerb},
+    cluster::Cluster,
+    out,
+};
+
+/// Runs one command.
+pub(super) async fn run(cluster: &Cluster, verb: &TreeVerb, json: bool) -> anyhow::Result<()> {
+    let TreeVerb::Create(args) = verb;
+    let top = with_client(cluster, async |client| create(client, args).await).await;
+    let top = top.with_context(|| format!("cannot create the tree {}", args.path))?;
+    let path = args.path.clone();
+    if json {
+        return out::json(&Tree { top: top.id, path });
+    }
+    out::say(&format!(
+        "{path} is a tree, and belongs to {}:{}; limit a key to it with `penstock admin access create NAME FILE --tree {path}`",
+        top.uid, top.gid
+    ));
+    Ok(())
+}
+
+/// The tree with this path, for a grant.
+pub(super) async fn named(cluster: &Cluster, path: &str) -> anyhow::Result<Tree> {
+    let top = with_client(cluster, async |client| find(client, path).await).await?;
+    if top.tree != Some(top.id) {
+        bail!(
+            "{path} is not the top of a tree; `penstock admin tree create` makes one of a new or empty directory"
+        );
+    }
+    Ok(Tree {
+        top: top.id,
+        path: path.to_owned(),
+    })
+}
+
+async fn with_client(
+    cluster: &Cluster,
+    work: impl AsyncFnOnce(&Client) -> anyhow::Result<Inode>,
+) -> anyhow::Result<Inode> {
+    let (client, end) = cluster.connect().await?;
+    let result = work(&client).await;
+    client.end_session().await;
+    end.trigger();
+    result
+}
+
+async fn create(client: &Client, args: &TreeCreateArgs) -> anyhow::Result<Inode> {
+    if let Some((above, name)) = args.path.trim_end_matches('/').rsplit_once('/') {
+        let parent = find(client, &format!("{above}/")).await?;
+        if parent.tree.is_some() {
+            bail!("{above} is in a tree, and trees cannot be nested");
+        }
+        let request = MkdirRequest {
+            parent: parent.id,
+            name: name.into(),
+            mode: 0o755,
+            umask: 0,
+        };
+        match ask::<Mkdir>(client, &request).await {
+            Err(status) if status.code != StatusCode::Exists => bail!(status.message),
+            _ => {}
+        }
+    }
+    let inode = find(client, &args.path).await?.id;
+    let top = match ask::<CreateTree>(client, &InodeRequest { inode }).await {
+        Ok(top) => top,
+        Err(status) if status.code == StatusCode::NotEmpty => {
+            bail!("the directory is not empty; create the tree beside it, and move the files there")
+        }
+        Err(status) => bail!(status.message),
+    };
+    let Some(owner) = args.owner else {
+        return Ok(top);
+    };
+    let request = SetAttrRequest {
+        inode,
+        change: AttrChange {
+            uid: Some(owner.uid),
+            gid: Some(owner.gid),
+            ..AttrChange::default()
+        },
+        session: None,
+    };
+    Ok(ask::<SetAttr>(client, &request).await?)
+}

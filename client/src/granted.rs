@@ -1,0 +1,107 @@
+//! What a client knows of its own grant, and the capabilities that it shows to storage nodes and movers (protocol AU8, AU12 to AU14).
+//!
+//! Nothing here is trusted: the servers decide. A capability that is missing or has ended only costs a request to a metadata server.
+
+use std::{
+    collections::HashMap,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+use common::sync::Mutex;
+use types::{
+    capability::Capability,
+    grant::Grant,
+    id::{InodeId, ROOT_INODE},
+    status::{Status, StatusCode},
+};
+
+/// The capabilities of this many files are kept at least, and of twice as many at most. That takes about 17 MiB.
+const GENERATION: usize = 200_000;
+
+/// See the module documentation.
+#[derive(Debug, Default)]
+pub struct Granted {
+    grant: Mutex<Option<Arc<Grant>>>,
+    top: OnceLock<InodeId>,
+    /// Whether servers ask for capabilities. It is the only thing that a client without a grant reads for each request.
+    needs_capabilities: AtomicBool,
+    capabilities: Mutex<Generations>,
+}
+
+/// When `new` is full, it replaces `old`. So what is used stays.
+#[derive(Debug, Default)]
+struct Generations {
+    new: HashMap<InodeId, Capability>,
+    old: HashMap<InodeId, Capability>,
+}
+
+impl Generations {
+    fn insert(&mut self, inode: InodeId, capability: Capability) {
+        if self.new.len() >= GENERATION {
+            self.old = std::mem::take(&mut self.new);
+        }
+        self.new.insert(inode, capability);
+    }
+}
+
+impl Granted {
+    /// The grant as the manager has sent it last, which is every 10 s.
+    pub fn grant(&self) -> Option<Arc<Grant>> {
+        self.grant.lock().clone()
+    }
+
+    /// The directory that this client sees as the root. It stays the same when the grant changes.
+    pub fn top(&self) -> InodeId {
+        self.top.get().copied().unwrap_or(ROOT_INODE)
+    }
+
+    pub(crate) fn set_grant(&self, grant: Option<Grant>) {
+        self.top
+            .get_or_init(|| grant.as_ref().map_or(ROOT_INODE, Grant::top));
+        self.set_needs_capabilities(grant.is_some());
+        *self.grant.lock() = grant.map(Arc::new);
+    }
+
+    pub(crate) fn needs_capabilities(&self) -> bool {
+        self.needs_capabilities.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_needs_capabilities(&self, needs: bool) {
+        self.needs_capabilities.store(needs, Ordering::Relaxed);
+    }
+
+    pub(crate) fn capability(&self, inode: InodeId) -> Option<Capability> {
+        let mut known = self.capabilities.lock();
+        if let Some(found) = known.new.get(&inode) {
+            return Some(*found);
+        }
+        let found = known.old.remove(&inode)?;
+        known.insert(inode, found);
+        Some(found)
+    }
+
+    pub(crate) fn learn(&self, capabilities: impl IntoIterator<Item = (InodeId, Capability)>) {
+        let mut known = self.capabilities.lock();
+        for (inode, capability) in capabilities {
+            known.insert(inode, capability);
+        }
+    }
+
+    /// Notes why a request has failed that has shown this capability.
+    pub(crate) fn failed(&self, inode: InodeId, shown: Option<Capability>, status: &Status) {
+        if status.code != StatusCode::NoCapability {
+            return;
+        }
+        // An operator may just have given this client a grant.
+        self.set_needs_capabilities(true);
+        let Generations { new, old } = &mut *self.capabilities.lock();
+        old.remove(&inode);
+        // Otherwise another request has replaced it already.
+        if new.get(&inode) == shown.as_ref() {
+            new.remove(&inode);
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! Which inodes each request names, and how it uses them. For a client with a grant, this is checked before the operation runs (protocol AU8).
+//!
+//! Invariant: an operation reaches other inodes only through the names in these. So it stays in the tree of the grant.
+
+use kv::{ReadMode, Transaction};
+use types::{
+    grant::Grant,
+    rpc::{Rpc, meta as rpc, meta::LockChange},
+    user::Identity,
+};
+
+use crate::{
+    error::MetaError,
+    grant::{self, Use, Uses},
+    store,
+};
+
+/// A method whose requests can be compared with a grant.
+pub trait Using: Rpc {
+    /// What a request does. `None` if no client with a grant may send it.
+    fn uses(request: &Self::Request) -> Option<Uses>;
+}
+
+/// Checks a request of a client with this grant.
+pub(super) async fn check(
+    txn: &mut dyn Transaction,
+    (grant, who): (&Grant, &Identity),
+    uses: Option<Uses>,
+) -> Result<(), MetaError> {
+    let uses = uses.filter(|uses| uses.is_for_client || *who != Identity::of_client());
+    let uses = uses.ok_or(MetaError::NotPermitted {
+        reason: "the grant of this client does not allow the request",
+    })?;
+    for (inode, used) in uses.inodes {
+        // Without a conflict, because the tree of an inode with content never changes. The operation reports an inode that does not exist.
+        if let Some(inode) = store::inode::load(txn, inode, ReadMode::Snapshot).await? {
+            grant::check(grant, &inode, used)?;
+        }
+    }
+    Ok(())
+}
+
+/// Each line says whether the client may send the request for itself, and lists its inodes.
+macro_rules! uses {
+    ($($method:ident($request:pat): $is_for_client:expr, [$($inode:expr => $used:expr),*];)*) => {$(
+        impl Using for rpc::$method {
+            fn uses($request: &Self::Request) -> Option<Uses> {
+                Some(Uses {
+                    inodes: vec![$(($inode, $used)),*],
+                    is_for_client: $is_for_client,
+                })
+            }
+        }
+    )*};
+}
+
+/// `used` if the condition holds.
+fn when(condition: bool, used: Use) -> Use {
+    if condition { used } else { Use::Look }
+}
+
+uses! {
+    Lookup(it): true, [it.parent => Use::Search];
+    GetAttr(it): true, [it.inode => Use::Look];
+    // With a session, the operation checks no permission.
+    SetAttr(it): false, [it.inode => Use::Change, it.inode => when(it.session.is_some(), Use::Write)];
+    Create(it): false, [it.parent => Use::Change];
+    Open(it): true, [it.inode => when(it.session.is_some(), Use::Write), it.inode => when(it.read, Use::Read)];
+    Run(it): false, [it.inode => Use::Read];
+    Close(it): true, [it.inode => when(it.length.is_some(), Use::Write)];
+    Sync(it): true, [it.inode => when(it.length.is_some(), Use::Write)];
+    Mkdir(it): false, [it.parent => Use::Change];
+    Symlink(it): false, [it.parent => Use::Change];
+    MakeNode(it): false, [it.parent => Use::Change];
+    // As with the setting protected_hardlinks of Linux, which only the client's kernel applies.
+    Link(it): false, [it.parent => Use::Change, it.inode => Use::Read];
+    Unlink(it): false, [it.parent => Use::Change];
+    Rmdir(it): false, [it.parent => Use::Change];
+    Rename(it): false, [it.parent => Use::Change, it.new_parent => Use::Change];
+    // The operation checks the permission only for the first page.
+    ReadDir(it): true, [it.inode => Use::Read];
+    StatFs(()): true, [];
+    GetXattr(it): false, [it.inode => Use::Look];
+    ListXattrs(it): false, [it.inode => Use::Look];
+    SetXattr(it): false, [it.inode => Use::Change];
+    // The kernel removes the file capabilities before each write.
+    RemoveXattr(it): it.name == store::xattr::CAPABILITY, [it.inode => Use::Change, it.inode => when(it.name == store::xattr::CAPABILITY, Use::Write)];
+    SetLock(it): true, [it.inode => when(matches!(it.change, LockChange::Lock(_)), Use::Lock)];
+    GetLock(it): true, [it.inode => Use::Look];
+    CountUse(it): true, [it.data_set => Use::Look];
+}
+
+macro_rules! not_for_grants {
+    ($($method:ident),*) => {$(
+        impl Using for rpc::$method {
+            fn uses(_request: &Self::Request) -> Option<Uses> {
+                None
+            }
+        }
+    )*};
+}
+
+not_for_grants! {
+    AcceptLoss, AddDataSet, BindUpload, ChangeDataSet, CreateTree, GetWriters, ImportObjects, LastBackup, ListDataSets, ListLacking,
+    ListObjects, ListUploaded, ListUploads, NoteBackup, NoteUpload, PruneDataSet, RemoveTree, SetLayout
+}

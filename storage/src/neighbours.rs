@@ -1,0 +1,54 @@
+//! Checks that a request between storage nodes comes from the node that has the right place in the chain (protocol AU15). So a stolen
+//! node reaches only the chains whose chunks it has anyway.
+
+use net::Incoming;
+use types::{access::Role, id::ChainId, status::Status, version::ChainVersion};
+
+use crate::{node::Node, replica::role::Refusal};
+
+/// Which node may send a request.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Sender {
+    /// That of the target directly before this node's.
+    Predecessor,
+    /// That of any target of the chain.
+    Member,
+}
+
+/// Checks a request if a storage node has sent it to a protected node. The role of all others decides what they may do.
+///
+/// # Errors
+/// `WrongRole`; `ChainVersionMismatch` if the request is for another version of the chain.
+pub(crate) async fn check(
+    node: &Node,
+    incoming: &Incoming,
+    (chain, version): (ChainId, ChainVersion),
+    wanted: Sender,
+) -> Result<(), Status> {
+    let principal = incoming.identified.as_ref().map(|peer| &peer.principal);
+    let Some(sender) = principal.filter(|principal| principal.role == Role::Storage) else {
+        return Ok(());
+    };
+    let target = node.target_of(chain)?;
+    let view = node.catch_up(&target, version, incoming.deadline).await;
+    // The handler requires the same version, so it acts on the chain that is checked here.
+    if view.chain.version != version {
+        let (mine, theirs) = (view.chain.version, version);
+        return Err(Refusal::ChainVersion { mine, theirs }.status(view.routing));
+    }
+    let map = node.routing.current();
+    let is_senders = |id| map.targets.get(&id).map(|target| target.node) == sender.node;
+    let is_allowed = match wanted {
+        Sender::Predecessor => {
+            let before = view.chain.predecessor(target.id);
+            before.is_some_and(|before| is_senders(before.id))
+        }
+        Sender::Member => view
+            .chain
+            .targets
+            .iter()
+            .any(|member| is_senders(member.id)),
+    };
+    let refusal = || Refusal::OtherSender { chain }.status(view.routing);
+    is_allowed.then_some(()).ok_or_else(refusal)
+}

@@ -1,0 +1,594 @@
+//! What an attacker gets who has the key of a mount or of a storage node, and sends requests of its own (protocol AU8 to AU15, AU21).
+
+use std::{
+    fs::{self, Permissions},
+    os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown},
+    path::Path,
+    sync::atomic::{AtomicU64, Ordering},
+    time::Duration,
+};
+
+use common::{buf::BufPool, env::Env};
+use discovery::ClusterConfig;
+use net::{Bulk, EncodedRequest, Endpoint, NetConfig, Transports, protection::SecretKey};
+use tests::{cluster::Cluster, run, wait};
+use tokio::runtime::Runtime;
+use types::{
+    capability::Capability,
+    chain::Chain,
+    checksum::Checksum,
+    chunk::{ChunkId, Update, UpdateTag},
+    codec,
+    id::{
+        ChannelId, ChannelSeq, ClientId, InodeId, LockOwner, ROOT_INODE, RequestId, SessionId,
+        TargetId,
+    },
+    lock::{FileLock, LockMode},
+    node::NodeKind,
+    routing::RoutingInfo,
+    rpc::{BulkIndex, Caller, Rpc, meta, mgmtd, storage},
+    session::ClientSession,
+    status::{Status, StatusCode},
+    user::{Groups, Identity},
+    version::{ChunkVersion, RoutingVersion},
+};
+
+use super::grants::is_root;
+
+const LIMIT: Duration = Duration::from_secs(20);
+const CONTENT: &[u8] = b"content";
+
+/// A process with a stolen key.
+struct Attacker {
+    runtime: Runtime,
+    endpoint: Endpoint,
+    client: ClientId,
+    requests: AtomicU64,
+    manager: String,
+    map: RoutingInfo,
+}
+
+impl Attacker {
+    fn new(cluster: &Cluster, key: SecretKey, transports: Transports) -> Self {
+        let config = ClusterConfig {
+            key: Some(key).into(),
+            ..ClusterConfig::load(&cluster.dir().join("cluster.toml")).expect("it is complete")
+        };
+        let buffers = transports.buffers(0);
+        let transports = transports.protected(config.protection().expect("a key"));
+        let endpoint = Endpoint::new(&Env::real(), transports, buffers, NetConfig::default());
+        let mut attacker = Self {
+            runtime: Runtime::new().expect("a runtime"),
+            client: endpoint.new_client_id(),
+            endpoint,
+            requests: AtomicU64::new(1),
+            manager: config.mgmtd[0].clone(),
+            map: RoutingInfo::default(),
+        };
+        let request = mgmtd::WatchRoutingRequest {
+            known: RoutingVersion(0),
+            wait_ms: 0,
+            cluster: None,
+        };
+        let news = attacker.ask::<mgmtd::WatchRouting>(&attacker.manager, &request);
+        attacker.map = news
+            .expect("the key is listed")
+            .onto(&attacker.map)
+            .expect("a map");
+        attacker
+    }
+
+    /// Steals a new key that has this grant.
+    fn of_mount(cluster: &Cluster, name: &str, grant: &[&str], transports: Transports) -> Self {
+        let file = cluster.dir().join(name).with_extension("toml");
+        let path = file.display().to_string();
+        let command = [&["admin", "access", "create", name, &path], grant].concat();
+        cluster.command(&command).expect_ok("access create");
+        let key = ClusterConfig::load(&file).expect("it is complete").key.0;
+        Self::new(cluster, key.expect("a key"), transports)
+    }
+
+    /// Returns the result, and the bytes that the server has written to the destination.
+    fn call<M: Rpc>(
+        &self,
+        to: &str,
+        who: &Identity,
+        request: &M::Request,
+    ) -> (Result<M::Response, Status>, Vec<u8>) {
+        let number = self.requests.fetch_add(1, Ordering::Relaxed);
+        let caller = Caller {
+            client: self.client,
+            request: RequestId::new(ChannelId(0), number),
+            identity: who.clone(),
+            grant: None,
+        };
+        let buffers: &BufPool = self.endpoint.buffers();
+        wait::until("the server to know the key", LIMIT, || {
+            let bulk = Bulk::destination(buffers.allocate_zeroed(CONTENT.len()));
+            let request = EncodedRequest::of::<M>(request);
+            let called =
+                self.endpoint
+                    .call_encoded(to, &caller, &request, bulk, wait::now() + LIMIT);
+            let reply = self.runtime.block_on(called);
+            match reply.result {
+                Err(status) if status.code == StatusCode::NotListed => Err(status.message),
+                // Capabilities can follow a response.
+                result => Ok((
+                    result.and_then(|bytes| Ok(EncodedRequest::split_response::<M>(&bytes)?.0)),
+                    reply
+                        .destinations
+                        .iter()
+                        .flat_map(|buf| buf.to_vec())
+                        .collect(),
+                )),
+            }
+        })
+    }
+
+    fn ask<M: Rpc>(&self, to: &str, request: &M::Request) -> Result<M::Response, Status> {
+        self.call::<M>(to, &Identity::root(), request).0
+    }
+
+    fn meta<M: Rpc>(&self, who: &Identity, request: &M::Request) -> Result<M::Response, Status> {
+        let mut servers = self.map.nodes.values();
+        let server = servers
+            .find(|node| node.kind == NodeKind::Meta)
+            .expect("a server");
+        self.call::<M>(&server.addresses[0], who, request).0
+    }
+
+    fn capability(&self, inode: InodeId) -> Option<Capability> {
+        let request = meta::InodeRequest { inode };
+        self.meta::<meta::GetCapability>(&Identity::of_client(), &request)
+            .ok()?
+    }
+
+    fn address(&self, target: TargetId) -> &str {
+        &self
+            .map
+            .node_of(target)
+            .expect("it is in the map")
+            .addresses[0]
+    }
+
+    fn read_at(
+        &self,
+        (chain, target): (&Chain, TargetId),
+        inode: InodeId,
+        capability: Option<Capability>,
+    ) -> Result<Vec<u8>, StatusCode> {
+        let item = storage::ReadItem {
+            chain: chain.id,
+            chain_version: chain.version,
+            target,
+            chunk: ChunkId { inode, index: 0 },
+            offset: 0,
+            length: 7,
+            destination: BulkIndex(0),
+            destination_offset: 0,
+            capability,
+        };
+        let request = storage::ReadRequest {
+            reads: vec![item],
+            mode: storage::ReadMode::Linearizable,
+        };
+        let (reply, bytes) =
+            self.call::<storage::ReadChunks>(self.address(target), &Identity::root(), &request);
+        let result = reply.expect("the node answers").results.remove(0);
+        assert!(
+            result.is_ok() || bytes != CONTENT,
+            "a refused read has sent the bytes"
+        );
+        result.map(|_| bytes).map_err(|status| status.code)
+    }
+
+    fn heads(&self) -> impl Iterator<Item = (&Chain, TargetId)> {
+        self.map
+            .chains
+            .values()
+            .map(|chain| (chain, chain.head().expect("it serves")))
+    }
+
+    /// Whether some head sends the content of a file.
+    fn reads(&self, inode: InodeId, capability: Option<Capability>) -> bool {
+        let mut read = self
+            .heads()
+            .map(|head| self.read_at(head, inode, capability));
+        read.any(|read| read.as_deref() == Ok(CONTENT))
+    }
+
+    /// Whether some head answers a question about the chunks of a file.
+    fn queries(&self, inode: InodeId, capability: Option<Capability>) -> bool {
+        self.heads().any(|(chain, target)| {
+            let (chain, chain_version, head) = (chain.id, chain.version, self.address(target));
+            let last = storage::QueryLastChunkRequest {
+                chain,
+                chain_version,
+                target,
+                inode,
+                capability,
+            };
+            let all = storage::QueryChunksRequest {
+                chain,
+                chain_version,
+                inode,
+                from_index: 0,
+                limit: 1,
+                capability,
+            };
+            self.ask::<storage::QueryLastChunk>(head, &last).is_ok()
+                || self.ask::<storage::QueryChunks>(head, &all).is_ok()
+        })
+    }
+
+    /// Whether some head runs an update of a file, on behalf of this client. The update changes no byte.
+    fn writes(&self, inode: InodeId, capability: Option<Capability>, client: ClientId) -> bool {
+        self.heads().any(|(chain, head)| {
+            let item = storage::UpdateItem {
+                chain: chain.id,
+                chain_version: chain.version,
+                chunk: ChunkId { inode, index: 0 },
+                chunk_size: 1 << 20,
+                update: Update::Extend { length: 1 },
+                payload: None,
+                checksum: Checksum::default(),
+                tag: UpdateTag {
+                    client,
+                    channel: ChannelId(0),
+                    seq: ChannelSeq(self.requests.load(Ordering::Relaxed)),
+                },
+                guard: storage::Guard::None,
+                capability,
+            };
+            let request = storage::UpdateRequest {
+                updates: vec![item],
+            };
+            let reply = self.ask::<storage::UpdateChunks>(self.address(head), &request);
+            reply.expect("the node answers").results[0].is_ok()
+        })
+    }
+
+    /// Whether the file can be read and written with the best capability that this key gets.
+    fn rights(&self, inode: InodeId) -> [bool; 2] {
+        let shown = self.capability(inode);
+        [
+            self.reads(inode, shown),
+            self.writes(inode, shown, self.client),
+        ]
+    }
+}
+
+/// Creates a file, and returns its inode.
+fn file(path: &Path, owner: u32, mode: u32) -> InodeId {
+    fs::write(path, CONTENT).expect("a file can be written");
+    fs::File::open(path)
+        .and_then(|file| file.sync_all())
+        .expect("it can be synced");
+    own(path, owner, mode)
+}
+
+fn own(path: &Path, owner: u32, mode: u32) -> InodeId {
+    chown(path, Some(owner), Some(owner)).expect("root may");
+    fs::set_permissions(path, Permissions::from_mode(mode)).expect("root may");
+    InodeId(fs::metadata(path).expect("it exists").ino())
+}
+
+/// The users and groups that an attacker may claim to be.
+fn claims() -> Vec<Identity> {
+    let mut claims = vec![Identity::of_client()];
+    for id in [0, 1000, 2000, 65534, u32::MAX] {
+        let groups = [Groups::Known(vec![0, 1000, 2000]), Groups::CheckedByKernel];
+        claims.extend(groups.map(|groups| Identity {
+            uid: id,
+            gid: id,
+            groups,
+        }));
+    }
+    claims
+}
+
+#[test]
+fn a_stolen_mount_gets_only_the_chunks_that_its_grant_allows() {
+    if !is_root() {
+        return;
+    }
+    let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);
+    let top = cluster.mount();
+    cluster
+        .command(&["admin", "tree", "create", "/team"])
+        .expect_ok("tree create");
+    let files = [
+        file(&top.join("team/mine"), 1000, 0o600),
+        file(&top.join("team/of another user"), 2000, 0o660),
+        file(&top.join("team/of root"), 0, 0o660),
+        file(&top.join("team/public"), 0, 0o644),
+        file(&top.join("team/setuid"), 0, 0o4777),
+        file(&top.join("outside"), 1000, 0o666),
+    ];
+    let [all, read, none] = [[true, true], [true, false], [false, false]];
+    let user = ["--users", "1000", "--groups", "1000", "--tree", "/team"];
+    let grants: [(&[&str], _); 4] = [
+        (&[], [all, all, none, read, read, all]),
+        (&["--read-only"], [read, read, none, read, read, read]),
+        (
+            &["--keep-root", "--tree", "/team"],
+            [all, all, all, all, all, none],
+        ),
+        (&user, [all, none, none, read, read, none]),
+    ];
+    let mut attackers = Vec::new();
+    for (number, (grant, expected)) in grants.into_iter().enumerate() {
+        let transports = [Transports::tcp(), Transports::shm()][number % 2].clone();
+        let attacker = Attacker::of_mount(&cluster, &format!("key-{number}"), grant, transports);
+        assert_eq!(
+            files.map(|file| attacker.rights(file)),
+            expected,
+            "{grant:?}"
+        );
+        attackers.push(attacker);
+    }
+    let ([mine, theirs, ..], attacker, other) = (files, &attackers[3], &attackers[0]);
+    let good = attacker.capability(mine).expect("it may use the file");
+    assert!(attacker.queries(mine, Some(good)));
+    let mut wrong = vec![(mine, None), (theirs, Some(good))];
+    wrong.extend([mine, theirs].map(|file| (file, other.capability(file))));
+    let bytes = codec::encode_body(&good);
+    for bit in 0..bytes.len() * 8 {
+        let mut changed = bytes.clone();
+        changed[bit / 8] ^= 1 << (bit % 8);
+        wrong.extend(
+            codec::decode_body(&changed)
+                .ok()
+                .map(|changed| (mine, Some(changed))),
+        );
+    }
+    let is_useless = |file, shown| {
+        !attacker.reads(file, shown)
+            && !attacker.writes(file, shown, attacker.client)
+            && !attacker.queries(file, shown)
+    };
+    for (file, shown) in &wrong {
+        assert!(is_useless(*file, *shown), "{shown:?}");
+    }
+    run::note(&format!("{} wrong capabilities were refused", wrong.len()));
+    assert!(
+        !attacker.writes(mine, Some(good), other.client),
+        "it has used the channel of another client"
+    );
+    // A capability ends with the grant for which it was made.
+    let change = ["admin", "access", "change", "key-3", "--user", "3000:3000"];
+    cluster.command(&change).expect_ok("access change");
+    wait::until("new connections", LIMIT, || {
+        let request = meta::InodeRequest { inode: ROOT_INODE };
+        let asked = attacker.meta::<meta::GetAttr>(&Identity::root(), &request);
+        asked.map_err(|status| status.message)
+    });
+    assert!(is_useless(mine, Some(good)));
+}
+
+/// The names of the requests that show or change `file`, which is `name` in `parent`, or the directory itself.
+fn succeeding(
+    attacker: &Attacker,
+    who: &Identity,
+    (parent, name): (InodeId, &str),
+    inode: InodeId,
+    own: InodeId,
+) -> Vec<&'static str> {
+    let mut done = Vec::new();
+    macro_rules! attempt {
+        ($($method:ident: $request:expr;)*) => {$(
+            done.extend(attacker.meta::<meta::$method>(who, &$request).is_ok().then_some(stringify!($method)));
+        )*};
+    }
+    let (name, new) = (name.as_bytes().to_vec(), || b"new".to_vec());
+    let session = Some(SessionId(7));
+    let change = |change| meta::SetAttrRequest {
+        inode,
+        change,
+        session,
+    };
+    let report = meta::LengthReport {
+        end: 100,
+        truncate_version: types::version::TruncateVersion(0),
+        ask_chains: false,
+        count_holes: false,
+        modified: types::inode::Modified::Now,
+    };
+    let close = meta::CloseRequest {
+        inode,
+        session: SessionId(7),
+        length: Some(report),
+        keeps_removed: false,
+    };
+    let lock = FileLock {
+        first: 0,
+        last: 0,
+        mode: LockMode::Exclusive,
+        pid: 1,
+    };
+    let rename = |new_parent| meta::RenameRequest {
+        parent,
+        name: name.clone(),
+        new_parent,
+        new_name: new(),
+        mode: meta::RenameMode::Replace,
+        hold: None,
+    };
+    attempt! {
+        Lookup: meta::NameRequest { parent, name: name.clone() };
+        GetAttr: meta::InodeRequest { inode };
+        ReadDir: meta::ReadDirRequest { inode: parent, after: b" ".to_vec(), limit: 9, attributes: true };
+        Open: meta::OpenRequest { inode, read: true, session: None };
+        Open: meta::OpenRequest { inode, read: false, session };
+        SetAttr: change(meta::AttrChange { mode: Some(0o777), ..Default::default() });
+        SetAttr: change(meta::AttrChange { length: Some(0), ..Default::default() });
+        Sync: meta::SyncRequest { inode, session, length: Some(report), durable: false };
+        Close: close.clone();
+        SetXattr: meta::SetXattrRequest { inode, name: b"user.a".to_vec(), value: new(), mode: meta::XattrMode::Any };
+        SetLock: meta::SetLockRequest { inode, owner: LockOwner(1), change: meta::LockChange::Lock(lock) };
+        Link: meta::LinkRequest { inode, session, parent: own, name: new() };
+        Create: meta::CreateRequest { parent, name: new(), mode: 0o644, umask: 0, exclusive: false, session, layout: None };
+        Mkdir: meta::MkdirRequest { parent, name: new(), mode: 0o755, umask: 0 };
+        Symlink: meta::SymlinkRequest { parent, name: new(), target: new() };
+        Rename: rename(parent);
+        Rename: rename(own);
+        Unlink: meta::UnlinkRequest { parent, name: name.clone(), hold: None };
+    }
+    let closed = attacker.meta::<meta::CloseAll>(who, &vec![close]);
+    done.extend(
+        closed
+            .is_ok_and(|closed| closed.is_some())
+            .then_some("CloseAll"),
+    );
+    done
+}
+
+#[test]
+fn a_stolen_mount_cannot_name_its_way_out_of_its_grant() {
+    if !is_root() {
+        return;
+    }
+    let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);
+    let top = cluster.mount();
+    cluster
+        .command(&["admin", "tree", "create", "/team"])
+        .expect_ok("tree create");
+    let team = own(&top.join("team"), 1000, 0o777);
+    let directory = |path: &str, owner, mode| {
+        fs::create_dir(top.join(path)).expect("a directory can be made");
+        let file = file(&top.join(path).join("file"), owner, mode);
+        (own(&top.join(path), owner, mode), file)
+    };
+    let (open, closed) = (
+        directory("open", 1000, 0o777),
+        directory("team/closed", 0, 0o770),
+    );
+    let reading = ["Lookup", "GetAttr", "ReadDir", "Open", "SetLock"];
+    let cases: [(&[&str], _, &[&str]); 3] = [
+        (&["--keep-root", "--tree", "/team"], open, &[]),
+        (&[], closed, &["GetAttr"]),
+        (&["--keep-root", "--read-only"], open, &reading),
+    ];
+    let mut last = None;
+    for (number, (grant, (parent, file), expected)) in cases.into_iter().enumerate() {
+        let attacker =
+            Attacker::of_mount(&cluster, &format!("key-{number}"), grant, Transports::tcp());
+        for who in claims() {
+            let done = succeeding(&attacker, &who, (parent, "file"), file, team);
+            assert_eq!(done, expected, "{grant:?} as {who:?}");
+        }
+        last = Some(attacker);
+    }
+    for path in ["open/file", "team/closed/file"] {
+        assert_eq!(fs::read(top.join(path)).ok().as_deref(), Some(CONTENT));
+    }
+    // It cannot act as another client, for example to end its locks.
+    let mut attacker = last.expect("there are cases");
+    let (other, manager) = (
+        ClientId(attacker.client.0 ^ 1 << 100),
+        attacker.manager.clone(),
+    );
+    let session = ClientSession {
+        client: other,
+        description: String::new(),
+    };
+    let refused = [
+        attacker
+            .ask::<mgmtd::ExtendClientSession>(&manager, &session)
+            .err(),
+        attacker
+            .ask::<mgmtd::EndClientSession>(&manager, &other)
+            .err(),
+    ];
+    attacker.client = other;
+    let polled = attacker.meta::<meta::Poll>(&Identity::root(), &meta::PollRequest::default());
+    for refused in refused.into_iter().chain([polled.err()]) {
+        assert_eq!(
+            refused.map(|status| status.code),
+            Some(StatusCode::Unauthorized)
+        );
+    }
+}
+
+#[test]
+fn a_stolen_storage_node_reaches_only_its_own_chains() {
+    let cluster = Cluster::up(&["--storage", "3", "--replicas", "2"]);
+    let text = fs::read_to_string(cluster.dir().join("storage-1/key")).expect("it has a key");
+    let attacker = Attacker::new(
+        &cluster,
+        text.trim().parse().expect("a key"),
+        Transports::tcp(),
+    );
+    let stolen = cluster.service("storage-1").node;
+    let is_stolen = |target| attacker.map.node_of(target).map(|node| node.id.0) == stolen;
+    let (chunk, mut foreign) = (
+        ChunkId {
+            inode: InodeId(99),
+            index: 0,
+        },
+        0,
+    );
+    let refusal = Some(StatusCode::WrongRole);
+    let code = |error: Option<Status>| error.map(|status| status.code);
+    for whole in attacker.map.chains.values() {
+        let (chain, chain_version) = (whole.id, whole.version);
+        let (from, target) = (whole.targets[0].id, whole.targets[1].id);
+        let (head, tail) = (attacker.address(from), attacker.address(target));
+        let is_member = is_stolen(from) || is_stolen(target);
+        foreign += usize::from(!is_member);
+        let read = attacker.read_at((whole, from), chunk.inode, None).err();
+        assert_eq!(read == refusal, !is_member, "{read:?}");
+        let versions = storage::ConfirmVersionsRequest {
+            chain,
+            chain_version,
+            versions: Vec::new(),
+        };
+        let confirmed = attacker.ask::<storage::ConfirmVersions>(head, &versions);
+        assert_eq!(confirmed.is_ok(), is_member);
+        if is_stolen(from) {
+            continue;
+        }
+        let forward = storage::ForwardRequest {
+            chain,
+            chain_version,
+            from,
+            chunk,
+            chunk_size: 1 << 20,
+            update_version: ChunkVersion(1),
+            change: Some(storage::Change::Update(Update::Extend { length: 1 })),
+            payload: None,
+            checksum: Checksum::default(),
+            tag: None,
+        };
+        let list = storage::ListChunksRequest {
+            chain,
+            chain_version,
+            target,
+            from: chunk,
+            limit: 1,
+        };
+        let adopt = storage::AdoptChannelsRequest {
+            chain,
+            chain_version,
+            target,
+            channels: Vec::new(),
+        };
+        let finish = storage::FinishSyncRequest {
+            chain,
+            chain_version,
+            target,
+        };
+        for refused in [
+            attacker.ask::<storage::ForwardUpdate>(tail, &forward).err(),
+            attacker.ask::<storage::ListChunks>(tail, &list).err(),
+            attacker.ask::<storage::AdoptChannels>(tail, &adopt).err(),
+            attacker.ask::<storage::FinishSync>(tail, &finish).err(),
+        ] {
+            // Other checks refuse with the same code.
+            let is_for_sender =
+                |status: &Status| status.message.contains("the sender has no target");
+            assert_eq!(code(refused.filter(is_for_sender)), refusal);
+        }
+    }
+    assert!(foreign > 0);
+}
