@@ -86,7 +86,13 @@ impl Granted {
     pub(crate) fn learn(&self, capabilities: impl IntoIterator<Item = (InodeId, Capability)>) {
         let mut known = self.capabilities.lock();
         for (inode, capability) in capabilities {
-            known.insert(inode, capability);
+            // For some files, only a writer that asks gets the right to write.
+            let is_better = |old: &Capability| {
+                old.secret == capability.secret && old.rights.write && !capability.rights.write
+            };
+            if !known.new.get(&inode).is_some_and(is_better) {
+                known.insert(inode, capability);
+            }
         }
     }
 

@@ -24,7 +24,7 @@ use types::{
     routing::RoutingInfo,
     rpc::{
         Caller, Rpc,
-        meta::{GetCapability, InodeRequest},
+        meta::{CapabilityRequest, GetCapability},
     },
     status::{Detail, Status, StatusCode},
     user::Identity,
@@ -139,7 +139,8 @@ impl MetaClient {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Option<Capability>, Status>> {
         Box::pin(async move {
-            let (own, request) = (Identity::of_client(), InodeRequest { inode });
+            let (own, writes) = (Identity::of_client(), right == Right::Write);
+            let request = CapabilityRequest { inode, writes };
             let asked = self.call_until::<GetCapability>(&own, &request, deadline);
             let Some(issued) = asked.await? else {
                 self.granted().set_needs_capabilities(false);

@@ -21,6 +21,12 @@ pub enum MetaError {
         /// The directory.
         parent: InodeId,
     },
+    /// ENOENT for a client that may not list the directory, so that it gets no lease.
+    #[error("there is no such name in directory {parent}")]
+    NotFoundUnlisted {
+        /// The directory.
+        parent: InodeId,
+    },
     /// EEXIST
     #[error("the name exists in directory {parent}")]
     Exists {
@@ -231,7 +237,7 @@ impl AsKvError for MetaError {
 impl From<MetaError> for Status {
     fn from(error: MetaError) -> Self {
         let code = match &error {
-            MetaError::NotFound { .. } => StatusCode::NotFound,
+            MetaError::NotFound { .. } | MetaError::NotFoundUnlisted { .. } => StatusCode::NotFound,
             MetaError::Exists { .. } => StatusCode::Exists,
             MetaError::NotDirectory { .. } => StatusCode::NotDirectory,
             MetaError::IsDirectory { .. } => StatusCode::IsDirectory,

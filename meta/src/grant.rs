@@ -30,8 +30,10 @@ pub enum Use {
     Read,
     /// It changes the content of the file, or reports such a change.
     Write,
-    /// It locks the file.
+    /// It locks the file, or keeps it open.
     Lock,
+    /// It gives the inode another name.
+    Link,
 }
 
 /// What a request does, as far as grants are concerned.
@@ -63,20 +65,33 @@ pub fn check(grant: &Grant, inode: &Inode, used: Use) -> Result<(), MetaError> {
         Use::Read => may(Access::READ) || inode.kind() == FileKind::File && may(Access::EXECUTE),
         Use::Write => may(Access::WRITE),
         Use::Lock => may(Access::READ) || may(Access::WRITE),
+        // As with the setting protected_hardlinks of Linux, which only the client's kernel applies.
+        Use::Link => {
+            let is_plain = inode.kind() == FileKind::File && !has_set_id(inode);
+            owns(grant, inode) || is_plain && may(Access::READ) && may(Access::WRITE)
+        }
     };
     let denied = MetaError::AccessDenied { inode: inode.id };
     is_allowed.then_some(()).ok_or(denied)
 }
 
-/// The rights of the client to the chunks of an inode.
+/// The rights of the client to the chunks of an inode. See also `may_be_privileged`.
 pub fn rights(grant: &Grant, inode: &Inode) -> Rights {
     let may = |used| inode.kind() == FileKind::File && check(grant, inode, used).is_ok();
-    // A write ends the setuid bit when the writer reports it, which an attacker would not do.
-    let runs_as_other = permission::without_set_id(inode) != inode.mode && !owns(grant, inode);
     Rights {
         read: may(Use::Read),
-        write: may(Use::Write) && permission::check_mutable(inode).is_ok() && !runs_as_other,
+        write: may(Use::Write) && permission::check_mutable(inode).is_ok(),
     }
+}
+
+/// Whether a file may be a program with privileges that a write of this client has to end: setuid, setgid, or file capabilities. They usually
+/// end when the writer reports its write, which an attacker would not do. So they must end before the client gets the right to write.
+pub fn may_be_privileged(grant: &Grant, inode: &Inode) -> bool {
+    !grant.has_user(0) && (has_set_id(inode) || inode.has_extras)
+}
+
+fn has_set_id(inode: &Inode) -> bool {
+    permission::without_set_id(inode) != inode.mode
 }
 
 /// Whether the client can act as a user who could change the permissions.

@@ -32,6 +32,7 @@ use common::{
 };
 use tokio::sync::Notify;
 use types::{
+    grant::Grant,
     id::{ClientId, InodeId, SessionId},
     lease::{Fact, TERM},
     rpc::meta::{PollReply, PollRequest},
@@ -181,11 +182,15 @@ impl Leases {
         }
     }
 
-    /// Renews the term of a client, or begins a new one. Returns when there are notices, or after a moment.
-    pub(crate) async fn poll(&self, client: ClientId, request: PollRequest) -> PollReply {
+    /// Takes the files that a client has open, from a `Poll`. To be called before `poll`.
+    pub(crate) fn has_open(&self, client: (ClientId, Option<&Arc<Grant>>), request: &PollRequest) {
         for open in &request.open {
             self.readers.answer(client, *open);
         }
+    }
+
+    /// Renews the term of a client, or begins a new one. Returns when there are notices, or after a moment.
+    pub(crate) async fn poll(&self, client: ClientId, request: PollRequest) -> PollReply {
         let now = self.env.now();
         let until = now + TERM + MARGIN;
         let new_term = 1 + (self.env.random_u64() >> 1);

@@ -162,7 +162,8 @@ pub async fn attempt<M: Operation>(
         return Ok(response);
     }
     if let Some(grant) = &ctx.caller.grant {
-        uses::check(txn, (grant, ctx.identity()), M::uses(request)).await?;
+        let may_list = uses::check(txn, (grant, ctx.identity()), M::uses(request)).await?;
+        ctx.hides_names.store(!may_list, Ordering::Relaxed);
     }
     let response = M::run(txn, ctx, request).await?;
     if is_recorded {
@@ -194,6 +195,8 @@ pub struct Context<'a> {
     pub queued: AtomicBool,
     /// Set when the response is that of an earlier attempt, so that it may be old.
     pub replayed: AtomicBool,
+    /// Set when the client may not list a directory. It gets no lease then, because the notices of a lease contain names.
+    pub hides_names: AtomicBool,
     /// The client that manages the locks of the file was asked for them, and has not stored them in time.
     pub locks_are_kept: bool,
     /// Files that other clients have open.
@@ -233,7 +236,7 @@ impl Context<'_> {
     /// Removes an inode that has no names and no sessions left. The collector removes its chunks. If other clients have the file
     /// open, they get sessions that keep it.
     async fn discard(&self, txn: &mut dyn Transaction, inode: &Inode) -> Result<(), MetaError> {
-        let readers = self.open_elsewhere.readers(inode.id);
+        let readers = self.open_elsewhere.allowed_readers(inode);
         if !readers.is_empty() {
             for (client, id) in readers {
                 let session = FileSession {

@@ -61,7 +61,7 @@ use crate::{
 /// The result of an operation.
 struct Ran<T> {
     response: T,
-    /// It is as new as the request. The response of an earlier attempt can be older.
+    /// It is as new as the request, and the client may get a lease on it. The response of an earlier attempt can be older.
     is_new: bool,
 }
 
@@ -181,6 +181,7 @@ impl Namespace {
                 result => {
                     self.wake_collector(&ctx);
                     self.end_closed(&ctx, deadline).await;
+                    let hides_names = ctx.hides_names.load(Ordering::Relaxed);
                     let is_new = !ctx.replayed.load(Ordering::Relaxed) && !kv.has_old();
                     if let Err(MetaError::ProgramWritten { inode }) = &result {
                         // Its client may have closed it, and is about to end the session. The caller asks again.
@@ -188,7 +189,13 @@ impl Namespace {
                         // Until then, it cannot end sessions of the previous server.
                         self.leases.until_terms_end(Some(caller.client)).await;
                     }
-                    let response = result?;
+                    let response = result.map_err(|error| match error {
+                        MetaError::NotFound { parent } if hides_names => {
+                            MetaError::NotFoundUnlisted { parent }
+                        }
+                        error => error,
+                    })?;
+                    let is_new = is_new && !hides_names;
                     lent.keep_if(M::written(request, &response));
                     return Ok(Ran { response, is_new });
                 }
@@ -367,6 +374,7 @@ impl Namespace {
             asked: None,
             queued: AtomicBool::new(false),
             replayed: AtomicBool::new(false),
+            hides_names: AtomicBool::new(false),
             locks_are_kept: false,
             open_elsewhere: Arc::new(self.leases.open_elsewhere()),
         }

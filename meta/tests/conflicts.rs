@@ -85,6 +85,7 @@ async fn in_context<T>(work: impl AsyncFnOnce(&Context<'_>) -> T) -> T {
         asked: None,
         queued: AtomicBool::new(false),
         replayed: AtomicBool::new(false),
+        hides_names: AtomicBool::new(false),
         locks_are_kept: false,
         open_elsewhere: Arc::default(),
     };

@@ -16,6 +16,8 @@ use types::{
 
 /// The most sessions. More clients are refused, so that memory stays bounded.
 const SESSIONS_MAX: usize = 100_000;
+/// The most sessions of one key, so that no key takes them all. With the longest descriptions, they still fit into one reply.
+const KEY_SESSIONS_MAX: usize = 10_000;
 /// The longest description of a session.
 const DESCRIPTION_BYTES_MAX: usize = 1024;
 
@@ -24,6 +26,8 @@ const DESCRIPTION_BYTES_MAX: usize = 1024;
 pub(crate) struct ClientSessions {
     expiry: Duration,
     began: Instant,
+    /// When a new client has made this leader look for expired sessions for the last time.
+    expired: Instant,
     sessions: BTreeMap<ClientId, Entry>,
 }
 
@@ -41,6 +45,7 @@ impl ClientSessions {
         Self {
             expiry,
             began: now,
+            expired: now,
             sessions: BTreeMap::new(),
         }
     }
@@ -62,13 +67,8 @@ impl ClientSessions {
                 format!("a session's description has at most {DESCRIPTION_BYTES_MAX} bytes");
             return Err(Status::new(StatusCode::InvalidArgument, message));
         }
-        if self.sessions.len() >= SESSIONS_MAX && !self.sessions.contains_key(&session.client) {
-            self.expire(now);
-            if self.sessions.len() >= SESSIONS_MAX {
-                let message =
-                    format!("there are {SESSIONS_MAX} client sessions, which is the maximum");
-                return Err(Status::new(StatusCode::Overloaded, message));
-            }
+        if !self.sessions.contains_key(&session.client) {
+            self.check_capacity(now, session.client)?;
         }
         let entry = Entry {
             renewed: now,
@@ -77,6 +77,28 @@ impl ClientSessions {
         };
         self.sessions.insert(entry.session.client, entry);
         Ok(())
+    }
+
+    /// Checks that a new client can get a session.
+    fn check_capacity(&mut self, now: Instant, client: ClientId) -> Result<(), Status> {
+        // Not for each request, because this reads all sessions.
+        if now >= self.expired + Duration::from_secs(1) {
+            self.expired = now;
+            self.expire(now);
+        }
+        let first = ClientId(client.key_part() << 64);
+        let following = self.sessions.range(first..);
+        let of_key = following.take_while(|(other, _)| other.key_part() == client.key_part());
+        let message = if self.sessions.len() >= SESSIONS_MAX {
+            format!("there are {SESSIONS_MAX} client sessions, which is the maximum")
+        } else if of_key.count() >= KEY_SESSIONS_MAX {
+            format!(
+                "{KEY_SESSIONS_MAX} clients use this key, which is the maximum; make another key"
+            )
+        } else {
+            return Ok(());
+        };
+        Err(Status::new(StatusCode::Overloaded, message))
     }
 
     /// Ends a session at once. It is no error if there is none.
@@ -153,6 +175,18 @@ mod tests {
             .unwrap();
         assert_eq!(sessions.list(start + EXPIRY).unwrap(), [session(2)]);
         assert_eq!(sessions.list(start + EXPIRY * 2).unwrap(), []);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_key_cannot_take_all_sessions() {
+        let start = Env::seeded(1).now();
+        let mut sessions = ClientSessions::new(EXPIRY, start);
+        let mut extend = |at, client| sessions.extend(at, session(client), None).is_ok();
+        let count = KEY_SESSIONS_MAX as u128;
+        assert!((0..count).all(|number| extend(start, 5 << 64 | number)));
+        assert!(!extend(start, 5 << 64 | count));
+        assert!(extend(start, 5 << 64) && extend(start, 4 << 64) && extend(start, 6 << 64));
+        assert!(extend(start + EXPIRY, 5 << 64 | count));
     }
 
     #[tokio::test(start_paused = true)]

@@ -11,7 +11,9 @@ use types::{
     grant::Grant,
     id::NodeId,
     rpc::{
-        access::{AddPrincipalRequest, RemovePrincipalReply, WatchPrincipalsRequest},
+        access::{
+            AddPrincipalRequest, PrincipalList, RemovePrincipalReply, WatchPrincipalsRequest,
+        },
         mgmtd::{AddPrincipal, GetManagers, RemovePrincipal, SetGrant, WatchPrincipals},
     },
     version::RoutingVersion,
@@ -63,13 +65,17 @@ pub(super) async fn run(cluster: &Cluster, verb: &AccessVerb, json: bool) -> any
     }
 }
 
-async fn list(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
+async fn listed(cluster: &Cluster) -> anyhow::Result<PrincipalList> {
     let request = WatchPrincipalsRequest {
         known: RoutingVersion(0),
         wait_ms: 0,
     };
     let listed = cluster.ask::<WatchPrincipals>(&request).await?;
-    let listed = listed.unwrap_or_default();
+    Ok(listed.unwrap_or_default())
+}
+
+async fn list(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
+    let listed = listed(cluster).await?;
     let lines = listed
         .principals
         .iter()
@@ -140,7 +146,7 @@ async fn invite(cluster: &Cluster, args: &AccessInviteArgs, json: bool) -> anyho
         role: args.role,
         node: args.node.map(NodeId),
         invited: true,
-        grant: grant::of(cluster, args.role, &args.grant).await?,
+        grant: grant::of(cluster, args.role, (&args.grant, None)).await?,
     };
     let entry = cluster.ask::<AddPrincipal>(&request).await?;
     let managers = addresses(cluster).await?;
@@ -194,7 +200,7 @@ async fn create(cluster: &Cluster, args: &AccessCreateArgs, json: bool) -> anyho
             args.file.display()
         );
     }
-    let grant = grant::of(cluster, args.role, &args.grant).await?;
+    let grant = grant::of(cluster, args.role, (&args.grant, None)).await?;
     let key = SecretKey::generate()?;
     let config = ClusterConfig {
         mgmtd: addresses(cluster).await?,
@@ -237,10 +243,10 @@ async fn create(cluster: &Cluster, args: &AccessCreateArgs, json: bool) -> anyho
 }
 
 async fn change(cluster: &Cluster, args: &AccessChangeArgs, json: bool) -> anyhow::Result<()> {
-    let (name, grant) = (
-        &args.name,
-        grant::of(cluster, Role::Client, &args.grant).await?,
-    );
+    let name = &args.name;
+    let before = listed(cluster).await?.grants.remove(name);
+    let tree = before.and_then(|grant| grant.tree);
+    let grant = grant::of(cluster, Role::Client, (&args.grant, tree)).await?;
     let done = format!(
         "the grant of `{name}` is now: {}",
         grant::describe(grant.as_ref())

@@ -1,16 +1,20 @@
 //! Turns the options of `penstock admin access` into the grant of a client (protocol AU8).
 
 use anyhow::bail;
-use types::{access::Role, grant::Grant, id_set::IdSet};
+use types::{
+    access::Role,
+    grant::{Grant, Tree},
+    id_set::IdSet,
+};
 
 use super::tree;
 use crate::{args::GrantArgs, cluster::Cluster, error::Usage};
 
-/// The grant of a key with this role. `None` if it has no limits.
+/// The grant of a key with this role. `None` if it has no limits. A key that has a tree keeps it.
 pub(super) async fn of(
     cluster: &Cluster,
     role: Role,
-    args: &GrantArgs,
+    (args, tree_before): (&GrantArgs, Option<Tree>),
 ) -> anyhow::Result<Option<Grant>> {
     if role != Role::Client {
         if *args != GrantArgs::default() {
@@ -28,7 +32,7 @@ pub(super) async fn of(
     }
     let tree = match &args.tree {
         Some(path) => Some(tree::named(cluster, path).await?),
-        None => None,
+        None => tree_before,
     };
     let usual = Grant::default();
     let (users, groups) = match (args.keep_root, args.user) {

@@ -34,11 +34,12 @@ pub(crate) struct GrantArgs {
 #[command(after_help = "\
 WARNING: what the client has written and not synced is lost if the new grant does not allow it.
 
-The options replace the whole grant. A mount follows at once. If its tree changes, mount it again.
+The options replace the whole grant, except its tree: that never changes. The new grant applies at once.
+The client keeps its locks.
 
 Examples:
   penstock admin access change gpu-7 --read-only
-  penstock admin access change gpu-7 --keep-root       no limits")]
+  penstock admin access change gpu-7 --keep-root       root acts as root")]
 pub(crate) struct AccessChangeArgs {
     /// The name of the client; see `penstock admin access list`.
     pub(crate) name: String,

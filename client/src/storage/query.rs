@@ -116,13 +116,19 @@ impl StorageClient {
     ) -> BoxFuture<'a, Result<(Vec<FoundChunk>, bool), Status>> {
         Box::pin(async move {
             let shared = &self.shared;
-            let chains = self.chains(layout).await?;
+            let columns = &self.columns(layout).await?;
+            let chains: BTreeSet<ChainId> = columns.iter().copied().collect();
             let Some((first, kept)) = boundary(layout, length) else {
                 return Ok((Vec::new(), false));
             };
             let deadline = self.deadline();
             let pages: Vec<QueryChunksReply> = stream::iter(chains)
-                .map(|chain| async move { shared.chunks_on(chain, inode, first, deadline).await })
+                .map(|chain| async move {
+                    let page = shared.chunks_on(chain, inode, first, deadline).await?;
+                    shared
+                        .without_strays((chain, columns), inode, page, deadline)
+                        .await
+                })
                 .buffer_unordered(PARTS_MAX)
                 .try_collect()
                 .await?;
@@ -457,6 +463,27 @@ impl Shared {
             from = page.next;
         }
         Ok(removed)
+    }
+
+    /// Removes the chunks of a page that belong on another chain of the stripe `columns`, and returns the others. Only a faulty client writes
+    /// such chunks. A truncate would cut them on the other chain, and find them again and again.
+    async fn without_strays(
+        self: &Arc<Self>,
+        (chain, columns): (ChainId, &[ChainId]),
+        inode: InodeId,
+        mut page: QueryChunksReply,
+        deadline: Instant,
+    ) -> Result<QueryChunksReply, Status> {
+        let is_stray =
+            |chunk: &mut FoundChunk| columns[chunk.index as usize % columns.len()] != chain;
+        let removal =
+            |FoundChunk { index, .. }| (ChunkId { inode, index }, Update::Remove, Guard::None);
+        let strays: Vec<_> = page.chunks.extract_if(.., is_stray).map(removal).collect();
+        if !strays.is_empty() {
+            let layout = stripe::only_on(&self.routing.current(), chain)?;
+            self.change(&layout, strays, deadline).await?;
+        }
+        Ok(page)
     }
 
     async fn bytes_held_on(

@@ -90,6 +90,13 @@ lasting_ids! {
 #[error("an id has 32 hexadecimal digits")]
 pub struct ParseIdError;
 
+impl ClientId {
+    /// The upper half of the id. It is the same for all clients with one key (protocol AU9).
+    pub const fn key_part(self) -> u128 {
+        self.0 >> 64
+    }
+}
+
 impl RequestId {
     /// The id of request `number` [at most 2^48] in `channel`. A channel has one request under way, and its numbers
     /// increase. So a server that stores the last result of a channel can answer a retry, and recognizes older

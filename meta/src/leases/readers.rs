@@ -10,7 +10,13 @@ use std::{
 };
 
 use common::sync::Mutex;
-use types::id::{ClientId, InodeId, SessionId};
+use types::{
+    grant::Grant,
+    id::{ClientId, InodeId, SessionId},
+    inode::Inode,
+};
+
+use crate::grant::{self, Use};
 
 /// A client that has a file open, and the session that keeps the content for it.
 pub(crate) type Reader = (ClientId, SessionId);
@@ -24,15 +30,24 @@ struct Asked {
     /// How many operations are removing the file.
     operations: usize,
     readers: BTreeMap<ClientId, SessionId>,
+    /// The grants of those readers that have one.
+    grants: BTreeMap<ClientId, Arc<Grant>>,
     ended: BTreeSet<SessionId>,
 }
 
 impl Readers {
     /// Takes the answer of a client that has a file open.
-    pub(super) fn answer(&self, client: ClientId, (inode, session): (InodeId, SessionId)) {
+    pub(super) fn answer(
+        &self,
+        (client, grant): (ClientId, Option<&Arc<Grant>>),
+        (inode, session): (InodeId, SessionId),
+    ) {
         if let Some(asked) = self.0.lock().get_mut(&inode) {
             // One session for each client is enough.
             asked.readers.entry(client).or_insert(session);
+            asked
+                .grants
+                .extend(grant.map(|grant| (client, grant.clone())));
         }
     }
 
@@ -80,8 +95,20 @@ impl OpenElsewhere {
     }
 
     /// The clients that have a file open.
-    pub(crate) fn readers(&self, inode: InodeId) -> Vec<Reader> {
+    fn readers(&self, inode: InodeId) -> Vec<Reader> {
         self.files.lock().get(&inode).cloned().unwrap_or_default()
+    }
+
+    /// Those of them whose grants allow it. A client is also told about files with neighbouring ids, and could claim to have them open.
+    pub(crate) fn allowed_readers(&self, inode: &Inode) -> Vec<Reader> {
+        let mut readers = self.readers(inode.id);
+        if let Some(asked) = self.all.0.lock().get(&inode.id) {
+            readers.retain(|(client, _)| {
+                let grant = asked.grants.get(client);
+                grant.is_none_or(|grant| grant::check(grant, inode, Use::Lock).is_ok())
+            });
+        }
+        readers
     }
 
     /// The sessions that have ended before the operation has stored them.
@@ -126,9 +153,9 @@ mod tests {
         let all = Arc::new(Readers::default());
         let operations = [OpenElsewhere::new(&all), OpenElsewhere::new(&all)];
         operations.iter().for_each(|operation| operation.asks(FILE));
-        all.answer(READER.0, (FILE, READER.1));
-        all.answer(READER.0, (FILE, SessionId(8)));
-        all.answer(READER.0, (InodeId(6), READER.1));
+        all.answer((READER.0, None), (FILE, READER.1));
+        all.answer((READER.0, None), (FILE, SessionId(8)));
+        all.answer((READER.0, None), (InodeId(6), READER.1));
         for operation in &operations {
             assert!(operation.take_answers() && !operation.take_answers());
             assert_eq!(operation.readers(FILE), [READER]);

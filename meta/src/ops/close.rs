@@ -19,6 +19,7 @@ use super::{AskedChains, Context, Operation, shown};
 use crate::{
     chunks::chains_of,
     error::{MetaError, Need},
+    grant::{self, Use},
     length::{self, Verdict},
     permission::{self, Access},
     store,
@@ -52,6 +53,14 @@ impl Operation for Close {
         request: &CloseRequest,
     ) -> Result<Inode, MetaError> {
         let inode = store::inode::require(txn, request.inode, ReadMode::Serializable).await?;
+        let grant = ctx.caller.grant.as_deref();
+        if grant.is_some_and(|grant| grant::check(grant, &inode, Use::Write).is_err())
+            && request.length.is_some()
+        {
+            // The client has lost the right to write since it opened the file. The chains know how far it got.
+            let inode = end(txn, ctx, inode, request.session, Ending::Lost).await?;
+            return shown(txn, inode).await;
+        }
         let ending = match request.length {
             Some(report) => {
                 permission::check_mutable(&inode)?;

@@ -5,6 +5,7 @@
 use kv::{ReadMode, Transaction};
 use types::{
     grant::Grant,
+    inode::FileKind,
     rpc::{Rpc, meta as rpc, meta::LockChange},
     user::Identity,
 };
@@ -21,23 +22,27 @@ pub trait Using: Rpc {
     fn uses(request: &Self::Request) -> Option<Uses>;
 }
 
-/// Checks a request of a client with this grant.
+/// Checks a request of a client with this grant. Returns whether the client may list all directories that the request names.
 pub(super) async fn check(
     txn: &mut dyn Transaction,
     (grant, who): (&Grant, &Identity),
     uses: Option<Uses>,
-) -> Result<(), MetaError> {
+) -> Result<bool, MetaError> {
     let uses = uses.filter(|uses| uses.is_for_client || *who != Identity::of_client());
     let uses = uses.ok_or(MetaError::NotPermitted {
         reason: "the grant of this client does not allow the request",
     })?;
+    let mut may_list = true;
     for (inode, used) in uses.inodes {
         // Without a conflict, because the tree of an inode with content never changes. The operation reports an inode that does not exist.
         if let Some(inode) = store::inode::load(txn, inode, ReadMode::Snapshot).await? {
             grant::check(grant, &inode, used)?;
+            let is_about_names =
+                inode.kind() == FileKind::Directory && matches!(used, Use::Search | Use::Change);
+            may_list &= !is_about_names || grant::check(grant, &inode, Use::Read).is_ok();
         }
     }
-    Ok(())
+    Ok(may_list)
 }
 
 /// Each line says whether the client may send the request for itself, and lists its inodes.
@@ -67,13 +72,13 @@ uses! {
     Create(it): false, [it.parent => Use::Change];
     Open(it): true, [it.inode => when(it.session.is_some(), Use::Write), it.inode => when(it.read, Use::Read)];
     Run(it): false, [it.inode => Use::Read];
-    Close(it): true, [it.inode => when(it.length.is_some(), Use::Write)];
+    // A session can always end. The operation ignores a report that the grant does not allow.
+    Close(it): true, [it.inode => Use::Look];
     Sync(it): true, [it.inode => when(it.length.is_some(), Use::Write)];
     Mkdir(it): false, [it.parent => Use::Change];
     Symlink(it): false, [it.parent => Use::Change];
     MakeNode(it): false, [it.parent => Use::Change];
-    // As with the setting protected_hardlinks of Linux, which only the client's kernel applies.
-    Link(it): false, [it.parent => Use::Change, it.inode => Use::Read];
+    Link(it): false, [it.parent => Use::Change, it.inode => Use::Link];
     Unlink(it): false, [it.parent => Use::Change];
     Rmdir(it): false, [it.parent => Use::Change];
     Rename(it): false, [it.parent => Use::Change, it.new_parent => Use::Change];

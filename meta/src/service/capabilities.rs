@@ -6,17 +6,18 @@
 use std::sync::Arc;
 
 use common::env::Instant;
+use kv::{ReadMode, Transaction, transact};
 use net::{Incoming, Router, capabilities::Limited};
 use types::{
     capability::{Capability, Rights},
     id::InodeId,
     inode::Inode,
-    rpc::meta::{GetAttr, GetCapability, InodeRequest},
+    rpc::meta::{CapabilityRequest, GetAttr, GetCapability, InodeRequest},
     status::{Status, StatusCode},
 };
 
-use super::Namespace;
-use crate::grant;
+use super::{Namespace, author_of};
+use crate::{error::MetaError, grant, permission, store};
 
 /// The capabilities of a client for those of these inodes that it may read or write.
 pub(super) fn for_files(
@@ -25,24 +26,69 @@ pub(super) fn for_files(
     now: Instant,
 ) -> Vec<(InodeId, Capability)> {
     let issue = |inode: &Inode| {
-        let rights = grant::rights(&client.grant, inode);
+        let rights = plain_rights(client, inode);
         let rights = Some(rights).filter(|rights| *rights != Rights::default())?;
         Some((inode.id, client.issue(inode.id, rights, now)?))
     };
     inodes.into_iter().filter_map(issue).collect()
 }
 
+/// The rights that a client can get without a change of the file.
+fn plain_rights(client: &Limited, inode: &Inode) -> Rights {
+    let rights = grant::rights(&client.grant, inode);
+    Rights {
+        write: rights.write && !grant::may_be_privileged(&client.grant, inode),
+        ..rights
+    }
+}
+
+/// Ends the privileges of a program that the client is about to write. Returns its rights afterwards.
+async fn before_write(
+    txn: &mut dyn Transaction,
+    (client, now_ns): (&Limited, u64),
+    inode: InodeId,
+) -> Result<Rights, MetaError> {
+    let mut inode = store::inode::require(txn, inode, ReadMode::Serializable).await?;
+    let (rights, mode) = (
+        grant::rights(&client.grant, &inode),
+        permission::without_set_id(&inode),
+    );
+    if rights.write {
+        store::xattr::drop_capability(txn, &inode).await?;
+    }
+    if rights.write && mode != inode.mode {
+        inode.mode = mode;
+        inode.times.changed(now_ns);
+        store::inode::store(txn, &inode);
+    }
+    Ok(rights)
+}
+
 async fn get(
     namespace: &Namespace,
-    request: &InodeRequest,
+    request: &CapabilityRequest,
     incoming: &Incoming,
 ) -> Result<Option<Capability>, Status> {
     let Some(client) = incoming.limited() else {
         return Ok(None);
     };
-    let found = namespace.run::<GetAttr>(&incoming.caller, incoming.deadline, request);
-    let inode = found.await?;
-    let rights = grant::rights(&client.grant, &inode);
+    let (caller, deadline, id) = (&incoming.caller, incoming.deadline, request.inode);
+    let inode = namespace
+        .run::<GetAttr>(caller, deadline, &InodeRequest { inode: id })
+        .await?;
+    let mut rights = plain_rights(client, &inode);
+    if request.writes && rights != grant::rights(&client.grant, &inode) {
+        let ctx = namespace.context(caller, InodeId(0));
+        let author = Some(author_of(caller, deadline));
+        let (kv, now_ns) = (
+            namespace.kv.on_behalf_of(author, &ctx.open_elsewhere),
+            ctx.now_ns,
+        );
+        let changed = transact(&namespace.env, &kv, deadline, |txn| {
+            Box::pin(before_write(txn, (client, now_ns), id))
+        });
+        rights = changed.await?;
+    }
     let issued = client.issue(inode.id, rights, namespace.env.now());
     let message = "this metadata server has not got the secret for capabilities from a manager yet";
     issued

@@ -173,6 +173,8 @@ impl Namespace {
             return Err(Status::new(StatusCode::NotReady, message).into());
         }
         let client = caller.client;
+        self.leases
+            .has_open((client, caller.grant.as_ref()), &request);
         if self.leases.is_noted(client) == request.ends {
             let _noting = self.leases.noting.read().await;
             // Before the client gets leases, and after they have ended, so that the next server knows of them.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use types::{
     access::{Principal, PublicKey, Role},
     grant::Grant,
-    id::NodeId,
+    id::{NodeId, ROOT_INODE},
     status::StatusCode,
     version::RoutingVersion,
 };
@@ -136,6 +136,13 @@ pub(crate) fn set_grant(
     let (key, next) = (key_of(cluster, name)?, next(cluster));
     let access = &mut cluster.access;
     check_grant(&access.principals[&key], grant.unwrap_or(&Grant::default()))?;
+    let top = |grant: Option<&Grant>| grant.map_or(ROOT_INODE, Grant::top);
+    if top(access.grants.get(name)) != top(grant) {
+        // Its locks, open files and leases in the old tree would stay.
+        let message =
+            format!("the tree of a key cannot change; remove `{name}`, and make a new key");
+        return Err(refuse(StatusCode::Conflict, message));
+    }
     if access.grants.get(name) == grant {
         return Ok((Change::NotNeeded, Acted::Expelled(access.removed)));
     }

@@ -182,12 +182,30 @@ impl DedupTable {
         self.entries
             .retain(|_, e| running(e) || now.duration_since(e.touched) < ENTRY_AGE_MAX);
         if self.entries.len() >= ENTRIES_MAX {
-            let mut ages: Vec<Instant> = self.entries.values().map(|e| e.touched).collect();
+            let largest = self.largest_key();
+            let counts = |client: &ClientId| largest.is_none_or(|key| key == client.key_part());
+            let counted = self
+                .entries
+                .iter()
+                .filter(|((client, _), _)| counts(client));
+            let mut ages: Vec<Instant> = counted.map(|(_, e)| e.touched).collect();
             ages.sort_unstable();
             let median = ages[ages.len() / 2];
-            self.entries.retain(|_, e| running(e) || e.touched > median);
+            self.entries
+                .retain(|(client, _), e| running(e) || !counts(client) || e.touched > median);
         }
         self.sweep_at = (self.entries.len() * 2).clamp(SWEEP_LENGTH_MIN, ENTRIES_MAX);
+    }
+
+    /// The key whose clients have the most entries, if that is a quarter of all or more. Then only they lose entries. Otherwise a client
+    /// could make the updates of others run twice.
+    fn largest_key(&self) -> Option<u128> {
+        let mut counts: BTreeMap<u128, usize> = BTreeMap::new();
+        for (client, _) in self.entries.keys() {
+            *counts.entry(client.key_part()).or_default() += 1;
+        }
+        let (key, count) = counts.into_iter().max_by_key(|(_, count)| *count)?;
+        (count >= ENTRIES_MAX / 4).then_some(key)
     }
 }
 
@@ -246,6 +264,27 @@ mod tests {
         assert_eq!(table.begin(tag(0, 5), chunk(1), now), Admission::Reused);
         assert_eq!(table.begin(tag(0, 6), chunk(1), now), Admission::Run);
         assert_eq!(table.begin(tag(0, 5), chunk(0), now), Admission::Stale);
+    }
+
+    #[tokio::test]
+    async fn the_clients_of_one_key_cannot_push_out_the_entries_of_others() {
+        let (mut table, now) = (DedupTable::default(), now());
+        table.record(tag(0, 5), chunk(0), done(3), now);
+        for number in 0..3 * ENTRIES_MAX as u128 {
+            let client = ClientId(7 << 64 | number);
+            let later = now + Duration::from_secs(1);
+            table.record(
+                UpdateTag {
+                    client,
+                    ..tag(0, 1)
+                },
+                chunk(1),
+                done(1),
+                later,
+            );
+        }
+        assert!(table.entries.len() <= ENTRIES_MAX);
+        assert_eq!(table.done(tag(0, 5)), Some(done(3)));
     }
 
     #[tokio::test]

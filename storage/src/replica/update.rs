@@ -125,6 +125,9 @@ impl<'a> AtHead<'a> {
 }
 
 /// Whether the update is valid for a chunk of this size and this payload (W1).
+///
+/// This and `check_guard` must refuse everything that the engine would. The update is forwarded while it is written, so a head that cannot write
+/// it has to leave its chain. Otherwise any client could make it do that.
 pub(crate) fn check_update(
     update: Update,
     chunk_size: u32,
@@ -143,6 +146,7 @@ pub(crate) fn check_update(
             }
             u64::from(offset) + u64::from(length)
         }
+        _ if payload.is_some() => return invalid(format!("{update:?} has no payload")),
         Update::Extend { length } | Update::Truncate { length } => u64::from(length),
         Update::Remove => 0,
     };
@@ -193,6 +197,13 @@ fn check_guard(item: &UpdateItem, meta: Option<&ChunkMeta>) -> Result<(), Status
         .map_or(0, |meta| meta.length);
     let version = meta.map_or(ChunkVersion(0), |meta| meta.commit_version);
     match (item.guard, item.update) {
+        (_, Update::Write { .. } | Update::Extend { .. }) if length > item.chunk_size => {
+            let why = format!(
+                "the chunk has {length} bytes, more than a chunk of {}",
+                item.chunk_size
+            );
+            refused(StatusCode::OutOfRange, why)
+        }
         (Guard::AtEnd, Update::Write { offset, .. }) if offset < length => {
             let why = format!("an append at byte {offset}, but the chunk has {length} bytes");
             refused(StatusCode::NotAtEnd, why)

@@ -115,11 +115,17 @@ fn client_cases(target: u64, version: ChainVersion) -> Vec<Case> {
         .collect();
     cases.push(Case::of::<UpdateChunks>(UpdateRequest { updates: items }));
     cases.push(Case::of::<ReadChunks>(reads));
-    cases.push(Case::of::<ConfirmVersions>(ConfirmVersionsRequest {
+    cases.extend(query_cases(target, version));
+    cases
+}
+
+/// Questions about chunks.
+fn query_cases(target: u64, version: ChainVersion) -> Vec<Case> {
+    let mut cases = vec![Case::of::<ConfirmVersions>(ConfirmVersionsRequest {
         chain: CHAIN,
         chain_version: version,
         versions: vec![(chunk(0), ChunkVersion(1))],
-    }));
+    })];
     cases.push(Case::of::<QueryLastChunk>(QueryLastChunkRequest {
         chain: CHAIN,
         chain_version: version,

@@ -22,8 +22,8 @@ use types::{
         BulkIndex, Caller, Rpc,
         access::AddPrincipalRequest,
         meta::{
-            Create, CreateRequest, CreateTree, GetAttr, GetCapability, InodeRequest, Mkdir,
-            MkdirRequest,
+            CapabilityRequest, Create, CreateRequest, CreateTree, GetAttr, GetCapability,
+            InodeRequest, Mkdir, MkdirRequest,
         },
         mgmtd::{AddPrincipal, RemovePrincipal},
         storage::{
@@ -210,7 +210,10 @@ impl<'a> Stolen<'a> {
     async fn capability(&self, inode: InodeId) -> Option<Capability> {
         let (endpoint, routing) = (self.endpoint.clone(), self.routing.clone());
         let meta = MetaClient::new(&self.context.env, endpoint, routing, self.caller.client);
-        let request = InodeRequest { inode };
+        let request = CapabilityRequest {
+            inode,
+            writes: true,
+        };
         let asked =
             meta.call_until::<GetCapability>(&self.caller.identity, &request, self.deadline());
         asked.await.ok().flatten()

@@ -212,3 +212,38 @@ fn an_open_file_outlives_its_capability_and_the_process_of_its_mount() {
                 .collect::<Vec<u8>>()
     );
 }
+
+#[test]
+fn permissions_that_end_while_a_file_is_open_leave_nothing_behind() {
+    if !is_root() {
+        return;
+    }
+    let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);
+    let own = cluster.mount();
+    write(&own.join("script"), "", 0o666);
+    write(&own.join("setuid"), "old", 0o4777);
+    let mount = SecondMount::invited(&cluster, "gpu-7", &[], &[]);
+    // Like every write of a user, this one ends the setuid bit.
+    as_user(1000, mount.path(), "printf new 1<> setuid; sync setuid").expect_ok("a user");
+    assert_eq!(
+        fs::read_to_string(own.join("setuid")).ok().as_deref(),
+        Some("new")
+    );
+    assert_eq!(
+        fs::metadata(own.join("setuid")).expect("it exists").mode() & 0o7777,
+        0o777
+    );
+    let file = fs::File::options()
+        .write(true)
+        .open(mount.path().join("script"));
+    let file = file.expect("all users may write it");
+    fs::set_permissions(own.join("script"), Permissions::from_mode(0o755)).expect("root may");
+    // The capability is still valid, but the report of the length is not allowed.
+    file.write_all_at(b"#!/bin/sh\n", 0)
+        .expect("it is buffered");
+    drop(file);
+    wait::until("the session to end", LIMIT, || {
+        let ran = Command::new(own.join("script")).status();
+        ran.map_err(|error| error.to_string())
+    });
+}

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use common::{buf::BufPool, env::Env};
+use common::env::Env;
 use discovery::ClusterConfig;
 use net::{Bulk, EncodedRequest, Endpoint, NetConfig, Transports, protection::SecretKey};
 use tests::{cluster::Cluster, run, wait};
@@ -19,16 +19,14 @@ use types::{
     checksum::Checksum,
     chunk::{ChunkId, Update, UpdateTag},
     codec,
-    id::{
-        ChannelId, ChannelSeq, ClientId, InodeId, LockOwner, ROOT_INODE, RequestId, SessionId,
-        TargetId,
-    },
+    id::{ChannelId, ChannelSeq, ClientId, InodeId, LockOwner, RequestId, SessionId, TargetId},
+    lease::Fact,
     lock::{FileLock, LockMode},
     node::NodeKind,
     routing::RoutingInfo,
     rpc::{BulkIndex, Caller, Rpc, meta, mgmtd, storage},
     session::ClientSession,
-    status::{Status, StatusCode},
+    status::{Detail, Status, StatusCode},
     user::{Groups, Identity},
     version::{ChunkVersion, RoutingVersion},
 };
@@ -95,6 +93,16 @@ impl Attacker {
         who: &Identity,
         request: &M::Request,
     ) -> (Result<M::Response, Status>, Vec<u8>) {
+        let bulk = || Bulk::destination(self.endpoint.buffers().allocate_zeroed(CONTENT.len()));
+        self.call_with::<M>(to, (who, &bulk), request)
+    }
+
+    fn call_with<M: Rpc>(
+        &self,
+        to: &str,
+        (who, bulk): (&Identity, &dyn Fn() -> Bulk),
+        request: &M::Request,
+    ) -> (Result<M::Response, Status>, Vec<u8>) {
         let number = self.requests.fetch_add(1, Ordering::Relaxed);
         let caller = Caller {
             client: self.client,
@@ -102,9 +110,8 @@ impl Attacker {
             identity: who.clone(),
             grant: None,
         };
-        let buffers: &BufPool = self.endpoint.buffers();
         wait::until("the server to know the key", LIMIT, || {
-            let bulk = Bulk::destination(buffers.allocate_zeroed(CONTENT.len()));
+            let bulk = bulk();
             let request = EncodedRequest::of::<M>(request);
             let called =
                 self.endpoint
@@ -138,7 +145,10 @@ impl Attacker {
     }
 
     fn capability(&self, inode: InodeId) -> Option<Capability> {
-        let request = meta::InodeRequest { inode };
+        let request = meta::CapabilityRequest {
+            inode,
+            writes: true,
+        };
         self.meta::<meta::GetCapability>(&Identity::of_client(), &request)
             .ok()?
     }
@@ -223,29 +233,40 @@ impl Attacker {
 
     /// Whether some head runs an update of a file, on behalf of this client. The update changes no byte.
     fn writes(&self, inode: InodeId, capability: Option<Capability>, client: ClientId) -> bool {
-        self.heads().any(|(chain, head)| {
-            let item = storage::UpdateItem {
-                chain: chain.id,
-                chain_version: chain.version,
-                chunk: ChunkId { inode, index: 0 },
-                chunk_size: 1 << 20,
-                update: Update::Extend { length: 1 },
-                payload: None,
-                checksum: Checksum::default(),
-                tag: UpdateTag {
-                    client,
-                    channel: ChannelId(0),
-                    seq: ChannelSeq(self.requests.load(Ordering::Relaxed)),
-                },
-                guard: storage::Guard::None,
-                capability,
-            };
-            let request = storage::UpdateRequest {
-                updates: vec![item],
-            };
-            let reply = self.ask::<storage::UpdateChunks>(self.address(head), &request);
-            reply.expect("the node answers").results[0].is_ok()
-        })
+        let chunk = ChunkId { inode, index: 0 };
+        self.heads()
+            .any(|head| self.extends(head, chunk, capability, client))
+    }
+
+    /// Whether a head makes a chunk at least one byte long.
+    fn extends(
+        &self,
+        (chain, head): (&Chain, TargetId),
+        chunk: ChunkId,
+        capability: Option<Capability>,
+        client: ClientId,
+    ) -> bool {
+        let item = storage::UpdateItem {
+            chain: chain.id,
+            chain_version: chain.version,
+            chunk,
+            chunk_size: 1 << 20,
+            update: Update::Extend { length: 1 },
+            payload: None,
+            checksum: Checksum::default(),
+            tag: UpdateTag {
+                client,
+                channel: ChannelId(0),
+                seq: ChannelSeq(self.requests.load(Ordering::Relaxed)),
+            },
+            guard: storage::Guard::None,
+            capability,
+        };
+        let request = storage::UpdateRequest {
+            updates: vec![item],
+        };
+        let reply = self.ask::<storage::UpdateChunks>(self.address(head), &request);
+        reply.expect("the node answers").results[0].is_ok()
     }
 
     /// Whether the file can be read and written with the best capability that this key gets.
@@ -308,13 +329,13 @@ fn a_stolen_mount_gets_only_the_chunks_that_its_grant_allows() {
     let [all, read, none] = [[true, true], [true, false], [false, false]];
     let user = ["--users", "1000", "--groups", "1000", "--tree", "/team"];
     let grants: [(&[&str], _); 4] = [
-        (&[], [all, all, none, read, read, all]),
+        (&[], [all, all, none, read, all, all]),
         (&["--read-only"], [read, read, none, read, read, read]),
         (
             &["--keep-root", "--tree", "/team"],
             [all, all, all, all, all, none],
         ),
-        (&user, [all, none, none, read, read, none]),
+        (&user, [all, none, none, read, all, none]),
     ];
     let mut attackers = Vec::new();
     for (number, (grant, expected)) in grants.into_iter().enumerate() {
@@ -327,7 +348,27 @@ fn a_stolen_mount_gets_only_the_chunks_that_its_grant_allows() {
         );
         attackers.push(attacker);
     }
-    let ([mine, theirs, ..], attacker, other) = (files, &attackers[3], &attackers[0]);
+    let mode = fs::metadata(top.join("team/setuid"))
+        .expect("it exists")
+        .mode();
+    assert_eq!(
+        mode & 0o7777,
+        0o777,
+        "the right to write must end the setuid bit"
+    );
+    forge_capabilities(
+        &cluster,
+        (&attackers[3], &attackers[0]),
+        (files[0], files[1]),
+    );
+}
+
+/// `attacker` is `key-3`, which may use `mine` and not `theirs`. `other` may use both.
+fn forge_capabilities(
+    cluster: &Cluster,
+    (attacker, other): (&Attacker, &Attacker),
+    (mine, theirs): (InodeId, InodeId),
+) {
     let good = attacker.capability(mine).expect("it may use the file");
     assert!(attacker.queries(mine, Some(good)));
     let mut wrong = vec![(mine, None), (theirs, Some(good))];
@@ -359,7 +400,7 @@ fn a_stolen_mount_gets_only_the_chunks_that_its_grant_allows() {
     let change = ["admin", "access", "change", "key-3", "--user", "3000:3000"];
     cluster.command(&change).expect_ok("access change");
     wait::until("new connections", LIMIT, || {
-        let request = meta::InodeRequest { inode: ROOT_INODE };
+        let request = meta::InodeRequest { inode: mine };
         let asked = attacker.meta::<meta::GetAttr>(&Identity::root(), &request);
         asked.map_err(|status| status.message)
     });
@@ -394,12 +435,6 @@ fn succeeding(
         count_holes: false,
         modified: types::inode::Modified::Now,
     };
-    let close = meta::CloseRequest {
-        inode,
-        session: SessionId(7),
-        length: Some(report),
-        keeps_removed: false,
-    };
     let lock = FileLock {
         first: 0,
         last: 0,
@@ -423,7 +458,6 @@ fn succeeding(
         SetAttr: change(meta::AttrChange { mode: Some(0o777), ..Default::default() });
         SetAttr: change(meta::AttrChange { length: Some(0), ..Default::default() });
         Sync: meta::SyncRequest { inode, session, length: Some(report), durable: false };
-        Close: close.clone();
         SetXattr: meta::SetXattrRequest { inode, name: b"user.a".to_vec(), value: new(), mode: meta::XattrMode::Any };
         SetLock: meta::SetLockRequest { inode, owner: LockOwner(1), change: meta::LockChange::Lock(lock) };
         Link: meta::LinkRequest { inode, session, parent: own, name: new() };
@@ -434,13 +468,29 @@ fn succeeding(
         Rename: rename(own);
         Unlink: meta::UnlinkRequest { parent, name: name.clone(), hold: None };
     }
-    let closed = attacker.meta::<meta::CloseAll>(who, &vec![close]);
-    done.extend(
-        closed
-            .is_ok_and(|closed| closed.is_some())
-            .then_some("CloseAll"),
-    );
+    done.extend(closes_with(attacker, who, inode, report).then_some("Close"));
     done
+}
+
+/// Whether a report changes the length of a file. A session can always end, so the success of the request says nothing.
+fn closes_with(
+    attacker: &Attacker,
+    who: &Identity,
+    inode: InodeId,
+    report: meta::LengthReport,
+) -> bool {
+    let close = meta::CloseRequest {
+        inode,
+        session: SessionId(7),
+        length: Some(report),
+        keeps_removed: false,
+    };
+    let one = attacker.meta::<meta::Close>(who, &close);
+    let all = attacker.meta::<meta::CloseAll>(who, &vec![close]);
+    let mut closed = one
+        .into_iter()
+        .chain(all.ok().flatten().into_iter().flatten());
+    closed.any(|inode| inode.length() == report.end)
 }
 
 #[test]
@@ -529,11 +579,10 @@ fn a_stolen_storage_node_reaches_only_its_own_chains() {
         0,
     );
     let refusal = Some(StatusCode::WrongRole);
-    let code = |error: Option<Status>| error.map(|status| status.code);
     for whole in attacker.map.chains.values() {
         let (chain, chain_version) = (whole.id, whole.version);
         let (from, target) = (whole.targets[0].id, whole.targets[1].id);
-        let (head, tail) = (attacker.address(from), attacker.address(target));
+        let head = attacker.address(from);
         let is_member = is_stolen(from) || is_stolen(target);
         foreign += usize::from(!is_member);
         let read = attacker.read_at((whole, from), chunk.inode, None).err();
@@ -548,47 +597,213 @@ fn a_stolen_storage_node_reaches_only_its_own_chains() {
         if is_stolen(from) {
             continue;
         }
-        let forward = storage::ForwardRequest {
-            chain,
-            chain_version,
-            from,
-            chunk,
-            chunk_size: 1 << 20,
-            update_version: ChunkVersion(1),
-            change: Some(storage::Change::Update(Update::Extend { length: 1 })),
-            payload: None,
-            checksum: Checksum::default(),
-            tag: None,
-        };
-        let list = storage::ListChunksRequest {
-            chain,
-            chain_version,
-            target,
-            from: chunk,
-            limit: 1,
-        };
-        let adopt = storage::AdoptChannelsRequest {
-            chain,
-            chain_version,
-            target,
-            channels: Vec::new(),
-        };
-        let finish = storage::FinishSyncRequest {
-            chain,
-            chain_version,
-            target,
-        };
-        for refused in [
-            attacker.ask::<storage::ForwardUpdate>(tail, &forward).err(),
-            attacker.ask::<storage::ListChunks>(tail, &list).err(),
-            attacker.ask::<storage::AdoptChannels>(tail, &adopt).err(),
-            attacker.ask::<storage::FinishSync>(tail, &finish).err(),
-        ] {
-            // Other checks refuse with the same code.
-            let is_for_sender =
-                |status: &Status| status.message.contains("the sender has no target");
-            assert_eq!(code(refused.filter(is_for_sender)), refusal);
-        }
+        pose_as_predecessor(&attacker, whole, chunk);
     }
     assert!(foreign > 0);
+}
+
+/// Sends the requests of the head to the second target of a chain.
+fn pose_as_predecessor(attacker: &Attacker, whole: &Chain, chunk: ChunkId) {
+    let (chain, chain_version) = (whole.id, whole.version);
+    let (from, target) = (whole.targets[0].id, whole.targets[1].id);
+    let tail = attacker.address(target);
+    let forward = storage::ForwardRequest {
+        chain,
+        chain_version,
+        from,
+        chunk,
+        chunk_size: 1 << 20,
+        update_version: ChunkVersion(1),
+        change: Some(storage::Change::Update(Update::Extend { length: 1 })),
+        payload: None,
+        checksum: Checksum::default(),
+        tag: None,
+    };
+    let list = storage::ListChunksRequest {
+        chain,
+        chain_version,
+        target,
+        from: chunk,
+        limit: 1,
+    };
+    let adopt = storage::AdoptChannelsRequest {
+        chain,
+        chain_version,
+        target,
+        channels: Vec::new(),
+    };
+    let finish = storage::FinishSyncRequest {
+        chain,
+        chain_version,
+        target,
+    };
+    for refused in [
+        attacker.ask::<storage::ForwardUpdate>(tail, &forward).err(),
+        attacker.ask::<storage::ListChunks>(tail, &list).err(),
+        attacker.ask::<storage::AdoptChannels>(tail, &adopt).err(),
+        attacker.ask::<storage::FinishSync>(tail, &finish).err(),
+    ] {
+        // Other checks refuse with the same code.
+        let is_for_sender = |status: &Status| status.message.contains("the sender has no target");
+        assert_eq!(
+            refused.filter(is_for_sender).map(|status| status.code),
+            Some(StatusCode::WrongRole)
+        );
+    }
+}
+
+/// A head that cannot write an update that it has forwarded leaves its chain. So it must refuse such updates first.
+#[test]
+fn an_invalid_update_takes_no_head_out_of_its_chain() {
+    let cluster = Cluster::up(&["--storage", "2", "--replicas", "2"]);
+    let attacker = Attacker::of_mount(&cluster, "key", &["--keep-root"], Transports::tcp());
+    let (chain, head) = attacker.heads().next().expect("there are chains");
+    let byte = attacker.endpoint.buffers().copy_from(&[1]).freeze();
+    let update = |seq, update, chunk_size, has_payload: bool| {
+        let item = storage::UpdateItem {
+            chain: chain.id,
+            chain_version: chain.version,
+            chunk: ChunkId {
+                inode: InodeId(99),
+                index: 0,
+            },
+            chunk_size,
+            update,
+            payload: has_payload.then_some(BulkIndex(0)),
+            checksum: Checksum::of(&byte),
+            tag: UpdateTag {
+                client: attacker.client,
+                channel: ChannelId(0),
+                seq: ChannelSeq(seq),
+            },
+            guard: storage::Guard::None,
+            capability: None,
+        };
+        let request = storage::UpdateRequest {
+            updates: vec![item],
+        };
+        let bulk = || Bulk {
+            sources: vec![byte.clone()],
+            destinations: Vec::new(),
+        };
+        let (reply, _) = attacker.call_with::<storage::UpdateChunks>(
+            attacker.address(head),
+            (&Identity::root(), &bulk),
+            &request,
+        );
+        reply
+            .expect("the node answers")
+            .results
+            .remove(0)
+            .err()
+            .map(|status| status.message)
+    };
+    assert_eq!(
+        update(1, Update::Extend { length: 200_000 }, 1 << 20, false),
+        None
+    );
+    // The engine would refuse them with other messages.
+    let with_payload = update(2, Update::Extend { length: 300_000 }, 1 << 20, true);
+    assert!(with_payload.is_some_and(|why| why.contains("has no payload")));
+    let too_small = update(
+        3,
+        Update::Write {
+            offset: 0,
+            length: 1,
+        },
+        64 << 10,
+        true,
+    );
+    assert!(too_small.is_some_and(|why| why.contains("more than a chunk")));
+}
+
+/// Leases are for whole directories, and for groups of inodes with neighbouring ids.
+#[test]
+fn the_notices_of_leases_give_a_stolen_mount_no_names_and_no_files() {
+    if !is_root() {
+        return;
+    }
+    let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);
+    let top = cluster.mount();
+    fs::create_dir(top.join("hidden")).expect("a directory can be made");
+    let (hidden, secret) = (
+        own(&top.join("hidden"), 0, 0o711),
+        file(&top.join("secret"), 0, 0o600),
+    );
+    let attacker = Attacker::of_mount(&cluster, "key", &[], Transports::tcp());
+    let (who, mut last) = (Identity::of_client(), meta::PollReply::default());
+    let (mut notices, mut open) = (Vec::new(), Vec::new());
+    let mut poll = || {
+        let request = meta::PollRequest {
+            term: last.term,
+            confirmed: last.last,
+            open: open.clone(),
+            ends: false,
+        };
+        last = attacker
+            .meta::<meta::Poll>(&who, &request)
+            .expect("it has a term");
+        open = Vec::from_iter(
+            last.notices
+                .contains(&Fact::File(secret))
+                .then_some((secret, SessionId(7))),
+        );
+        notices.extend(last.notices.clone());
+    };
+    poll();
+    let missing = meta::NameRequest {
+        parent: hidden,
+        name: b"missing".to_vec(),
+    };
+    let missing = attacker
+        .meta::<meta::Lookup>(&who, &missing)
+        .expect_err("it is missing");
+    assert_eq!(
+        (missing.code, missing.detail),
+        (StatusCode::NotFound, Detail::None)
+    );
+    let attributes = || attacker.meta::<meta::GetAttr>(&who, &meta::InodeRequest { inode: secret });
+    attributes().expect("it exists");
+    std::thread::scope(|scope| {
+        let changes = scope.spawn(|| {
+            fs::remove_file(top.join("secret")).expect("root may");
+            fs::write(top.join("hidden/name"), "").expect("root may");
+        });
+        while !changes.is_finished() {
+            poll();
+        }
+    });
+    assert!(
+        !notices.iter().any(|fact| matches!(fact, Fact::Name(..))),
+        "{notices:?}"
+    );
+    wait::until("the removed file to be gone", LIMIT, || {
+        attributes().err().ok_or("it is kept".to_owned())
+    });
+}
+
+#[test]
+fn chunks_on_the_wrong_chain_do_not_stop_a_truncate() {
+    let cluster = Cluster::up(&["--storage", "2", "--replicas", "1"]);
+    let path = cluster.mount().join("file");
+    fs::write(&path, vec![7; 5 << 20]).expect("a file can be written");
+    let open = fs::File::options()
+        .write(true)
+        .open(&path)
+        .expect("it exists");
+    open.sync_all().expect("it can be synced");
+    let inode = InodeId(open.metadata().expect("it exists").ino());
+    let attacker = Attacker::of_mount(&cluster, "key", &["--keep-root"], Transports::tcp());
+    let head = attacker.heads().next().expect("there are chains");
+    // More than one page of a query.
+    assert!((10..700).all(|index| attacker.extends(
+        head,
+        ChunkId { inode, index },
+        None,
+        attacker.client
+    )));
+    open.set_len(3 << 20).expect("the truncate ends");
+    drop(open);
+    cluster.remount();
+    assert!(fs::read(&path).expect("it can be read") == vec![7; 3 << 20]);
 }

@@ -110,7 +110,7 @@ methods! { Meta:
     /// own.
     CloseAll = 42, "meta.close_all", Vec<CloseRequest> => Option<Vec<Inode>>, by CLIENTS;
     /// A capability with all rights that the caller's grant has to the chunks of a file (protocol AU12). `None` if the caller has no grant.
-    GetCapability = 43, "meta.get_capability", InodeRequest => Option<Capability>, by CLIENTS;
+    GetCapability = 43, "meta.get_capability", CapabilityRequest => Option<Capability>, by CLIENTS;
     /// Binds a new directory to a bucket, or changes the options of a data set that exists (protocol DS1). This and the following
     /// methods are only for the superuser.
     AddDataSet = 50, "meta.add_data_set", AddDataSetRequest => DataSet, by ADMINS;
@@ -196,6 +196,15 @@ pub struct NameRequest {
 pub struct InodeRequest {
     /// The inode.
     pub inode: InodeId,
+}
+
+/// Requests a capability.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CapabilityRequest {
+    /// The file.
+    pub inode: InodeId,
+    /// The client is about to write. So the file loses its setuid bit and similar privileges now.
+    pub writes: bool,
 }
 
 /// Requests a page of the files that have lost chunks.
