@@ -31,6 +31,7 @@ mod shared_files;
 mod slow_requests;
 mod special_files;
 mod stolen_keys;
+mod strangers;
 mod surviving_mount;
 mod two_hosts;
 mod xattrs;

@@ -9,6 +9,7 @@
 //! | --- | --- |
 //! | `budget` | the memory that peers make a server hold, and how connections share it |
 //! | `greeting` | how a connection begins |
+//! | `handshakes` | the connections that have not shown a known key yet |
 //! | `offer` | whether it uses shared memory or RDMA |
 //! | `greeting/local_socket` | how both sides change to shared memory |
 //! | `greeting/queue_pairs` | how both sides change to RDMA |
@@ -48,6 +49,7 @@ mod client;
 mod connections;
 mod destinations;
 mod greeting;
+mod handshakes;
 mod link;
 mod offer;
 mod reader;
@@ -99,6 +101,10 @@ pub(crate) enum CloseReason {
     #[error("it was idle, and the server needed it for another peer")]
     Idle,
     #[error(
+        "it had not shown a known key yet, and too many other connections were waiting to do so"
+    )]
+    Crowded,
+    #[error(
         "the peer speaks protocol versions {min} to {max}, this release {} to {}",
         crate::frame::VERSION_MIN,
         crate::frame::VERSION_MAX
@@ -138,6 +144,7 @@ impl CloseReason {
             Self::Slow { .. } => "slow",
             Self::HeldUp => "held_up",
             Self::Idle => "idle",
+            Self::Crowded => "crowded",
             Self::Version { .. } => "version",
             Self::OtherCluster => "other_cluster",
             Self::NoKey { .. } => "no_key",
@@ -165,6 +172,7 @@ impl CloseReason {
             | Self::Slow { .. }
             | Self::HeldUp
             | Self::Idle
+            | Self::Crowded
             | Self::NoKey { .. }
             | Self::Tls(_)
             | Self::Removed

@@ -19,6 +19,8 @@ use super::{ReadHalf, WriteHalf};
 const HEADER_BYTES: usize = 5;
 /// The most bytes of a record after its header.
 const RECORD_BYTES_MAX: usize = (16 << 10) + 256;
+/// The most bytes that a peer sends in a handshake. It needs about 500, and the library would keep 64 KiB.
+const HANDSHAKE_BYTES_MAX: usize = 4 << 10;
 /// The most bytes that are read at once when everything is encrypted.
 const AHEAD: usize = 64 << 10;
 /// The most bytes that are encrypted before they are sent.
@@ -66,14 +68,20 @@ impl TlsSocket {
             }),
         });
         let mut reading = TlsReading::new(&socket);
+        let mut received = 0;
         loop {
             socket.flush().await?;
             let is_done = socket.with(|session| !session.is_handshaking());
             if is_done {
                 return Ok(socket);
             }
-            if reading.receive().await? == 0 {
-                return Err(io::ErrorKind::UnexpectedEof.into());
+            if received + reading.rest_of_record()? > HANDSHAKE_BYTES_MAX {
+                let what = "the handshake of TLS is too long";
+                return Err(io::Error::new(io::ErrorKind::InvalidData, what));
+            }
+            match reading.receive().await? {
+                0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+                count => received += count,
             }
         }
     }

@@ -1,8 +1,8 @@
 //! The connections of a server, the memory they share, and which of them is closed when there are too many.
 //!
 //! A new connection is accepted as long as another one can be closed for it. Idle connections are closed first: among
-//! them one of the address that has the most, and of these the one that was used longest ago. When none is idle, an
-//! address that has more than half of all connections loses one. So one peer cannot lock out others, however many
+//! them one of the owner that has the most, and of these the one that was used longest ago. When none is idle, an
+//! owner that has more than half of all connections loses one. So one peer cannot lock out others, however many
 //! connections it opens.
 
 use std::{
@@ -16,6 +16,7 @@ use std::{
 
 use common::{env::Task, sync::Mutex};
 use tokio::sync::Semaphore;
+use types::access::PublicKey;
 
 use super::{
     CloseReason, Context,
@@ -28,12 +29,19 @@ use crate::{
     transport::{ClientMemory, rdma::Rdma},
 };
 
-/// A connection, from the moment it is accepted.
+/// The peer that a connection counts for: its key, or its address if it has none.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Owner {
+    Address(IpAddr),
+    Key(PublicKey),
+}
+
+/// A connection, from the moment its owner is known.
 pub(super) struct Entry {
     pub(super) task: Task<()>,
     /// Set when the handshake is done.
     pub(super) peer: Option<Arc<Peer>>,
-    address: IpAddr,
+    owner: Owner,
     /// When it was accepted, by a clock that counts connections and requests.
     used: u64,
     /// It is being closed, and no longer counts.
@@ -91,7 +99,6 @@ pub(super) struct Connections {
     pub(super) replies: MemoryBudget,
     pub(super) entries: Mutex<BTreeMap<u64, Entry>>,
     max: usize,
-    is_protected: bool,
     next: AtomicU64,
     clock: AtomicU64,
 }
@@ -126,7 +133,6 @@ impl Connections {
             replies: MemoryBudget::new(env, config.server_reply_bytes_max, REPLY_PATIENCE),
             entries: Mutex::default(),
             max: connections_max(context) as usize,
-            is_protected: context.protection.is_some(),
             next: AtomicU64::new(0),
             clock: AtomicU64::new(1),
             config: config.clone(),
@@ -137,11 +143,11 @@ impl Connections {
         self.next.fetch_add(1, Ordering::Relaxed)
     }
 
-    pub(super) fn entry(&self, task: Task<()>, address: IpAddr) -> Entry {
+    pub(super) fn entry(&self, task: Task<()>, owner: Owner) -> Entry {
         Entry {
             task,
             peer: None,
-            address,
+            owner,
             used: self.clock.fetch_add(1, Ordering::Relaxed),
             is_closing: false,
         }
@@ -207,27 +213,20 @@ impl Connections {
 
     /// Chooses the connection to close for a new one. It no longer counts.
     pub(super) fn choose_to_close(&self, entries: &mut BTreeMap<u64, Entry>) -> Option<u64> {
-        let mut counts: BTreeMap<IpAddr, usize> = BTreeMap::new();
+        let mut counts: BTreeMap<Owner, usize> = BTreeMap::new();
         for entry in entries.values().filter(|entry| !entry.is_closing) {
-            *counts.entry(entry.address).or_default() += 1;
+            *counts.entry(entry.owner).or_default() += 1;
         }
         let value = |entry: &Entry| {
             let peer = entry.peer.as_ref();
-            // At a protected server, connections that have shown no key are closed first.
-            let known = peer.is_some() && self.is_protected;
             let busy = peer.is_some_and(|peer| !peer.is_idle());
             let asked = peer.map_or(0, |peer| peer.asked.load(Ordering::Relaxed));
-            let count = counts.get(&entry.address).copied().unwrap_or(0);
-            (
-                known,
-                busy,
-                self.max - count.min(self.max),
-                asked.max(entry.used),
-            )
+            let count = counts.get(&entry.owner).copied().unwrap_or(0);
+            (busy, self.max - count.min(self.max), asked.max(entry.used))
         };
         let open = entries.iter_mut().filter(|(_, entry)| !entry.is_closing);
         let (id, entry) = open.min_by_key(|(_, entry)| value(entry))?;
-        let (_, busy, others, _) = value(entry);
+        let (busy, others, _) = value(entry);
         if busy && others >= self.max / 2 {
             return None;
         }

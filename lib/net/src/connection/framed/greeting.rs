@@ -160,15 +160,39 @@ pub(super) async fn read_server_hello(
     }
 }
 
+/// The connection of a client that has shown its key, if this server asks for one.
+pub(super) struct Introduced {
+    begun: Begun,
+    path: Option<Path>,
+    pub(super) identified: Option<Identified>,
+}
+
+/// Finds out who has connected.
+pub(super) async fn introduce(
+    context: &Context,
+    stream: TcpStream,
+) -> Result<Introduced, CloseReason> {
+    tcp::prepare(&stream, context.config.stall())?;
+    let path = offer::path(&stream);
+    let (begun, identified) = Begun::with_client(context, stream).await?;
+    Ok(Introduced {
+        begun,
+        path,
+        identified,
+    })
+}
+
 /// Greets a client, and answers with the version to use.
 pub(super) async fn greet_client(
     context: &Context,
     memories: &PeerMemories,
-    stream: TcpStream,
+    introduced: Introduced,
 ) -> Result<Greeted<Arc<dyn ClientMemory>>, CloseReason> {
-    tcp::prepare(&stream, context.config.stall())?;
-    let path = offer::path(&stream);
-    let (mut begun, identified) = Begun::with_client(context, stream).await?;
+    let Introduced {
+        mut begun,
+        path,
+        identified,
+    } = introduced;
     let header = begun.reader.header().await?;
     if header.kind != Kind::Hello {
         return Err(no_hello());

@@ -27,9 +27,9 @@ use common::{
     shutdown::{Shutdown, ShutdownSignal},
     trace::TraceId,
 };
-use futures::future::BoxFuture;
+use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use tokio::{
-    net::{TcpListener, TcpStream},
+    net::TcpListener,
     sync::{Semaphore, oneshot, watch},
 };
 use types::status::{Status, StatusCode};
@@ -38,9 +38,10 @@ use super::{
     CONNECTION_LINES, CloseReason, Context,
     answer::{FramedBulk, FramedReply},
     budget::Reserved,
-    connections::{Capacity, Connections, Peer},
+    connections::{Capacity, Connections, Owner, Peer},
     destinations::Destinations,
-    greeting::{self, Greeted, goodbye},
+    greeting::{self, Greeted, Introduced, goodbye},
+    handshakes::Handshakes,
     link::Link,
     reader::FrameReader,
     record_close,
@@ -75,6 +76,9 @@ const GOODBYE_PERIOD: Duration = Duration::from_secs(1);
 /// The pause after a failed accept, which usually fails because the process has no descriptor left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
+/// The most connections that the kernel keeps until they are accepted. A client that finds no space there loses a second.
+const BACKLOG: i32 = 4096;
+
 /// Listens at `host:port`.
 ///
 /// # Errors
@@ -88,7 +92,10 @@ pub(crate) async fn listen(
 ) -> Result<Server, ServeError> {
     let address = host.to_owned();
     let listener = TcpListener::bind(host).await;
-    let bound = listener.and_then(|listener| Ok((listener.local_addr()?, listener)));
+    let bound = listener.and_then(|listener| {
+        rustix::net::listen(&listener, BACKLOG)?;
+        Ok((listener.local_addr()?, listener))
+    });
     let (address, listener) = match bound {
         Ok((local, listener)) => (with_key(&local.to_string(), &context), listener),
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
@@ -139,18 +146,28 @@ async fn accept_until(
 ) {
     let protection = server.context.protection.clone();
     let mut list = protection.map(|protection| protection.subscribe());
+    let handshakes = Handshakes::new(&server.context);
+    let mut unknown = FuturesUnordered::new();
     loop {
         let accepted = tokio::select! {
-            accepted = listener.accept() => accepted,
+            // Connections that have to be closed are closed before more are accepted.
+            biased;
             principals = next_list(&mut list) => {
                 server.connections.close_removed(&principals);
                 continue;
             }
             () = shutdown.wait() => return,
             () = killed.wait() => return,
+            Some(ended) = unknown.next() => {
+                if let Some((introduced, peer)) = ended {
+                    server.start(introduced, peer);
+                }
+                continue;
+            }
+            accepted = listener.accept() => accepted,
         };
         match accepted {
-            Ok((stream, peer)) => server.start(stream, peer),
+            Ok((stream, peer)) => unknown.push(handshakes.introduce(stream, peer)),
             Err(error) => {
                 let now = server.context.env.now();
                 if let LineDecision::Log { left_out } = CONNECTION_LINES.admit(now) {
@@ -182,7 +199,11 @@ async fn next_list(list: &mut Option<watch::Receiver<Arc<List>>>) -> Arc<List> {
 
 impl FrameServer {
     /// Starts to serve a connection, unless there are too many and none of them can be closed.
-    fn start(self: &Arc<Self>, stream: TcpStream, address: SocketAddr) {
+    fn start(self: &Arc<Self>, introduced: Introduced, address: SocketAddr) {
+        let client = introduced.identified.as_ref();
+        let owner = client.map_or(Owner::Address(address.ip()), |client| {
+            Owner::Key(client.key)
+        });
         let peer: Arc<str> = address.to_string().into();
         let mut entries = self.connections.entries.lock();
         let capacity = self.connections.capacity(&mut entries);
@@ -201,9 +222,9 @@ impl FrameServer {
         let task = self.context.env.spawn("server-connection", async move {
             metrics::connection_opened();
             let open = Open(server, id);
-            open.0.run(id, stream, peer).await;
+            open.0.run(id, introduced, peer).await;
         });
-        entries.insert(id, self.connections.entry(task, address.ip()));
+        entries.insert(id, self.connections.entry(task, owner));
         drop(entries);
         if let Capacity::InPlaceOf(other) = capacity {
             self.close_for_another(other);
@@ -242,9 +263,9 @@ impl FrameServer {
     }
 
     /// Serves a connection from the handshake to its end.
-    async fn run(self: &Arc<Self>, id: u64, stream: TcpStream, peer: Arc<str>) {
+    async fn run(self: &Arc<Self>, id: u64, introduced: Introduced, peer: Arc<str>) {
         let ms = self.context.config.handshake_ms_max;
-        let greeting = greeting::greet_client(&self.context, &self.memories, stream);
+        let greeting = greeting::greet_client(&self.context, &self.memories, introduced);
         let limit = Duration::from_millis(ms);
         let greeted = match self.context.env.timeout(limit, greeting).await {
             Ok(greeted) => greeted,
