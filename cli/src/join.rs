@@ -36,21 +36,30 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 const FIRST_MANAGER: i64 = 1;
 /// The file with the settings, in the directory of the server.
 pub(crate) const CONFIG: &str = "config.toml";
+/// The file with a new key until the managers have accepted it. So a file `key` always means that the server has joined.
+const JOINING_KEY: &str = "key.joining";
 
 /// Creates the directory of a server that starts for the first time, with an invitation. Does nothing later.
 pub(crate) async fn prepare(env: &Env, role: Role, args: &ServeArgs) -> anyhow::Result<()> {
-    let (Some(dir), Some(invitation), false) = (&args.data, &args.join, args.print_config) else {
+    let (Some(dir), false) = (&args.data, args.print_config) else {
         return Ok(());
+    };
+    let file = std::path::absolute(dir.join("key"))?;
+    let Some(invitation) = &args.join else {
+        return check_key(dir, &file, role);
     };
     // A server that has lost only its key keeps its configuration.
     let is_configured = dir.join(CONFIG).exists();
-    if is_configured && dir.join("key").exists() {
+    if is_configured && file.exists() {
         return Ok(());
     }
     private::make_directory(dir, private::OWNER_ONLY)
         .with_context(|| format!("cannot use the directory {}", dir.display()))?;
-    let file = std::path::absolute(dir.join("key"))?;
-    let key = role::read_or_make_key(&file)?;
+    let joining = match file.exists() {
+        true => file.clone(),
+        false => dir.join(JOINING_KEY),
+    };
+    let key = role::read_or_make_key(&joining)?;
     let entry = join(env, &key, invitation).await?;
     if entry.role != role {
         bail!(Usage(format!(
@@ -58,6 +67,8 @@ pub(crate) async fn prepare(env: &Env, role: Role, args: &ServeArgs) -> anyhow::
             entry.role.word()
         )));
     }
+    let renamed = fs::rename(&joining, &file).and_then(|()| fs::File::open(dir)?.sync_all());
+    renamed.with_context(|| format!("cannot write {}", file.display()))?;
     if is_configured {
         out::say(&format!("`{}` has a new key", entry.name));
         return Ok(());
@@ -142,6 +153,22 @@ pub(crate) async fn as_client(
         }
     }
     fs::rename(&joining, file).with_context(unwritable)
+}
+
+/// Refuses to start a server that has joined and has lost its key. It would make a key that no other process accepts.
+fn check_key(dir: &Path, file: &Path, role: Role) -> anyhow::Result<()> {
+    // Errors in the configuration are reported when it is loaded.
+    let text = fs::read_to_string(dir.join(CONFIG)).unwrap_or_default();
+    let table: Table = text.parse().unwrap_or_default();
+    if table.get("key") == Some(&path_value(file)) && !file.exists() {
+        bail!(
+            "this server has lost its key, {}; remove its entry with `penstock admin access remove NAME`, and start it \
+             with the invitation of `penstock admin access invite {} --node ID`",
+            file.display(),
+            role.word()
+        );
+    }
+    Ok(())
 }
 
 /// Creates the directory of the first manager of a new cluster, and the cluster file of its first operator. Does nothing

@@ -5,6 +5,7 @@
 pub mod binary;
 pub mod cluster;
 pub mod history;
+pub mod joined;
 pub mod metrics;
 pub mod prober;
 pub mod process;

@@ -21,6 +21,7 @@ mod leases;
 mod lifecycle;
 mod local_users;
 mod lost_disks;
+mod lost_keys;
 mod many_requests;
 mod mounts;
 mod outage;

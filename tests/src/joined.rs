@@ -1,0 +1,49 @@
+//! A second storage node that joins a cluster with an invitation.
+
+use std::{
+    path::Path,
+    process::{Child, Command, Stdio},
+    time::Duration,
+};
+
+use serde_json::Value;
+
+use crate::{binary, cluster::Cluster, wait};
+
+/// Invites a storage node. Returns the token.
+pub fn invite(cluster: &Cluster, name: &str, more: &[&str]) -> String {
+    let invite = ["admin", "access", "invite", "storage", "--json", "--name"];
+    let invited = cluster.command(&[&invite, &[name][..], more].concat());
+    let invited = invited.expect_ok("access invite").stdout;
+    let invited: Value = serde_json::from_str(&invited).expect("JSON");
+    invited["token"].as_str().expect("a token").to_owned()
+}
+
+/// The process of the node. It is killed when this is dropped.
+#[derive(Debug)]
+pub struct Node(Child);
+
+impl Node {
+    /// Starts it with these environment variables, and waits until two storage nodes are alive.
+    pub fn start(cluster: &Cluster, dir: &Path, token: &str, variables: &[(&str, String)]) -> Self {
+        let mut command = Command::new(binary::path());
+        command
+            .args(["storage", "--join", token, "--data"])
+            .arg(dir);
+        command.envs(variables.iter().cloned());
+        let child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+        let node = Self(child.expect("the program starts"));
+        wait::until("the node to join", Duration::from_secs(60), || {
+            let status = cluster.command(&["status"]).stdout;
+            let is_alive = status.contains("storage 2/");
+            is_alive.then_some(()).ok_or(status)
+        });
+        node
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        let _ended = self.0.kill().and_then(|()| self.0.wait()).is_ok();
+    }
+}
