@@ -43,7 +43,7 @@ pub(crate) async fn run(env: &Env, args: &AdminArgs) -> anyhow::Result<()> {
         Noun::Manager(ManagerVerb::Remove(remove)) => {
             manager::remove(&cluster()?, remove, args.json).await
         }
-        Noun::Access(verb) => access::run(&cluster()?, verb, args.json).await,
+        Noun::Access(verb) => access::run(env, cluster, verb, args.json).await,
         Noun::Tree(verb) => tree::run(&cluster()?, verb, args.json).await,
         Noun::Disk(DiskVerb::Init(init)) => disk::init(env, init, args.json).await,
         Noun::Disk(DiskVerb::Check(check)) => disk::check(env, check, args.json).await,

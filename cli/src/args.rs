@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::invitation::Invitation;
 
-pub(crate) use self::access::{AccessCreateArgs, AccessInviteArgs, AccessVerb};
+pub(crate) use self::access::{AccessCreateArgs, AccessInviteArgs, AccessRecoverArgs, AccessVerb};
 pub(crate) use self::backup::{BackupVerb, RestoreArgs};
 pub(crate) use self::bench::{
     BenchArgs, BenchCommand, CompareArgs, Load, MetaArgs, MountBenchArgs, RingArgs,

@@ -47,7 +47,15 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Connects to the cluster that the file at `path` describes.
     pub(crate) fn open(env: &Env, path: &Path) -> anyhow::Result<Self> {
-        let config = load(path)?;
+        Self::with_config(env, load(path)?, path)
+    }
+
+    /// Connects to a cluster whose addresses come from the file at `path`.
+    pub(crate) fn with_config(
+        env: &Env,
+        config: ClusterConfig,
+        path: &Path,
+    ) -> anyhow::Result<Self> {
         let buffers = BufPool::new(FREE_BUFFER_BYTES);
         let transports = Transports::default().protected(config.protection()?);
         let endpoint = Endpoint::new(env, transports, buffers, NetConfig::default());

@@ -16,6 +16,7 @@ mod access;
 mod access_list;
 mod action;
 mod apply;
+mod audit;
 mod bootstrap;
 mod client_sessions;
 mod cluster;

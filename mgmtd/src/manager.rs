@@ -46,6 +46,7 @@ use crate::{
 mod access;
 mod group;
 mod operate;
+mod recover;
 
 pub(crate) use access::check_sender;
 

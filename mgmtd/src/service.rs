@@ -16,9 +16,9 @@ use types::{
             AddManager, AddPrincipal, AddTarget, AppendTable, CreateChains, EndClientSession,
             EnlistManager, EnlistManagerRequest, ExtendClientSession, ForceLastServing,
             GetManagers, GetSpace, Heartbeat, HeartbeatReply, Join, ListClientSessions, ListLosses,
-            ManagersReply, RecordNamespace, RemoveManager, RemovePrincipal, RemoveTarget,
-            RotateChain, SendHeartbeat, SetGrant, SetPreferred, TakeVersion, WatchPrincipals,
-            WatchRouting,
+            ManagersReply, RecordNamespace, RecoverAdmin, RemoveManager, RemovePrincipal,
+            RemoveTarget, RotateChain, SendHeartbeat, SetGrant, SetPreferred, TakeVersion,
+            WatchPrincipals, WatchRouting,
         },
     },
     status::Status,
@@ -26,6 +26,7 @@ use types::{
 };
 
 use crate::{
+    audit,
     command::Asked,
     manager::{Manager, check_sender},
     membership::Membership,
@@ -80,6 +81,7 @@ pub(crate) fn routes(
         .merge(operator_routes(manager))
         .merge(session_routes(manager))
         .merge(access_routes(manager))
+        .merge(recovery_route(manager))
         .merge(raft_routes(member, membership))
         .merge(identity_routes(manager, membership))
 }
@@ -113,7 +115,8 @@ fn state_routes(manager: &Arc<Manager>) -> Router {
             let asked = asked(&incoming);
             async move {
                 let deadline = incoming.deadline;
-                manager.create_chains(&request, asked, deadline).await
+                let result = manager.create_chains(&request, asked, deadline).await;
+                audit::record::<CreateChains>(&incoming, &audit::describe(&request), result)
             }
         })
         .on::<GetSpace, _, _>(move |(), _| std::future::ready(spaces.space()))
@@ -143,7 +146,11 @@ macro_rules! operator_methods {
                 let router = router.on::<$rpc, _, _>(move |request, incoming| {
                     let manager = answering.clone();
                     let asked = asked(&incoming);
-                    async move { manager.$method(request, asked, incoming.deadline).await }
+                    async move {
+                        let described = audit::describe(&request);
+                        let result = manager.$method(request, asked, incoming.deadline).await;
+                        audit::record::<$rpc>(&incoming, &described, result)
+                    }
                 });
             )*
             router
@@ -192,6 +199,19 @@ fn access_routes(manager: &Arc<Manager>) -> Router {
                 manager.join(key, client, (asked, deadline)).await
             }
         })
+}
+
+fn recovery_route(manager: &Arc<Manager>) -> Router {
+    let manager = manager.clone();
+    Router::new().on::<RecoverAdmin, _, _>(move |request, incoming| {
+        let (manager, described) = (manager.clone(), audit::describe(&request));
+        let call = (asked(&incoming), incoming.deadline);
+        async move {
+            let client = incoming.identified.as_deref();
+            let result = manager.recover_admin(request, client, call).await;
+            audit::record::<RecoverAdmin>(&incoming, &described, result)
+        }
+    })
 }
 
 fn session_routes(manager: &Arc<Manager>) -> Router {

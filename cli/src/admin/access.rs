@@ -1,8 +1,11 @@
 //! `penstock admin access`: lists and changes who may use the cluster.
 
+mod recover;
+
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use common::env::Env;
 use discovery::ClusterConfig;
 use net::protection::SecretKey;
 use serde::Serialize;
@@ -54,14 +57,20 @@ struct Invited {
     token: String,
 }
 
-/// Runs one command.
-pub(super) async fn run(cluster: &Cluster, verb: &AccessVerb, json: bool) -> anyhow::Result<()> {
+/// Runs one command. `open` needs a cluster file.
+pub(super) async fn run(
+    env: &Env,
+    open: impl Fn() -> anyhow::Result<Cluster>,
+    verb: &AccessVerb,
+    json: bool,
+) -> anyhow::Result<()> {
     match verb {
-        AccessVerb::List => list(cluster, json).await,
-        AccessVerb::Invite(args) => invite(cluster, args, json).await,
-        AccessVerb::Create(args) => create(cluster, args, json).await,
-        AccessVerb::Change(args) => change(cluster, args, json).await,
-        AccessVerb::Remove { name } => remove(cluster, name, json).await,
+        AccessVerb::List => list(&open()?, json).await,
+        AccessVerb::Invite(args) => invite(&open()?, args, json).await,
+        AccessVerb::Create(args) => create(&open()?, args, json).await,
+        AccessVerb::Change(args) => change(&open()?, args, json).await,
+        AccessVerb::Recover(args) => recover::run(env, args, json).await,
+        AccessVerb::Remove { name } => remove(&open()?, name, json).await,
     }
 }
 

@@ -17,6 +17,8 @@ pub(crate) enum AccessVerb {
     Create(AccessCreateArgs),
     /// Replace the grant of a client. Returns when no server uses the old one any more.
     Change(AccessChangeArgs),
+    /// Make a key for an operator who has lost the only one. This needs the files of a manager.
+    Recover(AccessRecoverArgs),
     /// Remove a process or person. Returns when no server accepts its key any more.
     Remove {
         /// The name; see `penstock admin access list`.
@@ -66,4 +68,20 @@ pub(crate) struct AccessCreateArgs {
     pub(crate) role: Role,
     #[command(flatten)]
     pub(crate) grant: GrantArgs,
+}
+
+#[derive(Debug, Clone, ClapArgs)]
+#[command(after_help = "\
+Run this on the machine of a manager, as the user of that process. A majority of the managers must be running.
+
+Example:
+  penstock admin access recover /var/lib/penstock/mgmtd admin.toml")]
+pub(crate) struct AccessRecoverArgs {
+    /// The directory of the manager, or its configuration file.
+    pub(crate) dir: PathBuf,
+    /// The new cluster file. Only its owner can read it.
+    pub(crate) file: PathBuf,
+    /// The name in the list [default: `admin-` and the beginning of the key].
+    #[arg(long)]
+    pub(crate) name: Option<String>,
 }

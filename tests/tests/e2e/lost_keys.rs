@@ -31,3 +31,35 @@ fn a_server_that_has_lost_its_key_can_try_another_invitation() {
         found.then_some(()).ok_or(listed.stdout)
     });
 }
+
+#[test]
+fn the_key_of_a_manager_makes_a_new_admin_and_changes_are_logged_by_name() {
+    let cluster = Cluster::up(&["--mgmtd", "3", "--storage", "1", "--replicas", "1"]);
+    let path = |name: &str| cluster.dir().join(name).display().to_string();
+    let recover = |dir: &str, name: &str| {
+        let (dir, file) = (path(dir), path(&format!("{name}.toml")));
+        run::penstock(["admin", "access", "recover", &dir, &file, "--name", name])
+    };
+    // The configuration of a manager, with the key of another server.
+    let config = fs::read_to_string(path("mgmtd-1/config.toml")).expect("it is there");
+    let stolen = config.replace("mgmtd-1/key", "storage-1/key");
+    fs::write(path("stolen"), stolen).expect("a file can be written");
+    recover("stolen", "eve").expect_error(1, &[]);
+    assert!(!cluster.dir().join("eve.toml").exists());
+    // Two of them do not lead.
+    for (dir, name) in [("mgmtd-1", "a"), ("mgmtd-2", "b"), ("mgmtd-3", "ada")] {
+        recover(dir, name).expect_ok("access recover");
+    }
+    recover("mgmtd-1", "ada").expect_error(1, &["exists already"]);
+    let file = path("ada.toml");
+    run::penstock(["admin", "access", "remove", "a", "--cluster", &file]).expect_ok("remove");
+    for (by, method) in [("mgmtd-", "recover_admin"), ("ada", "remove_principal")] {
+        wait::until(method, LIMIT, || {
+            let log = |number| fs::read_to_string(path(&format!("logs/mgmtd-{number}.log")));
+            let logs: String = (1..=3).flat_map(log).collect();
+            let is_it = |line: &str| line.contains(&format!("by=\"{by}")) && line.contains(method);
+            let found = logs.lines().any(is_it);
+            found.then_some(()).ok_or(logs)
+        });
+    }
+}

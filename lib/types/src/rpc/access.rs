@@ -55,3 +55,12 @@ pub struct RemovePrincipalReply {
     /// The servers that have not confirmed the change in time. They accept the key as before until they reach a manager again.
     pub unconfirmed: Vec<NodeId>,
 }
+
+/// Adds an admin on the authority of a manager.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecoverAdminRequest {
+    /// The public key of the new admin.
+    pub key: PublicKey,
+    /// The name in the list.
+    pub name: String,
+}

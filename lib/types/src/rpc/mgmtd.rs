@@ -15,7 +15,8 @@ use crate::{
     routing_delta::RoutingDelta,
     rpc::{
         access::{
-            AddPrincipalRequest, PrincipalList, RemovePrincipalReply, WatchPrincipalsRequest,
+            AddPrincipalRequest, PrincipalList, RecoverAdminRequest, RemovePrincipalReply,
+            WatchPrincipalsRequest,
         },
         callers::{ADMINS, ALL, CLIENTS, INVITED, MANAGERS, META, SERVERS, VIEWERS},
         methods,
@@ -80,6 +81,8 @@ methods! { Mgmtd:
     Join = 24, "mgmtd.join", PublicKey => Principal, by INVITED;
     /// Replaces the grant of the client with this name. Returns when no server uses the old one any more.
     SetGrant = 25, "mgmtd.set_grant", (String, Option<Grant>) => RemovePrincipalReply, by ADMINS;
+    /// Adds an admin, for an operator who has lost the only key and can read that of a manager.
+    RecoverAdmin = 27, "mgmtd.recover_admin", RecoverAdminRequest => Principal, by MANAGERS;
 }
 
 /// The heartbeat of a node, sent every 500 ms (protocol M3).
