@@ -8,6 +8,8 @@
 //! The collector runs when an operation of this server has queued something, and every few seconds for the entries of
 //! other servers. Each server collects its own shards (`duty`).
 
+mod ages;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -35,6 +37,7 @@ use types::{
     user::Identity,
 };
 
+use self::ages::Ages;
 use crate::{
     chunks::chains_of,
     error::MetaError,
@@ -98,6 +101,7 @@ pub struct Collector {
     timing: CollectorTiming,
     /// The shard that the next round starts with, so that no shard is starved.
     first_shard: u8,
+    ages: Ages,
     failed: BTreeMap<Entry, Failed>,
     /// The reason of the last failure, and when failures were last logged.
     reason: String,
@@ -165,6 +169,7 @@ impl Collector {
             timing,
             first_shard: 0,
             failed: BTreeMap::new(),
+            ages: Ages::default(),
             reason: String::new(),
             reported: None,
             removed: 0,
@@ -255,6 +260,8 @@ impl Collector {
 
     /// Reads the queue.
     async fn read_queue(&mut self) -> Result<Round, MetaError> {
+        self.ages
+            .forget_old(self.namespace.env.now(), self.timing.grace);
         let mut round = Round::default();
         let mut known = std::mem::take(&mut self.failed);
         let finished = self.read_shards(&mut round, &mut known).await;
@@ -335,7 +342,7 @@ impl Collector {
             Garbage::Tree => Duration::ZERO,
             Garbage::Truncate => TRUNCATE_GRACE,
         };
-        let age = Duration::from_nanos(env.wall().0.saturating_sub(entry.queued_ns));
+        let age = self.ages.of(env, entry);
         let mut wait = grace.saturating_sub(age);
         if let Some(failed) = known.remove(&entry) {
             wait = wait.max(failed.retry_at.saturating_duration_since(env.now()));

@@ -5,6 +5,7 @@ mod attributes;
 mod backups;
 mod bench;
 mod build;
+mod clocks;
 mod copy;
 mod crash;
 mod databases;
