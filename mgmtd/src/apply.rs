@@ -65,6 +65,22 @@ fn register(cluster: &mut Cluster, new: &Registration) -> Result<bool, Outcome> 
         return Err(refuse(conflict.code, conflict.message));
     }
     let old = cluster.routing.nodes.get(&new.id);
+    // The key of a server may have been removed after its heartbeat was checked. Clients would use it again.
+    if old.is_none()
+        && matches!(new.kind, NodeKind::Meta | NodeKind::Mover)
+        && cluster.access.removed > RoutingVersion(0)
+        && !cluster
+            .access
+            .principals
+            .values()
+            .any(|entry| entry.node == Some(new.id))
+    {
+        let message = format!(
+            "the key of node {} was removed; it needs a new invitation",
+            new.id
+        );
+        return Err(refuse(StatusCode::Unauthorized, message));
+    }
     // A known node keeps its status. A heartbeat makes the leader declare it alive again.
     let node = Node {
         id: new.id,

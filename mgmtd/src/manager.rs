@@ -44,11 +44,13 @@ use crate::{
 };
 
 mod access;
+mod distrust;
 mod group;
 mod operate;
 mod recover;
 
 pub(crate) use access::check_sender;
+pub(crate) use distrust::Paced;
 
 /// The longest time that a watch waits. Then the caller asks again.
 const WATCH_WAIT_MAX: Duration = Duration::from_secs(30);
@@ -107,6 +109,7 @@ pub(crate) struct Memory {
     term: Term,
     pub(crate) leases: LeaseTable,
     sessions: ClientSessions,
+    paces: distrust::Paces,
     /// The list of those who may connect that each server uses.
     confirmed: BTreeMap<NodeId, RoutingVersion>,
     /// When invitations were made.
@@ -208,6 +211,7 @@ impl Manager {
             term,
             leases: LeaseTable::new(self.times.leases, now),
             sessions: ClientSessions::new(self.times.client_session, now),
+            paces: distrust::Paces::default(),
             confirmed: BTreeMap::new(),
             invitations: BTreeMap::new(),
             secret: None,

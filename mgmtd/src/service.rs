@@ -28,7 +28,7 @@ use types::{
 use crate::{
     audit,
     command::Asked,
-    manager::{Manager, check_sender},
+    manager::{Manager, Paced, check_sender},
     membership::Membership,
     raft::{Member, Peer, Peers, RaftMethod},
 };
@@ -93,14 +93,20 @@ fn state_routes(manager: &Arc<Manager>) -> Router {
     Router::new()
         .on::<TakeVersion, _, _>(move |(), incoming| {
             let manager = versions.clone();
-            async move { manager.take_version(incoming.deadline).await }
+            async move {
+                let client = incoming.identified.as_deref();
+                manager.pace(client, Paced::Entry).await?;
+                manager.take_version(incoming.deadline).await
+            }
         })
         .on::<SendHeartbeat, _, _>(move |heartbeat, incoming| {
             let manager = beats.clone();
             async move {
                 check_sender(incoming.identified.as_deref(), &heartbeat)?;
-                let mut reply = manager.heartbeat(&heartbeat, incoming.deadline).await?;
-                if incoming.identified.is_some() && heartbeat.kind != NodeKind::Mgmtd {
+                let (client, kind) = (incoming.identified.as_deref(), heartbeat.kind);
+                let answer = manager.heartbeat_of(client, heartbeat, incoming.deadline);
+                let mut reply = answer.await?;
+                if client.is_some() && kind != NodeKind::Mgmtd {
                     reply.secret = Some(manager.secret()?);
                 }
                 Ok(reply)
@@ -129,7 +135,11 @@ fn identity_routes(manager: &Arc<Manager>, membership: &Arc<Membership>) -> Rout
     Router::new()
         .on::<RecordNamespace, _, _>(move |namespace, incoming| {
             let manager = records.clone();
-            async move { manager.record_namespace(namespace, incoming.deadline).await }
+            async move {
+                let client = incoming.identified.as_deref();
+                manager.pace(client, Paced::Entry).await?;
+                manager.record_namespace(namespace, incoming.deadline).await
+            }
         })
         .on::<EnlistManager, _, _>(move |request, _| {
             let membership = enlists.clone();

@@ -33,6 +33,7 @@ mod shared_files;
 mod slow_requests;
 mod special_files;
 mod stolen_keys;
+mod stolen_servers;
 mod strangers;
 mod surviving_mount;
 mod two_hosts;

@@ -73,6 +73,9 @@ const REQUEST_MS_MAX: u32 = 10 * 60 * 1000;
 /// Goodbye.
 const GOODBYE_PERIOD: Duration = Duration::from_secs(1);
 
+/// How long the connection of an invitation lasts. It is not closed when the key leaves the list.
+const INVITATION_PERIOD: Duration = Duration::from_secs(10);
+
 /// The pause after a failed accept, which usually fails because the process has no descriptor left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
@@ -343,11 +346,19 @@ impl FrameServer {
         peer: &Arc<Peer>,
         reader: &mut FrameReader,
     ) -> CloseReason {
-        loop {
-            if let Err(reason) = self.read_request(peer, reader).await {
-                return reason;
+        let reading = async {
+            loop {
+                if let Err(reason) = self.read_request(peer, reader).await {
+                    return reason;
+                }
             }
+        };
+        let client = peer.identified.as_ref();
+        if client.is_some_and(|client| client.principal.invited) {
+            let ended = self.context.env.timeout(INVITATION_PERIOD, reading).await;
+            return ended.unwrap_or(CloseReason::Local);
         }
+        reading.await
     }
 
     async fn read_request(
