@@ -95,12 +95,14 @@ impl Pool {
         transports: Transports,
         buffers: &BufPool,
     ) -> Self {
+        // A mount has its buffers in such memory for its successor, whatever its transports are.
+        let memory = buffers.memory().filter(|_| transports.shared_memory);
         Self {
             shared: Arc::new(ConnectOptions {
                 env,
                 config,
                 transports,
-                memory: buffers.memory().cloned(),
+                memory: memory.cloned(),
             }),
             peers: Mutex::default(),
         }
