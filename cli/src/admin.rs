@@ -12,6 +12,7 @@ mod grant;
 mod manager;
 mod net;
 mod node;
+mod policy;
 pub(crate) mod status;
 mod target;
 mod trace;

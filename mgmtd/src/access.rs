@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use types::{
-    access::{Principal, PublicKey, Role},
+    access::{Policy, Principal, PublicKey, Role},
     grant::Grant,
     id::NodeId,
     version::RoutingVersion,
@@ -16,11 +16,12 @@ use types::{
 pub(crate) struct Access {
     /// The version of the state in which the list has changed last.
     pub(crate) version: RoutingVersion,
-    /// The version in which an entry was removed last, or its grant was changed.
+    /// The version in which an entry was removed last, its grant was changed, or the policy became stricter.
     pub(crate) removed: RoutingVersion,
     pub(crate) principals: BTreeMap<PublicKey, Principal>,
     /// The grants of clients, by their names.
     pub(crate) grants: BTreeMap<String, Grant>,
+    pub(crate) policy: Policy,
 }
 
 impl Access {

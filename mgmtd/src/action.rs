@@ -37,6 +37,7 @@ use crate::{
 };
 
 mod access;
+mod policy;
 #[cfg(test)]
 pub(crate) mod tests;
 
@@ -79,6 +80,7 @@ pub(crate) fn act(cluster: &mut Cluster, action: &Action) -> Result<(Change, Act
         Action::SetGrant { name, grant } => access::set_grant(cluster, name, grant.as_ref()),
         Action::Join { invitation, key } => access::join(cluster, *invitation, *key),
         Action::Expel { name } => access::expel(cluster, name),
+        Action::Encrypt(encryption) => policy::encrypt(cluster, *encryption),
     }
 }
 

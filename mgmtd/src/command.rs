@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use types::{
-    access::{Principal, PublicKey},
+    access::{Encryption, Principal, PublicKey},
     chain::Chain,
     grant::Grant,
     id::{
@@ -108,6 +108,8 @@ pub(crate) enum Action {
         name: String,
         grant: Option<Grant>,
     },
+    /// Chooses what is encrypted.
+    Encrypt(Encryption),
 }
 
 /// The result of an action that was carried out.
@@ -122,6 +124,8 @@ pub(crate) enum Acted {
     Admitted,
     /// The version of the list without the entry, or without its old grant.
     Expelled(RoutingVersion),
+    /// The version of the list with the new policy.
+    Decided(RoutingVersion),
 }
 
 /// What a node reports about itself when it registers.

@@ -47,6 +47,7 @@ mod access;
 mod distrust;
 mod group;
 mod operate;
+mod policy;
 mod recover;
 
 pub(crate) use access::check_sender;

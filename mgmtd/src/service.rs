@@ -17,7 +17,7 @@ use types::{
             EnlistManager, EnlistManagerRequest, ExtendClientSession, ForceLastServing,
             GetManagers, GetSpace, Heartbeat, HeartbeatReply, Join, ListClientSessions, ListLosses,
             ManagersReply, RecordNamespace, RecoverAdmin, RemoveManager, RemovePrincipal,
-            RemoveTarget, RotateChain, SendHeartbeat, SetGrant, SetPreferred, TakeVersion,
+            RemoveTarget, RotateChain, SendHeartbeat, SetEncryption, SetGrant, SetPreferred, TakeVersion,
             WatchPrincipals, WatchRouting,
         },
     },
@@ -180,6 +180,7 @@ operator_methods! {
     AddPrincipal = add_principal;
     RemovePrincipal = remove_principal;
     SetGrant = set_grant;
+    SetEncryption = set_encryption;
 }
 
 fn asked(incoming: &Incoming) -> Asked {

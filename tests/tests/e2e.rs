@@ -10,6 +10,7 @@ mod copy;
 mod crash;
 mod databases;
 mod disks;
+mod encryption;
 mod garbage;
 mod grants;
 mod holes;

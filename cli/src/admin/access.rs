@@ -22,7 +22,7 @@ use types::{
     version::RoutingVersion,
 };
 
-use super::{grant, word};
+use super::{grant, policy, word};
 use crate::{
     args::{AccessChangeArgs, AccessCreateArgs, AccessInviteArgs, AccessVerb},
     cluster::Cluster,
@@ -71,6 +71,7 @@ pub(super) async fn run(
         AccessVerb::Change(args) => change(&open()?, args, json).await,
         AccessVerb::Recover(args) => recover::run(env, args, json).await,
         AccessVerb::Remove { name } => remove(&open()?, name, json).await,
+        AccessVerb::Encrypt { what } => policy::encrypt(&open()?, *what, json).await,
     }
 }
 
@@ -117,6 +118,7 @@ async fn list(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
         &["NAME", "ROLE", "NODE", "PUBLIC KEY", "STATE", "GRANT"],
         rows.collect(),
     );
+    out::say(policy::describe(listed.policy.encryption));
     Ok(())
 }
 

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Args as ClapArgs, Subcommand};
-use types::access::Role;
+use types::access::{Encryption, Role};
 
 use super::grant::{AccessChangeArgs, GrantArgs};
 
@@ -23,6 +23,11 @@ pub(crate) enum AccessVerb {
     Remove {
         /// The name; see `penstock admin access list`.
         name: String,
+    },
+    /// Choose what is encrypted between the machines. No process has to be restarted.
+    Encrypt {
+        /// `names`: everything except the content of files. `all`: the content as well; RDMA is not used then.
+        what: Encryption,
     },
 }
 

@@ -52,6 +52,7 @@ async fn watch(env: &Env, mgmtd: &MgmtdClient, protection: &Protection) {
         // Otherwise every poll would be logged as a slow request.
         match trace::untraced(pin!(asked)).await {
             Ok(Some(list)) => {
+                protection.set_policy(list.policy);
                 // The next request confirms that removed keys are not accepted any more.
                 known = list.version;
                 protection.set_list(list);

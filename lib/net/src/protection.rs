@@ -38,7 +38,7 @@ use rustls::{
 };
 use tokio::sync::watch;
 use types::{
-    access::{ParseKeyError, Principal, PublicKey, parse_key, without_key},
+    access::{ParseKeyError, Policy, Principal, PublicKey, parse_key, without_key},
     capability::Secret,
     grant::Grant,
     id::ClientId,
@@ -228,7 +228,8 @@ impl Identified {
 pub enum Afterwards {
     /// Everything is encrypted: names of files, and changes of the cluster.
     Encrypted,
-    /// Nothing is encrypted, because encryption takes more processor time than the rest of the transfer.
+    /// Nothing is encrypted, because encryption takes more processor time than the rest of the transfer. The policy of
+    /// the cluster can overrule this.
     Plain,
 }
 
@@ -245,6 +246,7 @@ struct Keys {
     version: AtomicU64,
     afterwards: Afterwards,
     secrets: Arc<Secrets>,
+    policy: watch::Sender<Policy>,
 }
 
 impl fmt::Debug for Protection {
@@ -281,6 +283,7 @@ impl Protection {
             version: AtomicU64::new(0),
             afterwards,
             secrets: Arc::default(),
+            policy: watch::Sender::default(),
         })))
     }
 
@@ -325,6 +328,23 @@ impl Protection {
     /// A receiver of every new list.
     pub(crate) fn subscribe(&self) -> watch::Receiver<Arc<List>> {
         self.0.known.subscribe()
+    }
+
+    /// Replaces the policy. Connections that contradict it are retired. It must be set before the list that it belongs
+    /// to, so that no client of that list is served under an older policy.
+    pub fn set_policy(&self, policy: Policy) {
+        let sender = &self.0.policy;
+        sender.send_if_modified(|known| std::mem::replace(known, policy) != policy);
+    }
+
+    /// What applies to new connections.
+    pub fn policy(&self) -> Policy {
+        *self.0.policy.borrow()
+    }
+
+    /// A receiver of every new policy.
+    pub(crate) fn policies(&self) -> watch::Receiver<Policy> {
+        self.0.policy.subscribe()
     }
 
     pub(crate) fn afterwards(&self) -> Afterwards {

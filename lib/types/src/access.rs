@@ -137,6 +137,36 @@ pub struct Principal {
     pub invited: bool,
 }
 
+/// What is encrypted between the processes of a protected cluster (AU16).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Encryption {
+    /// Requests to managers and metadata servers, except over RDMA. Chunks are sent in plain text.
+    #[default]
+    Names,
+    /// Everything that is sent over a network. RDMA is not used.
+    All,
+}
+
+impl FromStr for Encryption {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text {
+            "names" => Ok(Self::Names),
+            "all" => Ok(Self::All),
+            _ => Err(format!("`{text}` is neither `all` nor `names`")),
+        }
+    }
+}
+
+/// What the operators have decided for all connections. Servers get it with the list.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Policy {
+    /// What is encrypted.
+    pub encryption: Encryption,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

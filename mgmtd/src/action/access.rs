@@ -23,7 +23,7 @@ const PRINCIPALS_MAX: usize = 100_000;
 const NAME_BYTES_MAX: usize = 64;
 
 /// The version of the state after this change.
-fn next(cluster: &Cluster) -> RoutingVersion {
+pub(super) fn next(cluster: &Cluster) -> RoutingVersion {
     RoutingVersion(cluster.routing.version.0 + 1)
 }
 

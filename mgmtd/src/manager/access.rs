@@ -54,6 +54,7 @@ impl Manager {
                 version: access.version,
                 principals: access.principals.clone(),
                 grants: access.grants.clone(),
+                policy: access.policy,
             })
         })
         .await
@@ -210,6 +211,16 @@ impl Manager {
             Acted::Expelled(version) => version,
             other => return Err(operate::unexpected(&other)),
         };
+        let unconfirmed = self.until_confirmed(version, deadline).await?;
+        Ok(RemovePrincipalReply { unconfirmed })
+    }
+
+    /// Waits until all servers use this version of the list, at most `CONFIRM_PERIOD`. Returns those that do not.
+    pub(super) async fn until_confirmed(
+        &self,
+        version: RoutingVersion,
+        deadline: Instant,
+    ) -> Result<Vec<NodeId>, Status> {
         let until = (self.env.now() + CONFIRM_PERIOD).min(deadline - REPLY_TIME);
         let alive = self.lead(|_, cluster, _| serving(cluster))?;
         loop {
@@ -219,10 +230,10 @@ impl Manager {
                     .collect::<Vec<_>>()
             })?;
             if self.env.makes_mistake("skip-confirmation") {
-                return Ok(RemovePrincipalReply::default());
+                return Ok(Vec::new());
             }
             if unconfirmed.is_empty() || self.env.now() >= until {
-                return Ok(RemovePrincipalReply { unconfirmed });
+                return Ok(unconfirmed);
             }
             self.env.sleep(CONFIRM_INTERVAL).await;
         }

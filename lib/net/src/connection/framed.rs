@@ -22,6 +22,7 @@
 //! | `destinations` | the destinations of a request in the memory of its client |
 //! | `answer` | the payload, the destinations and the reply of a request at a server |
 //! | `server` | listening, admission of requests |
+//! | `server/policy` | what a server does with its connections when the policy of the cluster changes |
 
 use std::{io, sync::Arc, time::Duration};
 

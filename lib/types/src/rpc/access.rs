@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    access::{Principal, PublicKey, Role},
+    access::{Policy, Principal, PublicKey, Role},
     grant::Grant,
     id::NodeId,
     version::RoutingVersion,
@@ -30,6 +30,8 @@ pub struct PrincipalList {
     pub principals: BTreeMap<PublicKey, Principal>,
     /// The grants of clients by their names.
     pub grants: BTreeMap<String, Grant>,
+    /// What applies to all connections.
+    pub policy: Policy,
 }
 
 /// Adds a process or person to the list.

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    access::{Principal, PublicKey},
+    access::{Encryption, Principal, PublicKey},
     capability::Secret,
     grant::Grant,
     id::{
@@ -83,6 +83,8 @@ methods! { Mgmtd:
     SetGrant = 25, "mgmtd.set_grant", (String, Option<Grant>) => RemovePrincipalReply, by ADMINS;
     /// Adds an admin, for an operator who has lost the only key and can read that of a manager.
     RecoverAdmin = 27, "mgmtd.recover_admin", RecoverAdminRequest => Principal, by MANAGERS;
+    /// Chooses what is encrypted. Returns the servers that have not confirmed it in time.
+    SetEncryption = 30, "mgmtd.set_encryption", Encryption => Vec<NodeId>, by ADMINS;
 }
 
 /// The heartbeat of a node, sent every 500 ms (protocol M3).

@@ -142,7 +142,7 @@ fn start(
         socket,
         hello,
         memory,
-        identified: _,
+        ..
     } = greeted;
     let link = Link::new(&context, host.into(), socket, Arc::default());
     let shared = Arc::new(CallTable::new(link, memory));

@@ -16,7 +16,7 @@ use std::{
 
 use common::{env::Task, sync::Mutex};
 use tokio::sync::Semaphore;
-use types::access::PublicKey;
+use types::access::{Encryption, PublicKey};
 
 use super::{
     CloseReason, Context,
@@ -57,6 +57,8 @@ pub(super) struct Peer {
     pub(super) cluster: u32,
     /// Who the client is, if this server is protected.
     pub(super) identified: Option<Arc<Identified>>,
+    /// What the cluster encrypted when the connection began, if that has made a difference.
+    pub(super) encryption: Option<Encryption>,
     /// The memory of the client, if this server can access it.
     pub(super) memory: Option<Arc<dyn ClientMemory>>,
     pub(super) outstanding: Arc<Semaphore>,
@@ -192,6 +194,19 @@ impl Connections {
         for id in removed {
             self.end(id, &CloseReason::Removed);
         }
+    }
+
+    /// Chooses the connections that are to be replaced by new ones. They no longer count.
+    pub(super) fn choose_to_retire(&self, is_outdated: impl Fn(&Peer) -> bool) -> Vec<Arc<Peer>> {
+        let mut chosen = Vec::new();
+        for entry in self.entries.lock().values_mut() {
+            let peer = entry.peer.as_ref().filter(|peer| is_outdated(peer));
+            if let Some(peer) = peer.filter(|_| !entry.is_closing) {
+                chosen.push(peer.clone());
+                entry.is_closing = true;
+            }
+        }
+        chosen
     }
 
     /// Decides whether one more connection can be accepted. A connection that has to be closed for it no longer counts.

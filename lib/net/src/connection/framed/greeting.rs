@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::net::TcpStream;
-use types::access::PublicKey;
+use types::access::{Encryption, PublicKey};
 
 use self::begin::Begun;
 use super::{
@@ -47,6 +47,8 @@ pub(super) struct Greeted<M> {
     pub(super) memory: Option<M>,
     /// At a protected server: who the client is.
     pub(super) identified: Option<Identified>,
+    /// At a protected server: what the cluster encrypted when the connection began, if that has made a difference.
+    pub(super) encryption: Option<Encryption>,
 }
 
 impl<M> Greeted<M> {
@@ -61,6 +63,7 @@ impl<M> Greeted<M> {
             hello,
             memory: None,
             identified: None,
+            encryption: None,
         }
     }
 
@@ -80,6 +83,7 @@ impl<M> Greeted<M> {
             hello,
             memory: Some(memory),
             identified: None,
+            encryption: None,
         }
     }
 }
@@ -214,6 +218,10 @@ pub(super) async fn greet_client(
         write_all(&*begun.socket, &bytes).await?;
         return Err(CloseReason::Version { min, max });
     };
+    let protection = context.protection.as_ref();
+    let encryption = protection.map(|protection| protection.policy().encryption);
+    let prefers_plain = protection.is_some_and(|own| own.afterwards() == Afterwards::Plain);
+    let encrypts_all = encryption == Some(Encryption::All);
     let answer = Hello {
         version_min: version,
         version_max: version,
@@ -222,14 +230,15 @@ pub(super) async fn greet_client(
         cluster: context.cluster.get(),
         meeting: None,
         rdma: None,
-        ends_encryption: context
-            .protection
-            .as_ref()
-            .is_some_and(|protection| protection.afterwards() == Afterwards::Plain),
+        ends_encryption: prefers_plain && !encrypts_all,
     };
+    // RDMA cannot be encrypted.
+    let path = path.filter(|_| !encrypts_all);
     let greeted = answer_client(context, memories, begun, path, (hello, answer)).await?;
+    let depends = hello.rdma.is_some() || prefers_plain && greeted.memory.is_none();
     Ok(Greeted {
         identified,
+        encryption: encryption.filter(|_| depends),
         ..greeted
     })
 }

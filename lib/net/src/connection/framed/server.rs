@@ -60,6 +60,8 @@ use crate::{
     transport::{MemoryError, Sources, shm::PeerMemories},
 };
 
+mod policy;
+
 /// Requests up to this size need no payload memory.
 const SMALL_REQUEST: u64 = 64 << 10;
 
@@ -118,7 +120,11 @@ pub(crate) async fn listen(
     let task = context.env.spawn("server", async move {
         // The signal fires when its last sender is gone, and a `Server` may be dropped.
         let killed = keep.signal();
-        accept_until(&server, listener, shutdown, killed.clone()).await;
+        tokio::select! {
+            biased;
+            () = server.follow_policy() => {}
+            () = accept_until(&server, listener, shutdown, killed.clone()) => {}
+        }
         server.stop(killed).await;
     });
     Ok(Server::new(address, kill, task))
@@ -244,19 +250,29 @@ impl FrameServer {
             self.connections.end(id, &CloseReason::Idle);
             return;
         };
+        let why = "the connection was idle, and the server needs it for another peer";
+        let limit = Duration::from_millis(self.context.config.drain_ms_max);
+        self.retire(peer, (why, CloseReason::Idle), limit);
+    }
+
+    /// Sends a Goodbye, and closes the connection when its requests are answered, or after `limit`.
+    fn retire(
+        self: &Arc<Self>,
+        peer: Arc<Peer>,
+        (why, reason): (&'static str, CloseReason),
+        limit: Duration,
+    ) {
         let server = self.clone();
         let closing = async move {
-            let (header, body) =
-                goodbye("the connection was idle, and the server needs it for another peer");
+            let (header, body) = goodbye(why);
             peer.link.try_send(OutFrame::new(&header, body, Vec::new()));
             server.context.env.sleep(GOODBYE_PERIOD).await;
-            server.end_reader(id);
-            let limit = Duration::from_millis(server.context.config.drain_ms_max);
+            server.end_reader(peer.id);
             let drained = server.context.env.timeout(limit, server.drain(&peer));
             if drained.await.is_err() {
                 tracing::debug!(peer = %peer.link.peer, "a connection was closed while it had requests under way");
             }
-            peer.link.close(&CloseReason::Idle);
+            peer.link.close(&reason);
         };
         drop(self.context.env.spawn("server-close", closing));
     }
@@ -280,6 +296,7 @@ impl FrameServer {
             hello,
             memory,
             identified,
+            encryption,
         } = match greeted {
             Ok(greeted) => greeted,
             Err(reason) => {
@@ -296,6 +313,7 @@ impl FrameServer {
             link,
             cluster: hello.cluster,
             identified: identified.map(Arc::new),
+            encryption,
             memory,
             outstanding: Arc::new(Semaphore::new(outstanding as usize)),
             outstanding_max: outstanding,
@@ -330,6 +348,7 @@ impl FrameServer {
             peer.link.close(&CloseReason::Removed);
             return;
         }
+        self.check_policy(&peer);
         let reason = self.read_requests(&peer, &mut reader).await;
         peer.link.close(&reason);
     }
