@@ -121,6 +121,11 @@ impl Cluster {
         connect(&self.env, &self.file).await
     }
 
+    /// Waits for a moment.
+    pub(crate) async fn pause(&self, duration: Duration) {
+        self.env.sleep(duration).await;
+    }
+
     /// The current time, for deadlines.
     pub(crate) fn now(&self) -> Instant {
         self.env.now()

@@ -4,7 +4,7 @@
 //! The session tells the manager that this client is alive (protocol M7). After it has expired, the metadata servers
 //! end the client's write sessions.
 
-use std::{sync::atomic::Ordering, time::Duration};
+use std::{path::PathBuf, sync::atomic::Ordering, time::Duration};
 
 use common::{
     buf::BufPool,
@@ -15,7 +15,10 @@ use common::{
 use discovery::{ClusterConfig, MgmtdClient, RoutingCache};
 use futures::future::BoxFuture;
 use handover::{Counter, Handover, Kind, monotonic_ns};
-use net::{Endpoint, NetConfig, Transports};
+use net::{
+    Endpoint, NetConfig, Transports,
+    protection::{Afterwards, Protection},
+};
 use types::{
     id::ClientId,
     rpc::mgmtd::{EndClientSession, ExtendClientSession},
@@ -25,6 +28,7 @@ use types::{
 };
 
 use crate::{
+    key_watch::KeyWatch,
     leases::Leases,
     meta::MetaClient,
     storage::{StorageClient, StorageOptions},
@@ -55,6 +59,8 @@ pub struct ClientOptions {
     /// What a predecessor of this process has left behind, and what it leaves to a successor. Both are the same client for
     /// the cluster.
     pub handover: Handover,
+    /// The cluster file. A client without a key uses one that appears there later (protocol AU19).
+    pub cluster_file: Option<PathBuf>,
 }
 
 impl Default for ClientOptions {
@@ -67,6 +73,7 @@ impl Default for ClientOptions {
             net: NetConfig::default(),
             storage: StorageOptions::default(),
             handover: Handover::default(),
+            cluster_file: None,
         }
     }
 }
@@ -116,7 +123,7 @@ impl Client {
                 let message = "the system refuses memory that other processes can use; is there a limit for the size of files (ulimit -f)?";
                 return Err(Status::new(StatusCode::Internal, message));
             }
-            let transports = options.transports.protected(config.protection()?);
+            let transports = protected(options.transports, &config)?;
             let endpoint = Endpoint::new(env, transports, buffers, options.net);
             let id = own_id(&handover, &endpoint);
             let mgmtd = MgmtdClient::new(env, endpoint.clone(), config.mgmtd, id);
@@ -138,6 +145,10 @@ impl Client {
             renewals.renew(&session, deadline).await?;
             let _watch = routing.start(shutdown.clone());
             first_map(env, &routing, deadline).await?;
+            if let Some(file) = options.cluster_file.filter(|_| config.key.0.is_none()) {
+                let watch = KeyWatch::new(env, file, &session, (&endpoint, &mgmtd, &routing));
+                let _watch = Workers::default().start(env, shutdown.clone(), watch);
+            }
             let renewal = SessionRenewal {
                 renewals,
                 session,
@@ -190,6 +201,18 @@ fn own_id(handover: &Handover, endpoint: &Endpoint) -> ClientId {
     };
     kept.leave();
     id
+}
+
+/// Adds the key of a client to its transports. A client of real servers that has none can get one later.
+fn protected(transports: Transports, config: &ClusterConfig) -> Result<Transports, Status> {
+    let later = || {
+        transports
+            .mem
+            .is_none()
+            .then(|| Protection::without_key(Afterwards::Plain))
+    };
+    let protection = config.protection()?.or_else(later);
+    Ok(transports.protected(protection))
 }
 
 async fn first_map(env: &Env, routing: &RoutingCache, deadline: Instant) -> Result<(), Status> {

@@ -7,6 +7,7 @@
 
 mod client;
 mod granted;
+mod key_watch;
 mod leases;
 mod meta;
 mod metrics;

@@ -18,7 +18,7 @@ use discovery::{MgmtdClient, RoutingCache, follow_principals};
 use futures::future::BoxFuture;
 use kv::{Kv, ReadMode};
 use net::{Endpoint, protection::Afterwards};
-use role::{Addresses, DataDisk, Presence, Role, Running, StartError, Starting};
+use role::{Addresses, DataDisk, KeyStore, Presence, Role, Running, StartError, Starting};
 use types::{
     id::{ClientId, NodeId, ROOT_INODE},
     node::NodeKind,
@@ -81,8 +81,9 @@ impl Role for MetaConfig {
             let opened = role::open_data_dir(&env, &self.data, Self::NAME, store::format::FORMAT);
             let data = opened.await.map_err(StartError::from)?;
             let store = OpenStore::open(&self, &env, &data, &shutdown)?;
-            let protection = role::protection(&self.key, Afterwards::Encrypted)?;
-            let endpoint = role::fast_endpoint(&env, protection);
+            let protection =
+                KeyStore::new(&self.key, &self.data).protection(Afterwards::Encrypted)?;
+            let endpoint = role::fast_endpoint(&env, Some(protection));
             match start(&self, &env, (endpoint, store.kv()), &shutdown).await {
                 Ok(starting) => Ok(starting.run(async move {
                     store.close().await;
@@ -125,7 +126,8 @@ async fn start(
     let readiness = Readiness::default();
     readiness.not_ready("mgmtd", "the manager has not answered yet");
     let id = ClientId(env.random_u128());
-    let mgmtd = MgmtdClient::new(env, endpoint.clone(), config.mgmtd.clone(), id);
+    let keys = KeyStore::new(&config.key, &config.data);
+    let mgmtd = MgmtdClient::new(env, endpoint.clone(), keys.managers(&config.mgmtd)?, id);
     let routing = RoutingCache::new(env, mgmtd.clone());
     let namespace = namespace(config, env, &endpoint, kv.clone(), (&mgmtd, &routing, id));
     let is_shared = config.kv == KvKind::Fdb && config.leases;
@@ -159,6 +161,7 @@ async fn start(
     starting.start(settling);
     starting.add(routing.start(shutdown.signal()));
     starting.add(follow_principals(env, &endpoint, &mgmtd, shutdown.signal()));
+    starting.add(keys.keep(env, &endpoint, &mgmtd, shutdown.signal()));
     let disk = DataDisk::default();
     let heartbeats = Presence {
         env: env.clone(),

@@ -3,15 +3,22 @@
 //! The log has the list. But a manager that was away, or is new, may lack the entry for a manager that was added since, and could never
 //! copy the log from it. So while it has no leader, it also accepts the managers of its configuration, and those that one of
 //! the managers it knows names as members. Once it has a leader, only the leader remains in addition to the list.
+//!
+//! The state of a manager that has just started may be old, and may say that the cluster is open when it is protected
+//! by now. So it accepts no process without a key until a leader has shown that its state is current. The exception is a
+//! group in which some managers have no key yet: such a cluster cannot be protected, and they must reach each other.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use common::{env::Env, shutdown::ShutdownSignal};
 use net::protection::{Principals, Protection};
+use role::KeyStore;
 use tokio::sync::watch;
 use types::{
-    access::{Principal, PublicKey, Role, split_address},
+    access::{Admission, Policy, Principal, PublicKey, Role, has_key, split_address},
     id::NodeId,
+    rpc::access::PrincipalList,
+    version::RoutingVersion,
 };
 
 use crate::{
@@ -35,6 +42,9 @@ pub(crate) struct AccessList {
     pub(crate) configured: BTreeMap<NodeId, String>,
     pub(crate) member: Arc<Member>,
     pub(crate) peers: Arc<dyn Peers>,
+    pub(crate) keys: KeyStore,
+    /// See `Heartbeats`.
+    pub(crate) current_from: watch::Receiver<Option<RoutingVersion>>,
 }
 
 impl AccessList {
@@ -49,8 +59,52 @@ impl AccessList {
         for (key, manager) in managers {
             current.entry(*key).or_insert_with(|| manager.clone());
         }
-        let grants = state.access.grants.clone();
-        self.protection.set_principals(current, grants);
+        let policy = self.policy(state);
+        self.protection.set_policy(policy);
+        self.protection.set_list(PrincipalList {
+            version: state.access.version,
+            principals: current,
+            grants: state.access.grants.clone(),
+            policy: policy.unwrap_or_default(),
+        });
+    }
+
+    /// The policy of the cluster; `None` if this manager cannot know it.
+    fn policy(&self, state: &Cluster) -> Option<Policy> {
+        let policy = state.access.policy;
+        let has_list = !state.access.principals.is_empty() || !self.first.is_empty();
+        let is_current = self
+            .current_from
+            .borrow()
+            .is_some_and(|from| state.routing.version >= from);
+        if has_list && (is_current || policy.admission == Admission::Listed) {
+            return Some(policy);
+        }
+        let admission = Admission::Everyone;
+        self.is_getting_keys().then_some(Policy {
+            admission,
+            ..policy
+        })
+    }
+
+    /// Whether this manager has started in an open cluster, and some members of its group still have no key.
+    fn is_getting_keys(&self) -> bool {
+        let mut addresses = self.member.members().voters.into_values();
+        self.first.is_empty() && addresses.any(|address| !has_key(&address))
+    }
+
+    /// Makes the key of this manager, once its open cluster has a list. The next heartbeat puts it on the list.
+    async fn make_key(&self) -> Result<(), String> {
+        if self.protection.own_key().is_some() || self.member.cluster().access.principals.is_empty()
+        {
+            return Ok(());
+        }
+        let keys = self.keys.clone();
+        let made = self.env.blocking(move || keys.make(None)).await;
+        let key = made.map_err(|error| error.to_string())?;
+        self.protection
+            .set_key(&key)
+            .map_err(|error| error.to_string())
     }
 
     /// Follows the log and the members of the group, until shutdown.
@@ -64,7 +118,7 @@ impl AccessList {
     }
 
     async fn apply(&self, mut managers: watch::Receiver<Principals>) {
-        let mut states = self.member.subscribe();
+        let (mut states, mut current_from) = (self.member.subscribe(), self.current_from.clone());
         loop {
             let state = states.borrow_and_update().clone();
             self.update(&state, &managers.borrow_and_update());
@@ -72,6 +126,7 @@ impl AccessList {
             let changed = tokio::select! {
                 changed = states.changed() => changed.is_ok(),
                 changed = managers.changed() => changed.is_ok(),
+                changed = current_from.changed() => changed.is_ok(),
             };
             if !changed {
                 return;
@@ -80,14 +135,22 @@ impl AccessList {
     }
 
     async fn ask(&self, managers: &watch::Sender<Principals>) {
+        let mut was_getting_keys = false;
         loop {
             self.env.sleep(ASK_INTERVAL).await;
+            if let Err(error) = self.make_key().await {
+                tracing::warn!(error, "this manager has no key yet; trying again");
+            }
+            // The members can change while the state does not.
+            let is_getting_keys = self.is_getting_keys();
+            let has_changed =
+                std::mem::replace(&mut was_getting_keys, is_getting_keys) != is_getting_keys;
             let known = managers.borrow().clone();
             let found = self.managers(known).await;
             managers.send_if_modified(|known| {
                 let is_new = *known != found;
                 *known = found;
-                is_new
+                is_new || has_changed
             });
         }
     }
@@ -101,12 +164,21 @@ impl AccessList {
             known.retain(|_, manager| manager.node == Some(leader));
             return known;
         }
-        let configured = self.first.iter();
+        if self.protection.own_key().is_none() {
+            return known;
+        }
+        let configured = self.first.clone().into_iter();
         let configured = configured.filter(|(_, entry)| entry.role == Role::Mgmtd);
-        for (key, manager) in configured {
+        // The configuration of a cluster that was open has no keys.
+        let logged = members
+            .voters
+            .clone()
+            .into_iter()
+            .filter_map(|member| entry(&member));
+        for (key, manager) in configured.chain(logged) {
             let is_known = known.values().any(|known| known.node == manager.node);
             if !is_known {
-                known.insert(*key, manager.clone());
+                known.insert(key, manager);
             }
         }
         let mut addresses = self.configured.clone();

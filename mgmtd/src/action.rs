@@ -42,6 +42,7 @@ mod policy;
 pub(crate) mod tests;
 
 pub(crate) use access::begin;
+pub(crate) use policy::{enroll, entry_to_enroll, keyless_servers, refusal};
 
 /// The most chains in one version of a table: the log entry stays below 100 KiB.
 const TABLE_CHAINS_MAX: usize = 32_768;
@@ -81,6 +82,10 @@ pub(crate) fn act(cluster: &mut Cluster, action: &Action) -> Result<(Change, Act
         Action::Join { invitation, key } => access::join(cluster, *invitation, *key),
         Action::Expel { name } => access::expel(cluster, name),
         Action::Encrypt(encryption) => policy::encrypt(cluster, *encryption),
+        Action::StartList(admin) => policy::start_list(cluster, *admin),
+        Action::SetAdmission { admission, force } => {
+            policy::set_admission(cluster, *admission, *force)
+        }
     }
 }
 

@@ -4,6 +4,7 @@
 //! of a chain has changed, the decision about that chain is ignored, and the leader decides again from the new state.
 
 use types::{
+    access::Admission,
     chain::{Chain, ChainTarget},
     id::{ChainId, ChainTableId, ClusterId, NamespaceId, NodeId, TargetId},
     node::{Node, NodeKind, NodeStatus},
@@ -13,7 +14,7 @@ use types::{
 };
 
 use crate::{
-    action::{Change, act, begin},
+    action::{Change, act, begin, enroll},
     cluster::{Cluster, NEVER_SERVED, id_conflict},
     command::{Asked, Command, Location, Observation, Outcome, Registration, refuse},
     transition,
@@ -32,6 +33,7 @@ pub(crate) fn apply(cluster: &mut Cluster, command: &Command) -> Outcome {
         Command::TakeVersion => Ok(true),
         Command::NameCluster(id) => name_cluster(cluster, *id),
         Command::RecordNamespace(id) => record_namespace(cluster, *id),
+        Command::Enroll(node, key) => Ok(enroll(cluster, *node, *key)),
         Command::Protect(principals) => begin(cluster, principals),
         Command::CreateChains {
             table,
@@ -69,6 +71,7 @@ fn register(cluster: &mut Cluster, new: &Registration) -> Result<bool, Outcome> 
     if old.is_none()
         && matches!(new.kind, NodeKind::Meta | NodeKind::Mover)
         && cluster.access.removed > RoutingVersion(0)
+        && cluster.access.policy.admission == Admission::Listed
         && !cluster
             .access
             .principals

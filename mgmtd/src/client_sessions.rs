@@ -4,12 +4,13 @@
 //! Invariant: a client is missing from the list only if it has not renewed its session for the whole expiry time, or
 //! has ended it. A new leader does not know the sessions, so it refuses to list them until one expiry time has passed.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use common::env::Instant;
 use types::{
     access::PublicKey,
     id::ClientId,
+    rpc::access::Keyless,
     session::ClientSession,
     status::{Status, StatusCode},
 };
@@ -20,6 +21,9 @@ const SESSIONS_MAX: usize = 100_000;
 const KEY_SESSIONS_MAX: usize = 10_000;
 /// The longest description of a session.
 const DESCRIPTION_BYTES_MAX: usize = 1024;
+
+/// A leader has heard from every running client after this time, because they renew their sessions every 10 s.
+const HEARD_AFTER: Duration = Duration::from_secs(12);
 
 /// The sessions that one leader knows.
 #[derive(Debug)]
@@ -35,8 +39,10 @@ pub(crate) struct ClientSessions {
 struct Entry {
     session: ClientSession,
     renewed: Instant,
-    /// The key of the client, if the cluster is protected. No other client can renew or end the session.
+    /// The key of the client, if it is on the list. No client with another key can renew or end the session.
     owner: Option<PublicKey>,
+    /// The address from which it was renewed.
+    peer: Option<Arc<str>>,
 }
 
 impl ClientSessions {
@@ -73,6 +79,7 @@ impl ClientSessions {
         let entry = Entry {
             renewed: now,
             owner,
+            peer: None,
             session,
         };
         self.sessions.insert(entry.session.client, entry);
@@ -113,7 +120,13 @@ impl ClientSessions {
 
     fn check_owner(&self, client: ClientId, owner: Option<PublicKey>) -> Result<(), Status> {
         match self.sessions.get(&client) {
-            Some(entry) if entry.owner != owner => {
+            // A request without a key arrives only in an open cluster, where a client can get or lose its key.
+            Some(entry)
+                if entry
+                    .owner
+                    .zip(owner)
+                    .is_some_and(|(own, other)| own != other) =>
+            {
                 let message = "the session belongs to a client with another key";
                 Err(Status::new(StatusCode::Unauthorized, message))
             }
@@ -140,6 +153,33 @@ impl ClientSessions {
             .values()
             .map(|entry| entry.session.clone())
             .collect())
+    }
+
+    /// Notes the address from which a client has renewed its session.
+    pub(crate) fn note_peer(&mut self, client: ClientId, peer: Arc<str>) {
+        if let Some(entry) = self.sessions.get_mut(&client) {
+            entry.peer = Some(peer);
+        }
+    }
+
+    /// The clients that have renewed their sessions without a listed key.
+    pub(crate) fn keyless(&mut self, now: Instant) -> Vec<Keyless> {
+        self.expire(now);
+        let keyless = self.sessions.values().filter(|entry| entry.owner.is_none());
+        let describe = |entry: &Entry| Keyless {
+            description: format!(
+                "{}, from {}",
+                entry.session.description.escape_debug(),
+                entry.peer.as_deref().unwrap_or("an unknown address")
+            ),
+            is_needed: false,
+        };
+        keyless.map(describe).collect()
+    }
+
+    /// Whether this leader has had the time to hear from every running client.
+    pub(crate) fn has_heard_all(&self, now: Instant) -> bool {
+        now >= self.began + HEARD_AFTER.min(self.expiry)
     }
 
     fn expire(&mut self, now: Instant) {
@@ -196,10 +236,9 @@ mod tests {
         let later = start + EXPIRY;
         let owner = Some(PublicKey([1; 32]));
         sessions.extend(later, session(1), owner).unwrap();
-        for other in [None, Some(PublicKey([2; 32]))] {
-            assert!(sessions.end(ClientId(1), other).is_err());
-            assert!(sessions.extend(later, session(1), other).is_err());
-        }
+        let other = Some(PublicKey([2; 32]));
+        assert!(sessions.end(ClientId(1), other).is_err());
+        assert!(sessions.extend(later, session(1), other).is_err());
         assert_eq!(sessions.list(later).unwrap(), [session(1)]);
         sessions.end(ClientId(1), owner).unwrap();
         assert_eq!(sessions.list(later).unwrap(), []);

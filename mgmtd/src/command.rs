@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use types::{
-    access::{Encryption, Principal, PublicKey},
+    access::{Admission, Encryption, Principal, PublicKey},
     chain::Chain,
     grant::Grant,
     id::{
@@ -54,6 +54,8 @@ pub(crate) enum Command {
     RecordNamespace(NamespaceId),
     /// Sets the first list of those who may connect.
     Protect(BTreeMap<PublicKey, Principal>),
+    /// Puts the key that a server of an open cluster has made on the list.
+    Enroll(NodeId, PublicKey),
 }
 
 /// An operator's action (see `action`).
@@ -110,6 +112,13 @@ pub(crate) enum Action {
     },
     /// Chooses what is encrypted.
     Encrypt(Encryption),
+    /// Begins the list of an open cluster, with the key of its first admin.
+    StartList(PublicKey),
+    /// Makes the cluster protected or open.
+    SetAdmission {
+        admission: Admission,
+        force: bool,
+    },
 }
 
 /// The result of an action that was carried out.

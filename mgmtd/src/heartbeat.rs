@@ -10,6 +10,7 @@ use types::{
     id::NodeId,
     rpc::mgmtd::{Heartbeat, HeartbeatReply},
     status::Status,
+    version::RoutingVersion,
 };
 
 use crate::{
@@ -29,6 +30,8 @@ pub(crate) struct Heartbeats {
     /// The term in which this manager leads.
     pub(crate) terms: watch::Receiver<Option<Term>>,
     pub(crate) disk: DataDisk,
+    /// Gets the version of the state that a leader has named first. From that version on, the state here is current.
+    pub(crate) current_from: watch::Sender<Option<RoutingVersion>>,
 }
 
 impl Heartbeats {
@@ -63,6 +66,11 @@ impl Reporter for Heartbeats {
     async fn send(&mut self, heartbeat: &Heartbeat, sent: Instant) {
         let answer = self.ask(heartbeat, sent + LIMIT).await;
         self.manager.note_heartbeat(answer.as_ref().map(|_| ()));
+        if let Ok(reply) = &answer
+            && self.current_from.borrow().is_none()
+        {
+            self.current_from.send_replace(Some(reply.routing_version));
+        }
         if let Err(status) = answer {
             tracing::debug!(%status, "the leader has not accepted the heartbeat of this manager");
         }

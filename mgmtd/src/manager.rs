@@ -274,6 +274,7 @@ impl Manager {
             self.propose(Command::RegisterNode(registration), deadline)
                 .await?;
         }
+        self.note_key(heartbeat, deadline).await;
         let (accepted, routing_version, step_down) = self.lead(|memory, cluster, now| {
             let accepted = access::check_confirmed(memory, cluster, heartbeat)
                 .and_then(|()| memory.leases.heartbeat(now, heartbeat, cluster));
@@ -356,8 +357,14 @@ impl Manager {
         &self,
         session: ClientSession,
         owner: Option<PublicKey>,
+        peer: Arc<str>,
     ) -> Result<(), Status> {
-        self.lead(|memory, _, now| memory.sessions.extend(now, session, owner))?
+        self.lead(|memory, _, now| {
+            let client = session.client;
+            memory.sessions.extend(now, session, owner)?;
+            memory.sessions.note_peer(client, peer);
+            Ok(())
+        })?
     }
 
     /// Ends the session of a client.

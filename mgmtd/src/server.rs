@@ -10,10 +10,13 @@ use net::{
     Endpoint,
     protection::{Afterwards, Principals},
 };
-use role::{Addresses, DataDisk, Role, Running, StartError, Starting};
+use role::{Addresses, DataDisk, KeyStore, Role, Running, StartError, Starting};
+use tokio::sync::watch;
 use types::{
+    access::Admission,
     id::{ClientId, ClusterId, NodeId},
     node::NodeKind,
+    version::RoutingVersion,
 };
 
 use crate::{
@@ -63,8 +66,9 @@ impl Role for MgmtdConfig {
         shutdown: Shutdown,
     ) -> BoxFuture<'static, Result<Running, ServeError>> {
         Box::pin(async move {
-            let protection = role::protection(&self.key, Afterwards::Encrypted)?;
-            let endpoint = role::tcp_endpoint(&env, protection);
+            let protection =
+                KeyStore::new(&self.key, &self.data).protection(Afterwards::Encrypted)?;
+            let endpoint = role::tcp_endpoint(&env, Some(protection));
             serve_on(self, env, endpoint, shutdown).await
         })
     }
@@ -83,13 +87,9 @@ pub fn serve_on(
     Box::pin(async move {
         let mut members = config.checked_members()?;
         let own = NodeId(config.node_id);
-        let mut first = Principals::new();
-        if let Some(protection) = endpoint.protection() {
-            if let Some(address) = members.get_mut(&own) {
-                *address = protection.address(address);
-            }
-            first = config.first_principals(&members, protection.own_key())?;
-        }
+        let keys = KeyStore::new(&config.key, &config.data);
+        let first = first_list(&config, &endpoint, &keys, &mut members)?;
+        let current_from = watch::Sender::new(None);
         let opened = role::open_data_dir(&env, &config.data, MgmtdConfig::NAME, DATA_FORMAT);
         let data = opened.await.map_err(StartError::from)?;
         let membership = Arc::new(Membership::open(&env, own, data)?);
@@ -125,9 +125,12 @@ pub fn serve_on(
             configured: members.clone(),
             member: member.clone(),
             peers: peers.clone(),
+            keys,
+            current_from: current_from.subscribe(),
         });
         let parts = Parts {
             access,
+            current_from,
             env,
             membership: membership.clone(),
             manager: Arc::new(manager),
@@ -147,17 +150,39 @@ pub fn serve_on(
     })
 }
 
-/// Checks that a manager has a key exactly if its cluster is protected.
-fn check_protection(has_key: bool, state: &Cluster) -> Result<(), StartError> {
-    let is_protected = !state.access.principals.is_empty();
-    let reason = match (has_key, is_protected) {
-        (false, true) => {
-            "this manager belongs to a protected cluster: set `key` to the path of its key"
-        }
-        (true, false) if state.routing.cluster.is_some() => {
-            "this cluster is open, and cannot become protected yet: remove `key`"
-        }
-        _ => return Ok(()),
+/// The list according to the configuration. It is empty if the cluster was open at first. Adds the key of this manager to
+/// its address in `members`.
+fn first_list(
+    config: &MgmtdConfig,
+    endpoint: &Endpoint,
+    keys: &KeyStore,
+    members: &mut BTreeMap<NodeId, String>,
+) -> Result<Principals, StartError> {
+    let protection = endpoint.protection();
+    let Some((protection, key)) = protection.and_then(|own| Some((own, own.own_key()?))) else {
+        return Ok(Principals::new());
+    };
+    if let Some(address) = members.get_mut(&NodeId(config.node_id)) {
+        *address = protection.address(address);
+    }
+    match keys.has_made_key()? {
+        true => Ok(Principals::new()),
+        false => config.first_principals(members, key),
+    }
+}
+
+/// Checks that a manager has a key if its cluster is protected, and no configured key if its cluster has no list.
+fn check_protection(access: Option<&AccessList>, state: &Cluster) -> Result<(), StartError> {
+    let has_key = access.is_some_and(|access| access.protection.own_key().is_some());
+    let is_configured = access.is_some_and(|access| !access.first.is_empty());
+    let has_list = !state.access.principals.is_empty();
+    let is_protected = has_list && state.access.policy.admission == Admission::Listed;
+    let reason = if is_protected && !has_key {
+        "this manager belongs to a protected cluster: set `key` to the path of its key"
+    } else if is_configured && !has_list && state.routing.cluster.is_some() {
+        "this cluster is open: remove `key`, and run `penstock admin access start` to protect it"
+    } else {
+        return Ok(());
     };
     Err(StartError::Config {
         reason: reason.to_owned(),
@@ -167,6 +192,7 @@ fn check_protection(has_key: bool, state: &Cluster) -> Result<(), StartError> {
 /// The parts of a manager.
 struct Parts {
     access: Option<AccessList>,
+    current_from: watch::Sender<Option<RoutingVersion>>,
     env: Env,
     membership: Arc<Membership>,
     manager: Arc<Manager>,
@@ -184,7 +210,7 @@ impl Parts {
         endpoint: &Endpoint,
         mut members: BTreeMap<NodeId, String>,
     ) -> Result<Starting, ServeError> {
-        check_protection(self.access.is_some(), &self.member.cluster())?;
+        check_protection(self.access.as_ref(), &self.member.cluster())?;
         let is_initialized = self.member.is_initialized().await?;
         // Read before another manager can reach this one: an id that is there now is from an earlier attempt to create
         // the cluster.
@@ -256,6 +282,7 @@ impl Parts {
             peers: self.peers,
             terms: self.leadership.subscribe(),
             disk: disk.clone(),
+            current_from: self.current_from,
         };
         starting.start(disk.watch(&self.env, self.membership.path().to_owned()));
         let (manager, member) = (self.manager, self.member);

@@ -15,10 +15,10 @@ use types::{
         mgmtd::{
             AddManager, AddPrincipal, AddTarget, AppendTable, CreateChains, EndClientSession,
             EnlistManager, EnlistManagerRequest, ExtendClientSession, ForceLastServing,
-            GetManagers, GetSpace, Heartbeat, HeartbeatReply, Join, ListClientSessions, ListLosses,
-            ManagersReply, RecordNamespace, RecoverAdmin, RemoveManager, RemovePrincipal,
-            RemoveTarget, RotateChain, SendHeartbeat, SetEncryption, SetGrant, SetPreferred, TakeVersion,
-            WatchPrincipals, WatchRouting,
+            GetManagers, GetSpace, Heartbeat, HeartbeatReply, Join, ListClientSessions,
+            ListKeyless, ListLosses, ManagersReply, RecordNamespace, RecoverAdmin, RemoveManager,
+            RemovePrincipal, RemoveTarget, RotateChain, SendHeartbeat, SetAdmission, SetEncryption,
+            SetGrant, SetPreferred, StartList, TakeVersion, WatchPrincipals, WatchRouting,
         },
     },
     status::Status,
@@ -82,6 +82,7 @@ pub(crate) fn routes(
         .merge(session_routes(manager))
         .merge(access_routes(manager))
         .merge(recovery_route(manager))
+        .merge(policy_routes(manager))
         .merge(raft_routes(member, membership))
         .merge(identity_routes(manager, membership))
 }
@@ -181,6 +182,7 @@ operator_methods! {
     RemovePrincipal = remove_principal;
     SetGrant = set_grant;
     SetEncryption = set_encryption;
+    StartList = start_list;
 }
 
 fn asked(incoming: &Incoming) -> Asked {
@@ -225,13 +227,28 @@ fn recovery_route(manager: &Arc<Manager>) -> Router {
     })
 }
 
+fn policy_routes(manager: &Arc<Manager>) -> Router {
+    let (admissions, lists) = (manager.clone(), manager.clone());
+    Router::new()
+        .on::<SetAdmission, _, _>(move |request, incoming| {
+            let (manager, has_key) = (admissions.clone(), incoming.identified.is_some());
+            let asked = (asked(&incoming), incoming.deadline);
+            async move {
+                let result = manager.set_admission(request, has_key, asked).await;
+                audit::record::<SetAdmission>(&incoming, &audit::describe(&request), result)
+            }
+        })
+        .on::<ListKeyless, _, _>(move |(), _| std::future::ready(lists.keyless()))
+}
+
 fn session_routes(manager: &Arc<Manager>) -> Router {
     let (extends, lists, ends) = (manager.clone(), manager.clone(), manager.clone());
     Router::new()
         .on::<ExtendClientSession, _, _>(move |session, incoming| {
             let allowed = incoming.check_client(session.client);
-            let extended =
-                allowed.and_then(|()| extends.extend_client_session(session, owner(&incoming)));
+            let extended = allowed.and_then(|()| {
+                extends.extend_client_session(session, owner(&incoming), incoming.peer.clone())
+            });
             std::future::ready(extended.map(|()| incoming.caller.grant.as_deref().cloned()))
         })
         .on::<ListClientSessions, _, _>(move |(), _| {

@@ -25,6 +25,8 @@ pub struct MoverConfig {
     pub mgmtd: Vec<String>,
     /// The file with the secret key of this process; empty in an open cluster.
     pub key: PathBuf,
+    /// The directory in which a mover without `key` keeps the key that it makes later.
+    pub data: PathBuf,
     /// Memory for chunks that are being fetched and stored. Uploads use up to a quarter as much in addition.
     pub memory_bytes: u64,
     /// A file is uploaded when it was not changed for this many seconds.
@@ -86,6 +88,7 @@ impl Default for MoverConfig {
             admin_listen: "127.0.0.1:0".to_owned(),
             mgmtd: vec!["127.0.0.1:7400".to_owned()],
             key: PathBuf::new(),
+            data: PathBuf::new(),
             memory_bytes: 1 << 30,
             upload_after_s: 10,
             buckets: BTreeMap::new(),
@@ -138,6 +141,10 @@ impl Config for MoverConfig {
             ),
             ("mgmtd", "addresses of the managers, host:port"),
             ("key", role::KEY_SETTING),
+            (
+                "data",
+                "directory for the key that this mover makes when its open cluster becomes protected; not needed with `key`",
+            ),
             (
                 "memory_bytes",
                 "memory for chunks that are being fetched and stored, at least 64 MiB; uploads use up to a quarter as much in addition",

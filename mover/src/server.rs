@@ -6,7 +6,7 @@ use client::{Client, ClientOptions};
 use common::{env::Env, http::Readiness, logging::LogFormat, shutdown::Shutdown};
 use discovery::{ClusterConfig, follow_principals};
 use futures::future::BoxFuture;
-use role::{Addresses, DataDisk, Presence, Role, Running, StartError, Starting};
+use role::{Addresses, DataDisk, KeyStore, Presence, Role, Running, StartError, Starting};
 use types::{id::NodeId, node::NodeKind, status::Status};
 
 use crate::{
@@ -27,6 +27,9 @@ use crate::{
 const TASK_LIMIT: Duration = Duration::from_secs(2);
 /// How long one attempt to reach the managers takes. The mover waits for them forever.
 const CONNECT_LIMIT: Duration = Duration::from_secs(30);
+
+/// The version of the format of the data directory.
+const DATA_FORMAT: u32 = 1;
 
 /// Why a mover does not start.
 #[derive(Debug, thiserror::Error)]
@@ -55,9 +58,19 @@ impl Role for MoverConfig {
     ) -> BoxFuture<'static, Result<Running, ServeError>> {
         Box::pin(async move {
             self.check()?;
+            let data = match self.data.as_os_str().is_empty() {
+                true => None,
+                false => {
+                    let opened = role::open_data_dir(&env, &self.data, Self::NAME, DATA_FORMAT);
+                    Some(opened.await.map_err(StartError::from)?)
+                }
+            };
             let client = connect(&self, &env, &shutdown).await?;
             let starting = start(&self, &client, &shutdown).await?;
-            Ok(starting.run(async move { client.end_session().await }))
+            Ok(starting.run(async move {
+                client.end_session().await;
+                drop(data);
+            }))
         })
     }
 }
@@ -67,7 +80,8 @@ async fn connect(
     env: &Env,
     shutdown: &Shutdown,
 ) -> Result<Client, ServeError> {
-    let key = role::read_key(&config.key)?;
+    let keys = KeyStore::new(&config.key, &config.data);
+    let (key, managers) = (keys.load()?, keys.managers(&config.mgmtd)?);
     loop {
         let options = ClientOptions {
             description: format!("mover {}", config.node_id),
@@ -76,7 +90,7 @@ async fn connect(
             ..ClientOptions::default()
         };
         let cluster = ClusterConfig {
-            mgmtd: config.mgmtd.clone(),
+            mgmtd: managers.clone(),
             key: key.clone().into(),
         };
         match Client::connect(env, cluster, options, shutdown.signal()).await {
@@ -134,13 +148,10 @@ async fn start(
     let state = (&readiness, shutdown);
     let mut starting = Starting::listen(env, &client.endpoint, addresses, routes, state).await?;
     starting.limit_tasks(TASK_LIMIT);
-    let signal = shutdown.signal();
-    starting.add(follow_principals(
-        env,
-        &client.endpoint,
-        &client.mgmtd,
-        signal,
-    ));
+    let (endpoint, mgmtd) = (&client.endpoint, &client.mgmtd);
+    starting.add(follow_principals(env, endpoint, mgmtd, shutdown.signal()));
+    let keys = KeyStore::new(&config.key, &config.data);
+    starting.add(keys.keep(env, endpoint, mgmtd, shutdown.signal()));
     let node = NodeId(config.node_id);
     let presence = Presence {
         env: env.clone(),

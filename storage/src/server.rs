@@ -18,7 +18,7 @@ use engine::Engine;
 use futures::future::BoxFuture;
 use futures::future::join_all;
 use net::{Endpoint, NetConfig, Transports, protection::Afterwards};
-use role::{Addresses, Role, Running, StartError, Starting};
+use role::{Addresses, KeyStore, Role, Running, StartError, Starting};
 use types::{
     id::{ClientId, NodeId},
     node::NodeKind,
@@ -81,8 +81,8 @@ impl Role for StorageConfig {
                 server_payload_bytes_max: u32::try_from(SERVER_BYTES).unwrap_or(u32::MAX),
                 ..NetConfig::default()
             };
-            let protection = role::protection(&self.key, Afterwards::Plain)?;
-            let transports = Transports::for_servers().protected(protection);
+            let protection = KeyStore::new(&self.key, &self.data).protection(Afterwards::Plain)?;
+            let transports = Transports::for_servers().protected(Some(protection));
             let mut config = self;
             if let Some(rdma) = &transports.rdma
                 && rdma.addresses(&env).await.is_ok()
@@ -158,7 +158,8 @@ impl Diskless {
         shutdown: &Shutdown,
     ) -> Result<Self, StartError> {
         let client = ClientId(env.random_u128());
-        let mgmtd = MgmtdClient::new(env, endpoint.clone(), config.mgmtd.clone(), client);
+        let keys = KeyStore::new(&config.key, &config.data);
+        let mgmtd = MgmtdClient::new(env, endpoint.clone(), keys.managers(&config.mgmtd)?, client);
         let routing = RoutingCache::new(env, mgmtd.clone());
         let node = Arc::new(Node::new(Parts {
             env: env.clone(),
@@ -180,6 +181,7 @@ impl Diskless {
         let mut starting = Starting::listen(env, &endpoint, addresses, routes, state).await?;
         starting.add(routing.start(shutdown.signal()));
         starting.add(follow_principals(env, &endpoint, &mgmtd, shutdown.signal()));
+        starting.add(keys.keep(env, &endpoint, &mgmtd, shutdown.signal()));
         Ok(Self {
             node,
             mgmtd,

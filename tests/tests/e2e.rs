@@ -27,6 +27,7 @@ mod lost_keys;
 mod many_requests;
 mod mounts;
 mod outage;
+mod protecting;
 mod requests;
 mod rings;
 mod servers;

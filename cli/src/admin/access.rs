@@ -10,7 +10,7 @@ use discovery::ClusterConfig;
 use net::protection::SecretKey;
 use serde::Serialize;
 use types::{
-    access::{Principal, PublicKey, Role},
+    access::{Principal, PublicKey, Role, has_key},
     grant::Grant,
     id::NodeId,
     rpc::{
@@ -72,6 +72,9 @@ pub(super) async fn run(
         AccessVerb::Recover(args) => recover::run(env, args, json).await,
         AccessVerb::Remove { name } => remove(&open()?, name, json).await,
         AccessVerb::Encrypt { what } => policy::encrypt(&open()?, *what, json).await,
+        AccessVerb::Start { file } => policy::start(&open()?, file, json).await,
+        AccessVerb::Require { force } => policy::require(&open()?, *force, json).await,
+        AccessVerb::Open => policy::open(&open()?, json).await,
     }
 }
 
@@ -95,7 +98,9 @@ async fn list(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
         return out::json(&lines);
     }
     if lines.is_empty() {
-        out::say("this cluster is open: everyone who reaches its servers can use it");
+        out::say(
+            "this cluster is open: everyone who reaches its servers can use it; see `penstock admin access start --help`",
+        );
         return Ok(());
     }
     let rows = lines.into_iter().map(|line| {
@@ -118,8 +123,7 @@ async fn list(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
         &["NAME", "ROLE", "NODE", "PUBLIC KEY", "STATE", "GRANT"],
         rows.collect(),
     );
-    out::say(policy::describe(listed.policy.encryption));
-    Ok(())
+    policy::show(cluster, listed.policy).await
 }
 
 fn line(key: PublicKey, entry: Principal, grant: Option<Grant>) -> AccessLine {
@@ -190,12 +194,14 @@ async fn invite(cluster: &Cluster, args: &AccessInviteArgs, json: bool) -> anyho
 
 /// The addresses of the managers, with their keys.
 async fn addresses(cluster: &Cluster) -> anyhow::Result<Vec<String>> {
-    let group = cluster.ask::<GetManagers>(&()).await?;
-    Ok(group
-        .members
-        .into_iter()
-        .map(|(_, address)| address)
-        .collect())
+    let members = cluster.ask::<GetManagers>(&()).await?.members.into_iter();
+    let addresses: Vec<String> = members.map(|(_, address)| address).collect();
+    if let Some(address) = addresses.iter().find(|address| !has_key(address)) {
+        bail!(
+            "this cluster is open, and the manager at {address} has no key; run `penstock admin access start` first"
+        );
+    }
+    Ok(addresses)
 }
 
 async fn create(cluster: &Cluster, args: &AccessCreateArgs, json: bool) -> anyhow::Result<()> {

@@ -29,6 +29,20 @@ pub(crate) enum AccessVerb {
         /// `names`: everything except the content of files. `all`: the content as well; RDMA is not used then.
         what: Encryption,
     },
+    /// Let the servers of an open cluster make keys, and write the cluster file of its first admin. The cluster stays
+    /// open until `require`.
+    Start {
+        /// The new cluster file. If the command was interrupted, name the same file again.
+        file: PathBuf,
+    },
+    /// Accept only the keys on the list from now on. This is refused while a process has no key.
+    Require {
+        /// Shut out the clients and the failed servers that have no key.
+        #[arg(long)]
+        force: bool,
+    },
+    /// Let everyone who reaches the servers use the cluster without a key, and do everything. The keys are kept.
+    Open,
 }
 
 #[derive(Debug, Clone, ClapArgs)]

@@ -96,6 +96,8 @@ fn text(
         let local = Table::from_iter([("directory".to_owned(), data)]);
         let buckets = Table::from_iter([(bucket::URL.to_owned(), local.into())]);
         set("buckets", buckets.into());
+        let own = service.config.with_file_name("data");
+        set("data", own.display().to_string().into());
     } else {
         set("data", data);
     }

@@ -91,6 +91,7 @@ async fn connect(
         description: format!("mount at {}, process {process}", args.dir.display()),
         transports: args.transport.transports(env).await?,
         handover: handover.clone(),
+        cluster_file: Some(cluster.to_owned()),
         ..ClientOptions::default()
     };
     let config = cluster::load(cluster)?;

@@ -106,7 +106,9 @@ impl ClusterConfig {
     /// When the file cannot be written.
     pub fn save(&self, path: &Path) -> io::Result<()> {
         let temporary = path.with_extension("toml.new");
-        private::create_file(&temporary)?.write_all(config::print(self).as_bytes())?;
+        let mut file = private::create_file(&temporary)?;
+        file.write_all(config::print(self).as_bytes())?;
+        file.sync_all()?;
         std::fs::rename(&temporary, path)
     }
 }

@@ -22,6 +22,7 @@ use common::{
 use futures::future::BoxFuture;
 use net::{Bulk, EncodedRequest, Endpoint};
 use types::{
+    access::has_key,
     id::{ClientId, ClusterId, RequestId},
     rpc::{Caller, Rpc, mgmtd::HeartbeatReply},
     status::{Detail, Status, StatusCode},
@@ -43,8 +44,6 @@ pub struct MgmtdClient(Arc<ManagerChoice>);
 struct ManagerChoice {
     env: Env,
     endpoint: Endpoint,
-    /// Addresses from the configuration.
-    configured: Vec<String>,
     client: ClientId,
     next_request: AtomicU64,
     choice: Mutex<Choice>,
@@ -54,6 +53,8 @@ struct ManagerChoice {
 /// Which member to ask.
 #[derive(Debug, Default)]
 struct Choice {
+    /// Addresses from the configuration.
+    configured: Vec<String>,
     /// Addresses of all members.
     members: Vec<String>,
     /// The address of the leader, if it is known.
@@ -70,9 +71,9 @@ impl MgmtdClient {
             endpoint,
             choice: Mutex::new(Choice {
                 members: addresses.clone(),
+                configured: addresses,
                 ..Choice::default()
             }),
-            configured: addresses,
             client,
             next_request: AtomicU64::new(1),
             session: SessionClock::default(),
@@ -99,13 +100,29 @@ impl MgmtdClient {
     /// Sets the current managers. The managers of the configuration are asked after these, because they may be
     /// available when the current ones are not.
     pub fn learn_managers(&self, mut addresses: Vec<String>) {
-        let configured = self.0.configured.iter();
+        let mut choice = self.0.choice.lock();
+        addresses.retain(|address| choice.is_usable(address));
+        let configured = choice.configured.iter();
         let others: Vec<String> = configured
             .filter(|address| !addresses.contains(address))
             .cloned()
             .collect();
         addresses.extend(others);
-        self.0.choice.lock().members = addresses;
+        choice.members = addresses;
+    }
+
+    /// The managers of the configuration.
+    pub fn configured(&self) -> Vec<String> {
+        self.0.choice.lock().configured.clone()
+    }
+
+    /// Replaces the managers of the configuration, when this process gets a key (protocol AU19).
+    pub fn configure(&self, addresses: Vec<String>) {
+        *self.0.choice.lock() = Choice {
+            members: addresses.clone(),
+            configured: addresses,
+            ..Choice::default()
+        };
     }
 
     /// Sends a request to the leader, and searches for the leader until `deadline`.
@@ -170,7 +187,10 @@ impl MgmtdClient {
                 .call_encoded(&address, &caller, request, bulk, until);
             let status = match asked.await.result {
                 Ok(response) => {
-                    shared.choice.lock().leader = Some(address);
+                    let mut choice = shared.choice.lock();
+                    if choice.is_usable(&address) {
+                        choice.leader = Some(address);
+                    }
                     return Ok(response);
                 }
                 Err(status) if !is_for_another_member(status.code) => return Err(status),
@@ -193,6 +213,14 @@ impl MgmtdClient {
                 shared.env.sleep(pause).await;
             }
         }
+    }
+}
+
+impl Choice {
+    /// A process that knows the keys of the managers ignores addresses without one. They are from the time before the
+    /// managers had keys.
+    fn is_usable(&self, address: &str) -> bool {
+        has_key(address) || !self.configured.iter().any(|known| has_key(known))
     }
 }
 
@@ -225,6 +253,7 @@ impl ManagerChoice {
         }
         if let Detail::Leader(leader) = &status.detail
             && leader != address
+            && choice.is_usable(leader)
         {
             choice.leader = Some(leader.clone());
             return true;

@@ -22,7 +22,7 @@ const POLL: Duration = Duration::from_millis(1000);
 /// A manager that takes this much longer to answer does not respond.
 const POLL_MARGIN: Duration = Duration::from_millis(300);
 
-/// Starts to follow the list of those who may connect to this server, until shutdown. Does nothing in an open cluster.
+/// Starts to follow the list of those who may connect to this server, until shutdown. An open cluster may get a list later.
 pub fn follow_principals(
     env: &Env,
     endpoint: &Endpoint,
@@ -52,7 +52,7 @@ async fn watch(env: &Env, mgmtd: &MgmtdClient, protection: &Protection) {
         // Otherwise every poll would be logged as a slow request.
         match trace::untraced(pin!(asked)).await {
             Ok(Some(list)) => {
-                protection.set_policy(list.policy);
+                protection.set_policy(Some(list.policy));
                 // The next request confirms that removed keys are not accepted any more.
                 known = list.version;
                 protection.set_list(list);

@@ -141,7 +141,7 @@ impl Endpoint {
         &self.0.buffers
     }
 
-    /// How this process proves who it is, if it has a key.
+    /// How this process proves who it is, if it has a key or can get one.
     pub fn protection(&self) -> Option<&Protection> {
         self.0.transports.protection.as_ref()
     }
@@ -149,8 +149,8 @@ impl Endpoint {
     /// A new id for a client that sends its requests through this endpoint (protocol AU9).
     pub fn new_client_id(&self) -> ClientId {
         let number = self.0.env.random_u128();
-        let own = |protection: &Protection| client_id(protection.own_key(), number);
-        self.protection().map_or(ClientId(number), own)
+        let own = self.protection().and_then(Protection::own_key);
+        own.map_or(ClientId(number), |key| client_id(key, number))
     }
 
     /// Notes which cluster this process belongs to. Servers of other clusters refuse its connections from now on, and it

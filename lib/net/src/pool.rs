@@ -266,7 +266,11 @@ impl ConnectOptions {
             let Some(network) = &self.transports.mem else {
                 return Err(unreachable(format!("{address}: no such transport here")));
             };
-            let own = self.transports.protection.as_ref().map(Protection::own_key);
+            let own = self
+                .transports
+                .protection
+                .as_ref()
+                .and_then(Protection::own_key);
             return network.connect(&self.env, &self.config, without_key(name), own);
         }
         let context = Context {

@@ -3,6 +3,9 @@
 //! An endpoint with a `Protection` begins each connection with TLS 1.3 (RFC 8446), in which both sides show their public
 //! keys (RFC 7250). There are no certificates, so nothing expires. A client connects only to the server whose key is in
 //! its address (`host:port#KEY`). A server accepts only the keys that the managers' log lists.
+//!
+//! In an open cluster, a process may have no key, and can get one while it runs. There, a connection uses TLS if both
+//! sides have keys, and servers accept every client (AU19).
 
 use std::{
     collections::BTreeMap,
@@ -15,7 +18,7 @@ use std::{
     time::Duration,
 };
 
-use common::env::Instant;
+use common::{env::Instant, sync::RwLock};
 use rustls::{
     CertificateError, ClientConfig, ClientConnection, DigitallySignedStruct, DistinguishedName,
     Error, ServerConfig, ServerConnection, SignatureScheme,
@@ -38,7 +41,7 @@ use rustls::{
 };
 use tokio::sync::watch;
 use types::{
-    access::{ParseKeyError, Policy, Principal, PublicKey, parse_key, without_key},
+    access::{Admission, ParseKeyError, Policy, Principal, PublicKey, parse_key, without_key},
     capability::Secret,
     grant::Grant,
     id::ClientId,
@@ -237,21 +240,29 @@ pub enum Afterwards {
 #[derive(Clone)]
 pub struct Protection(Arc<Keys>);
 
-struct Keys {
-    own: PublicKey,
+/// The key of this process, in the forms that are needed.
+struct Own {
+    key: PublicKey,
     certified: Arc<CertifiedKey>,
     server: Arc<ServerConfig>,
+}
+
+struct Keys {
+    own: RwLock<Option<Arc<Own>>>,
+    /// How many keys this process has had.
+    key_count: AtomicU64,
     known: watch::Sender<Arc<List>>,
     /// The version of the list.
     version: AtomicU64,
     afterwards: Afterwards,
     secrets: Arc<Secrets>,
-    policy: watch::Sender<Policy>,
+    /// `None` while it is not known. Then only listed keys are accepted.
+    policy: watch::Sender<Option<Policy>>,
 }
 
 impl fmt::Debug for Protection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Protection").field(&self.0.own).finish()
+        f.debug_tuple("Protection").field(&self.own_key()).finish()
     }
 }
 
@@ -261,9 +272,31 @@ impl Protection {
     /// # Errors
     /// When the key cannot be used.
     pub fn new(key: &SecretKey, afterwards: Afterwards) -> Result<Self, KeyError> {
-        let (certified, own) = key.certify()?;
-        let known = watch::Sender::new(Arc::<List>::default());
-        let verifier = KnownClients(known.subscribe());
+        let protection = Self::without_key(afterwards);
+        protection.set_key(key)?;
+        Ok(protection)
+    }
+
+    /// For a process of an open cluster. It accepts every client, and does not check who answers it.
+    pub fn without_key(afterwards: Afterwards) -> Self {
+        Self(Arc::new(Keys {
+            own: RwLock::default(),
+            key_count: AtomicU64::new(0),
+            known: watch::Sender::default(),
+            version: AtomicU64::new(0),
+            afterwards,
+            policy: watch::Sender::default(),
+            secrets: Arc::default(),
+        }))
+    }
+
+    /// Uses this key from now on. Connections that this process has opened are replaced before their next request.
+    ///
+    /// # Errors
+    /// When the key cannot be used.
+    pub fn set_key(&self, key: &SecretKey) -> Result<(), KeyError> {
+        let (certified, key) = key.certify()?;
+        let verifier = KnownClients(self.subscribe(), self.policies());
         let builder = ServerConfig::builder_with_details(provider().clone(), Arc::new(NoClock));
         let versions = builder.with_protocol_versions(&[&TLS13]);
         let mut server = versions
@@ -275,26 +308,36 @@ impl Protection {
         // A resumed session would not check the list again.
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
-        Ok(Self(Arc::new(Keys {
-            own,
+        *self.0.own.write() = Some(Arc::new(Own {
+            key,
             certified,
             server: Arc::new(server),
-            known,
-            version: AtomicU64::new(0),
-            afterwards,
-            secrets: Arc::default(),
-            policy: watch::Sender::default(),
-        })))
+        }));
+        self.0.key_count.fetch_add(1, Ordering::Release);
+        Ok(())
     }
 
-    /// The public key of this process.
-    pub fn own_key(&self) -> PublicKey {
-        self.0.own
+    /// The public key of this process, if it has one.
+    pub fn own_key(&self) -> Option<PublicKey> {
+        self.0.own.read().as_ref().map(|own| own.key)
     }
 
-    /// The address of this server, `host:port`, with its key.
+    fn own(&self) -> Result<Arc<Own>, Error> {
+        let own = self.0.own.read().clone();
+        own.ok_or_else(|| Error::General("this process has no key".to_owned()))
+    }
+
+    /// A number that changes whenever this process gets a key.
+    pub(crate) fn key_count(&self) -> u64 {
+        self.0.key_count.load(Ordering::Acquire)
+    }
+
+    /// The address of this server, `host:port`, with its key if it has one.
     pub fn address(&self, host: &str) -> String {
-        format!("{}#{}", without_key(host), self.0.own)
+        match self.own_key() {
+            Some(key) => format!("{}#{key}", without_key(host)),
+            None => host.to_owned(),
+        }
     }
 
     /// Replaces the list of those who may connect. Connections of others are closed, and so are those of clients whose grant has changed.
@@ -330,21 +373,26 @@ impl Protection {
         self.0.known.subscribe()
     }
 
-    /// Replaces the policy. Connections that contradict it are retired. It must be set before the list that it belongs
-    /// to, so that no client of that list is served under an older policy.
-    pub fn set_policy(&self, policy: Policy) {
+    /// Replaces the policy; `None` if it is not known. Connections that contradict it are ended. It must be set before the
+    /// list that it belongs to, so that no client of that list is served under an older policy.
+    pub fn set_policy(&self, policy: Option<Policy>) {
         let sender = &self.0.policy;
         sender.send_if_modified(|known| std::mem::replace(known, policy) != policy);
     }
 
-    /// What applies to new connections.
-    pub fn policy(&self) -> Policy {
+    /// What applies to new connections, if that is known.
+    pub fn policy(&self) -> Option<Policy> {
         *self.0.policy.borrow()
     }
 
     /// A receiver of every new policy.
-    pub(crate) fn policies(&self) -> watch::Receiver<Policy> {
+    pub fn policies(&self) -> watch::Receiver<Option<Policy>> {
         self.0.policy.subscribe()
+    }
+
+    /// Whether this process talks with others that have no listed key.
+    pub(crate) fn is_open(&self) -> bool {
+        admits_everyone(self.policy()) || self.own_key().is_none()
     }
 
     pub(crate) fn afterwards(&self) -> Afterwards {
@@ -353,7 +401,7 @@ impl Protection {
 
     /// The server's side of a new connection.
     pub(crate) fn accept(&self) -> Result<rustls::Connection, Error> {
-        ServerConnection::new(self.0.server.clone()).map(rustls::Connection::from)
+        ServerConnection::new(self.own()?.server.clone()).map(rustls::Connection::from)
     }
 
     /// The client's side of a new connection to the server with this key.
@@ -364,19 +412,13 @@ impl Protection {
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(ExpectedServer(server)))
             .with_client_cert_resolver(Arc::new(AlwaysResolvesClientRawPublicKeys::new(
-                self.0.certified.clone(),
+                self.own()?.certified.clone(),
             )));
         config.resumption = Resumption::disabled();
         config.enable_sni = false;
         // The server is identified by its key. This name is not sent.
         let name = ServerName::IpAddress(IpAddr::V4(Ipv4Addr::from([0; 4])));
         ClientConnection::new(Arc::new(config), name).map(rustls::Connection::from)
-    }
-
-    /// Who is at the other end of a connection that has begun.
-    pub(crate) fn identify(&self, session: &rustls::Connection) -> Option<Identified> {
-        let key = session.peer_certificates()?.first()?;
-        self.identify_key(public_key(key)?)
     }
 
     /// Who has this key.
@@ -397,9 +439,18 @@ impl Protection {
     }
 }
 
-/// Accepts the clients on the list.
+/// The key at the other end of a connection that has begun.
+pub(crate) fn peer_key(session: &rustls::Connection) -> Option<PublicKey> {
+    public_key(session.peer_certificates()?.first()?)
+}
+
+fn admits_everyone(policy: Option<Policy>) -> bool {
+    policy.is_some_and(|policy| policy.admission == Admission::Everyone)
+}
+
+/// Accepts the clients on the list, and in an open cluster all others as well.
 #[derive(Debug)]
-struct KnownClients(watch::Receiver<Arc<List>>);
+struct KnownClients(watch::Receiver<Arc<List>>, watch::Receiver<Option<Policy>>);
 
 /// Accepts one server.
 #[derive(Debug)]
@@ -433,7 +484,7 @@ impl ClientCertVerifier for KnownClients {
     ) -> Result<ClientCertVerified, Error> {
         let key = public_key(key).ok_or_else(denied)?;
         let known = &self.0.borrow().principals;
-        match known.contains_key(&key) {
+        match known.contains_key(&key) || admits_everyone(*self.1.borrow()) {
             true => Ok(ClientCertVerified::assertion()),
             // The client tries again for longer than after a refusal.
             false if known.is_empty() => Err(Error::General("there is no list yet".to_owned())),

@@ -103,7 +103,10 @@ impl Subject {
             node: None,
             invited: false,
         };
-        protection.set_principals([(protection.own_key(), principal)].into(), Grants::new());
+        protection.set_principals(
+            [(protection.own_key().expect("a key"), principal)].into(),
+            Grants::new(),
+        );
         Self {
             dead: protection.address(&self.dead),
             transports: self.transports.protected(Some(protection)),

@@ -12,7 +12,7 @@ use tokio::{
     net::TcpStream,
 };
 use types::{
-    access::{Principal, Role, Roles, without_key},
+    access::{Policy, Principal, Role, Roles, without_key},
     id::{ClientId, RequestId},
     rpc::{Caller, Rpc, Service},
     status::{Status, StatusCode},
@@ -56,6 +56,7 @@ fn endpoint(env: &Env, protection: Option<Protection>) -> Endpoint {
 }
 
 async fn serve(protection: Protection) -> Fixture {
+    protection.set_policy(Some(Policy::default()));
     let (env, shutdown) = (Env::real(), Shutdown::new());
     macro_rules! named {
         ($router:expr, $($method:ident)*) => {
@@ -86,7 +87,7 @@ fn principal(name: &str, role: Role) -> (Protection, Principals) {
         node: None,
         invited: false,
     };
-    let principals = [(protection.own_key(), entry)].into();
+    let principals = [(protection.own_key().expect("a key"), entry)].into();
     (protection, principals)
 }
 
@@ -164,7 +165,7 @@ async fn a_key_that_is_not_listed_is_refused_and_told_so() {
     };
     assert_eq!(refused.code, StatusCode::NotListed);
     assert!(refused.message.contains("admin access list"), "{refused}");
-    // A process without a key does not even try.
+    // A process without a key is told why it is refused.
     let open = endpoint(&fixture.env, None);
     let refused = ask::<ForAll>(&fixture, &open, &address).await.unwrap_err();
     assert_eq!(refused.code, StatusCode::Unsupported);

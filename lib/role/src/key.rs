@@ -1,19 +1,19 @@
 //! The key with which a server proves who it is (protocol section 15).
 
 use std::{
-    fs::{self, OpenOptions},
-    io::{Read as _, Write as _},
+    fs::{self, File, OpenOptions},
+    io::{self, Read as _, Write as _},
     path::Path,
 };
 
 use common::private;
-use net::protection::{Afterwards, Protection, SecretKey};
+use net::protection::SecretKey;
 
 use crate::error::StartError;
 
 /// What the setting `key` of every server means.
-pub const KEY_SETTING: &str = "file with the secret key of this process. If it is empty, everyone who reaches this process can use it, and \
-                               it can only belong to an open cluster";
+pub const KEY_SETTING: &str = "file with the secret key of this process. If it is empty, the process belongs to an open cluster, until \
+                               `penstock admin access start` lets it make a key in its data directory";
 
 /// A longer file is certainly something else.
 const FILE_BYTES_MAX: u64 = 1024;
@@ -58,23 +58,16 @@ pub fn read_or_make_key(path: &Path) -> Result<SecretKey, StartError> {
     let written = private::create_file(&new).and_then(|mut file| {
         writeln!(file, "{}", key.to_secret_text())?;
         file.sync_all()?;
-        fs::rename(&new, path)
+        fs::rename(&new, path)?;
+        sync_name(path)
     });
     written.map_err(|error| wrong(error.to_string()))?;
     tracing::info!(path = %path.display(), "made a new key; others accept it once it is on the list of the cluster");
     Ok(key)
 }
 
-/// The protection of a server with the key in this file. Makes a key if there is no such file.
-///
-/// # Errors
-/// `Config`
-pub fn protection(path: &Path, afterwards: Afterwards) -> Result<Option<Protection>, StartError> {
-    if path.as_os_str().is_empty() {
-        return Ok(None);
-    }
-    let protection = Protection::new(&read_or_make_key(path)?, afterwards);
-    protection.map(Some).map_err(|error| StartError::Config {
-        reason: format!("`key`: {error}"),
-    })
+/// Makes the name of a file durable.
+pub(crate) fn sync_name(path: &Path) -> io::Result<()> {
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
+    File::open(dir.unwrap_or(Path::new(".")))?.sync_all()
 }

@@ -10,6 +10,7 @@ mod data_disk;
 mod error;
 mod heartbeat;
 mod key;
+mod key_store;
 mod presence;
 mod role;
 mod run;
@@ -20,7 +21,8 @@ pub use crate::{
     data_disk::DataDisk,
     error::StartError,
     heartbeat::Reporter,
-    key::{KEY_SETTING, protection, read_key, read_or_make_key},
+    key::{KEY_SETTING, read_key, read_or_make_key},
+    key_store::KeyStore,
     presence::Presence,
     role::{Role, fast_endpoint, open_data_dir, tcp_endpoint},
     run::{RunError, run},

@@ -58,7 +58,7 @@ pub struct Starting {
     protection: Option<Protection>,
 }
 
-/// Adds to heartbeats which list of those who may connect the server uses.
+/// Adds to heartbeats which list of those who may connect the server uses, and its present key.
 struct Confirming<R> {
     reporter: R,
     protection: Option<Protection>,
@@ -68,6 +68,12 @@ impl<R: Reporter> Reporter for Confirming<R> {
     fn report(&mut self, heartbeat: &mut Heartbeat) {
         let protection = self.protection.as_ref();
         heartbeat.principals = protection.map_or(RoutingVersion(0), Protection::version);
+        if let Some(protection) = protection {
+            // The server may have got a key since the last heartbeat.
+            for address in &mut heartbeat.addresses {
+                *address = protection.address(address);
+            }
+        }
         self.reporter.report(heartbeat);
     }
 

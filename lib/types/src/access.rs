@@ -6,7 +6,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 pub use crate::key::{
-    ParseKeyError, PublicKey, at_with_key_of, parse_key, split_address, without_key,
+    ParseKeyError, PublicKey, at_with_key_of, has_key, parse_key, split_address, without_key,
 };
 use crate::{id::NodeId, node::NodeKind};
 
@@ -160,11 +160,23 @@ impl FromStr for Encryption {
     }
 }
 
+/// Which connections the servers of a cluster with keys accept (AU19).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Admission {
+    /// Only those of the keys on the list. The cluster is protected.
+    #[default]
+    Listed,
+    /// All. The cluster is open: a process without a listed key can do everything.
+    Everyone,
+}
+
 /// What the operators have decided for all connections. Servers get it with the list.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Policy {
     /// What is encrypted.
     pub encryption: Encryption,
+    /// Which connections are accepted.
+    pub admission: Admission,
 }
 
 #[cfg(test)]

@@ -63,6 +63,11 @@ pub fn split_address(address: &str) -> Result<(&str, Option<PublicKey>), ParseKe
     }
 }
 
+/// Whether an address says which key its server must have.
+pub fn has_key(address: &str) -> bool {
+    address.contains('#')
+}
+
 /// The part of an address that people read: without the key.
 pub fn without_key(address: &str) -> &str {
     address.split_once('#').map_or(address, |(host, _)| host)

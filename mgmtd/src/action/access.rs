@@ -36,7 +36,7 @@ pub(crate) fn begin(
         return Ok(false);
     }
     if cluster.routing.cluster.is_some() {
-        let message = "this cluster is open, and cannot become protected yet";
+        let message = "this cluster is open; `penstock admin access start` gives it a list";
         return Err(refuse(StatusCode::Conflict, message.to_owned()));
     }
     if !first.values().any(|entry| entry.role == Role::Admin) {
@@ -78,7 +78,9 @@ pub(crate) fn admit(
     }
     let known = &cluster.access.principals;
     if known.is_empty() {
-        return conflict("this cluster is open: everyone who reaches it can use it".to_owned());
+        return conflict(
+            "this cluster is open; run `penstock admin access start` first".to_owned(),
+        );
     }
     match known.get(&key) {
         Some(there) if there == principal && cluster.access.grants.get(name) == grant => {

@@ -211,18 +211,19 @@ impl Manager {
             Acted::Expelled(version) => version,
             other => return Err(operate::unexpected(&other)),
         };
-        let unconfirmed = self.until_confirmed(version, deadline).await?;
+        let unconfirmed = self.until_confirmed(version, serving, deadline).await?;
         Ok(RemovePrincipalReply { unconfirmed })
     }
 
-    /// Waits until all servers use this version of the list, at most `CONFIRM_PERIOD`. Returns those that do not.
+    /// Waits until some servers use this version of the list, at most `CONFIRM_PERIOD`. Returns those that do not.
     pub(super) async fn until_confirmed(
         &self,
         version: RoutingVersion,
+        servers: fn(&Cluster) -> Vec<NodeId>,
         deadline: Instant,
     ) -> Result<Vec<NodeId>, Status> {
         let until = (self.env.now() + CONFIRM_PERIOD).min(deadline - REPLY_TIME);
-        let alive = self.lead(|_, cluster, _| serving(cluster))?;
+        let alive = self.lead(|_, cluster, _| servers(cluster))?;
         loop {
             let unconfirmed = self.lead(|memory, cluster, _| {
                 let rest = alive.iter().copied();
@@ -241,7 +242,7 @@ impl Manager {
 }
 
 /// The servers that check the keys of their clients. Managers get the list with the log, and only the leader answers.
-fn serving(cluster: &Cluster) -> Vec<NodeId> {
+pub(super) fn serving(cluster: &Cluster) -> Vec<NodeId> {
     let nodes = cluster.routing.nodes.values();
     let serving = nodes.filter(|node| node.kind != NodeKind::Mgmtd);
     serving.map(|node| node.id).collect()

@@ -1,10 +1,30 @@
-//! Changes what applies to all connections of a cluster, for operators (protocol section 15).
+//! Changes what applies to all connections of a cluster, for operators, and lists the keys that the servers of an open
+//! cluster make (protocol AU16, AU19).
+
+use std::collections::BTreeMap;
 
 use common::env::Instant;
-use types::{access::Encryption, id::NodeId, status::Status};
+use types::{
+    access::{Admission, Encryption, PublicKey, at_with_key_of, has_key, split_address},
+    id::NodeId,
+    rpc::{
+        access::{Keyless, SetAdmissionRequest},
+        mgmtd::Heartbeat,
+    },
+    status::{Status, StatusCode},
+};
 
-use super::{Manager, operate};
-use crate::command::{Acted, Action, Asked};
+use super::{Manager, access::serving, operate};
+use crate::{
+    action::{entry_to_enroll, keyless_servers, refusal},
+    cluster::Cluster,
+    command::{Acted, Action, Asked, Command},
+};
+
+/// All servers, also the managers.
+fn all_servers(cluster: &Cluster) -> Vec<NodeId> {
+    cluster.routing.nodes.keys().copied().collect()
+}
 
 impl Manager {
     /// Chooses what is encrypted. Returns the servers that have not confirmed it in time.
@@ -14,19 +34,113 @@ impl Manager {
         asked: Asked,
         deadline: Instant,
     ) -> Result<Vec<NodeId>, Status> {
-        self.decide(Action::Encrypt(encryption), asked, deadline)
+        self.decide(Action::Encrypt(encryption), serving, (asked, deadline))
             .await
+    }
+
+    /// Begins the list of an open cluster.
+    pub(crate) async fn start_list(
+        &self,
+        admin: PublicKey,
+        asked: Asked,
+        deadline: Instant,
+    ) -> Result<(), Status> {
+        self.act(Action::StartList(admin), asked, deadline)
+            .await
+            .map(drop)
+    }
+
+    /// Makes the cluster protected or open. `has_key` says whether the caller has shown a listed key. Returns the servers
+    /// that have not confirmed the change in time.
+    pub(crate) async fn set_admission(
+        &self,
+        SetAdmissionRequest { admission, force }: SetAdmissionRequest,
+        has_key: bool,
+        (asked, deadline): (Asked, Instant),
+    ) -> Result<Vec<NodeId>, Status> {
+        let (present, has_heard_all) = self.lead(|memory, cluster, now| {
+            (
+                cluster.access.policy.admission,
+                memory.sessions.has_heard_all(now),
+            )
+        })?;
+        if (present, admission) == (Admission::Everyone, Admission::Listed) {
+            if !has_key {
+                let message = "this command has no key on the list, and would shut itself out; use the cluster file of an admin";
+                return Err(Status::new(StatusCode::Unauthorized, message));
+            }
+            if let Some(message) = refusal(self.keyless()?, force) {
+                return Err(Status::new(StatusCode::Conflict, message));
+            }
+            if !has_heard_all && !force {
+                let message = "this manager has just become the leader, and has not heard from all clients yet";
+                return Err(Status::new(StatusCode::NotReady, message));
+            }
+        }
+        let action = Action::SetAdmission { admission, force };
+        self.decide(action, all_servers, (asked, deadline)).await
     }
 
     async fn decide(
         &self,
         action: Action,
-        asked: Asked,
-        deadline: Instant,
+        servers: fn(&Cluster) -> Vec<NodeId>,
+        (asked, deadline): (Asked, Instant),
     ) -> Result<Vec<NodeId>, Status> {
         match self.act(action, asked, deadline).await? {
-            Acted::Decided(version) => self.until_confirmed(version, deadline).await,
+            Acted::Decided(version) => self.until_confirmed(version, servers, deadline).await,
             other => Err(operate::unexpected(&other)),
+        }
+    }
+
+    /// The servers and clients that have no key on the list.
+    pub(crate) fn keyless(&self) -> Result<Vec<Keyless>, Status> {
+        let (mut keyless, clients) = self.lead(|memory, cluster, now| {
+            (keyless_servers(cluster), memory.sessions.keyless(now))
+        })?;
+        // The group learns the key of a manager after the map.
+        if !keyless.iter().any(|server| server.is_needed) {
+            let members = self.member.members();
+            let members = members.voters.iter().chain(&members.learners);
+            for (id, address) in members.filter(|(_, address)| !has_key(address)) {
+                keyless.push(Keyless {
+                    description: format!("mgmtd {id} at {address}"),
+                    is_needed: true,
+                });
+            }
+        }
+        keyless.extend(clients);
+        Ok(keyless)
+    }
+
+    /// Handles the key in the address of a heartbeat. After a failure, the next heartbeat tries again.
+    pub(super) async fn note_key(&self, heartbeat: &Heartbeat, deadline: Instant) {
+        if let Err(status) = self.enroll(heartbeat, deadline).await {
+            tracing::debug!(node = %heartbeat.node, %status, "the key of a server is not noted yet");
+        }
+    }
+
+    /// In an open cluster, puts the key of a server on the list, and that of a manager also into its address in the group.
+    async fn enroll(&self, heartbeat: &Heartbeat, deadline: Instant) -> Result<(), Status> {
+        let (cluster, node) = (self.cluster(), heartbeat.node);
+        let address = heartbeat.addresses.first().map_or("", String::as_str);
+        let Ok((_, Some(key))) = split_address(address) else {
+            return Ok(());
+        };
+        if cluster.access.policy.admission != Admission::Everyone {
+            return Ok(());
+        }
+        if entry_to_enroll(&cluster, node, key).is_some() {
+            self.propose(Command::Enroll(node, key), deadline).await?;
+        }
+        let members = self.member.members();
+        // A change of the addresses would also finish a change of the members that is under way.
+        match members.address(node).filter(|_| !members.changing) {
+            Some(logged) if !has_key(logged) => {
+                let keyed = BTreeMap::from([(node, at_with_key_of(logged, address))]);
+                self.member.set_addresses(&keyed, deadline).await
+            }
+            _ => Ok(()),
         }
     }
 }

@@ -67,7 +67,12 @@ fn connect_as_manager(env: &Env, args: &AccessRecoverArgs) -> anyhow::Result<Clu
             path.display()
         )
     })?;
-    let Some(key) = role::read_key(&manager.key)? else {
+    let keys = role::KeyStore::new(&manager.key, &manager.data);
+    let key = match keys.has_made_key()? {
+        true => keys.load()?,
+        false => role::read_key(&manager.key)?,
+    };
+    let Some(key) = key else {
         bail!("this manager has no key: its cluster is open, and operators need no key either");
     };
     let mut members = manager.members;

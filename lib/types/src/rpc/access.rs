@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    access::{Policy, Principal, PublicKey, Role},
+    access::{Admission, Policy, Principal, PublicKey, Role},
     grant::Grant,
     id::NodeId,
     version::RoutingVersion,
@@ -65,4 +65,22 @@ pub struct RecoverAdminRequest {
     pub key: PublicKey,
     /// The name in the list.
     pub name: String,
+}
+
+/// Makes a cluster that has keys protected or open.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SetAdmissionRequest {
+    /// Which connections are accepted from now on.
+    pub admission: Admission,
+    /// Whether clients and failed servers that have no key may be shut out.
+    pub force: bool,
+}
+
+/// A process that has no key on the list.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Keyless {
+    /// What and where it is, for people.
+    pub description: String,
+    /// Whether it is a manager, or another server that has not failed. These cannot be shut out.
+    pub is_needed: bool,
 }

@@ -15,7 +15,7 @@ use crate::{
     routing_delta::RoutingDelta,
     rpc::{
         access::{
-            AddPrincipalRequest, PrincipalList, RecoverAdminRequest, RemovePrincipalReply,
+            AddPrincipalRequest, Keyless, PrincipalList, RecoverAdminRequest, RemovePrincipalReply, SetAdmissionRequest,
             WatchPrincipalsRequest,
         },
         callers::{ADMINS, ALL, CLIENTS, INVITED, MANAGERS, META, SERVERS, VIEWERS},
@@ -85,6 +85,12 @@ methods! { Mgmtd:
     RecoverAdmin = 27, "mgmtd.recover_admin", RecoverAdminRequest => Principal, by MANAGERS;
     /// Chooses what is encrypted. Returns the servers that have not confirmed it in time.
     SetEncryption = 30, "mgmtd.set_encryption", Encryption => Vec<NodeId>, by ADMINS;
+    /// Begins the list of an open cluster, with this key as its first admin. The servers then make their keys.
+    StartList = 31, "mgmtd.start_list", PublicKey => (), by ADMINS;
+    /// Makes the cluster protected or open. Returns the servers that have not confirmed it in time.
+    SetAdmission = 32, "mgmtd.set_admission", SetAdmissionRequest => Vec<NodeId>, by ADMINS;
+    /// The servers and clients that have no key on the list.
+    ListKeyless = 33, "mgmtd.list_keyless", () => Vec<Keyless>, by VIEWERS;
 }
 
 /// The heartbeat of a node, sent every 500 ms (protocol M3).

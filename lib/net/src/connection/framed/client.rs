@@ -41,6 +41,7 @@ use crate::{
         self, FLAG_DESTINATIONS_IN_MEMORY, FLAG_IN_PARTS, FLAG_SOURCES_IN_MEMORY, FrameError,
         Header, Kind, Lane, Position,
     },
+    protection::Protection,
     transport::{OwnMemory, tls::NotListed},
 };
 
@@ -63,6 +64,9 @@ pub(crate) async fn connect(
         // The server would wait for the Hello meanwhile.
         rdma.open(&context.env).await;
     }
+    // Read before the greeting, so that a key that is set meanwhile leads to another connection.
+    let protection = context.protection.clone().filter(|_| key.is_some());
+    let keyed = protection.map(|protection| (protection.key_count(), protection));
     let stream = open(&context, host).await?;
     let (offer, again_at) = Offer::choose(&context, host, &stream, memory).await;
     let mut is_withdrawn = false;
@@ -84,14 +88,18 @@ pub(crate) async fn connect(
     let failed = |reason: CloseReason| {
         let code = match &reason {
             CloseReason::Io(error) if is_refusal(error) => StatusCode::NotListed,
-            CloseReason::Version { .. }
-            | CloseReason::Refused { .. }
-            | CloseReason::NoKey { .. } => StatusCode::Unsupported,
+            CloseReason::Version { .. } | CloseReason::Refused { .. } => StatusCode::Unsupported,
             _ => StatusCode::Unreachable,
         };
         Status::new(code, format!("{host}: {reason}"))
     };
-    Ok(start(context, host, greeted.map_err(failed)?, again_at))
+    Ok(start(
+        context,
+        host,
+        greeted.map_err(failed)?,
+        again_at,
+        keyed,
+    ))
 }
 
 /// Whether the server does not accept the key of this process.
@@ -136,6 +144,7 @@ fn start(
     host: &str,
     greeted: Greeted<Box<dyn OwnMemory>>,
     again_at: Option<Instant>,
+    keyed: Option<(u64, Protection)>,
 ) -> Arc<dyn Connection> {
     let Greeted {
         mut reader,
@@ -166,6 +175,7 @@ fn start(
         config: context.config,
         shared,
         again_at,
+        keyed,
         outstanding: Semaphore::new(outstanding.max(1) as usize),
         next_request: AtomicU64::new(1),
     })
@@ -227,6 +237,8 @@ struct FramedConnection {
     shared: Arc<CallTable>,
     /// When to connect again, to try RDMA.
     again_at: Option<Instant>,
+    /// If the server has a key: how many keys this process had had when it connected.
+    keyed: Option<(u64, Protection)>,
     outstanding: Semaphore,
     next_request: AtomicU64,
 }
@@ -321,7 +333,9 @@ impl Connection for FramedConnection {
     }
 
     fn is_open(&self) -> bool {
+        let keyed = self.keyed.as_ref();
         self.shared.link.is_open()
+            && keyed.is_none_or(|(count, protection)| protection.key_count() == *count)
             && !self.shared.retired.load(Ordering::Acquire)
             && !self
                 .shared

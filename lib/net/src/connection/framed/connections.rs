@@ -57,6 +57,8 @@ pub(super) struct Peer {
     pub(super) cluster: u32,
     /// Who the client is, if this server is protected.
     pub(super) identified: Option<Arc<Identified>>,
+    /// The key that the client has shown, also if it is not on the list.
+    pub(super) key: Option<PublicKey>,
     /// What the cluster encrypted when the connection began, if that has made a difference.
     pub(super) encryption: Option<Encryption>,
     /// The memory of the client, if this server can access it.
@@ -193,6 +195,24 @@ impl Connections {
         };
         for id in removed {
             self.end(id, &CloseReason::Removed);
+        }
+    }
+
+    /// Closes the connections of clients that have shown no listed key.
+    pub(super) fn close_unknown(&self) {
+        let is_unknown = |entry: &Entry| {
+            entry
+                .peer
+                .as_ref()
+                .is_some_and(|peer| peer.identified.is_none())
+        };
+        let unknown: Vec<u64> = {
+            let entries = self.entries.lock();
+            let unknown = entries.iter().filter(|(_, entry)| is_unknown(entry));
+            unknown.map(|(id, _)| *id).collect()
+        };
+        for id in unknown {
+            self.end(id, &CloseReason::Local);
         }
     }
 

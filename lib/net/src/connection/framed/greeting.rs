@@ -1,6 +1,6 @@
 //! How a connection begins. Nothing else of a peer is read before this has ended.
 //!
-//! If the process has a `Protection`, the connection begins with TLS. Then the client sends a Hello on TCP, and the server answers with one. A client can offer another transport in its Hello.
+//! If both processes have keys, the connection begins with TLS. Then the client sends a Hello on TCP, and the server answers with one. A client can offer another transport in its Hello.
 //! `local_socket` and `queue_pairs` describe what both sides do then. A server that does not accept the offer answers
 //! with a Hello that accepts nothing, and the connection stays on TCP. If anything fails after the offer, the
 //! client connects once more and offers nothing.
@@ -47,6 +47,8 @@ pub(super) struct Greeted<M> {
     pub(super) memory: Option<M>,
     /// At a protected server: who the client is.
     pub(super) identified: Option<Identified>,
+    /// At a server: the key that the client has shown, also if it is not on the list.
+    pub(super) key: Option<PublicKey>,
     /// At a protected server: what the cluster encrypted when the connection began, if that has made a difference.
     pub(super) encryption: Option<Encryption>,
 }
@@ -63,6 +65,7 @@ impl<M> Greeted<M> {
             hello,
             memory: None,
             identified: None,
+            key: None,
             encryption: None,
         }
     }
@@ -83,6 +86,7 @@ impl<M> Greeted<M> {
             hello,
             memory: Some(memory),
             identified: None,
+            key: None,
             encryption: None,
         }
     }
@@ -219,7 +223,7 @@ pub(super) async fn greet_client(
         return Err(CloseReason::Version { min, max });
     };
     let protection = context.protection.as_ref();
-    let encryption = protection.map(|protection| protection.policy().encryption);
+    let encryption = protection.map(|own| own.policy().unwrap_or_default().encryption);
     let prefers_plain = protection.is_some_and(|own| own.afterwards() == Afterwards::Plain);
     let encrypts_all = encryption == Some(Encryption::All);
     let answer = Hello {
@@ -234,10 +238,12 @@ pub(super) async fn greet_client(
     };
     // RDMA cannot be encrypted.
     let path = path.filter(|_| !encrypts_all);
+    let key = begun.key();
     let greeted = answer_client(context, memories, begun, path, (hello, answer)).await?;
     let depends = hello.rdma.is_some() || prefers_plain && greeted.memory.is_none();
     Ok(Greeted {
         identified,
+        key,
         encryption: encryption.filter(|_| depends),
         ..greeted
     })

@@ -33,7 +33,7 @@ use super::{
     greeting::{self, Introduced},
     record_close,
 };
-use crate::frame::MAGIC;
+use crate::{frame::MAGIC, protection::Protection};
 
 /// The most handshakes at a time.
 const PERMITS: usize = 64;
@@ -116,7 +116,8 @@ impl Handshakes {
     ) -> Option<(Introduced, SocketAddr)> {
         let Context { env, config, .. } = &self.context;
         let closed = |reason| record_close(env, &peer.to_string(), &reason);
-        if self.context.protection.is_none() {
+        let protection = self.context.protection.as_ref();
+        if protection.and_then(Protection::own_key).is_none() {
             let introduced = self.begin(stream).await;
             return Some((introduced.map_err(closed).ok()?, peer));
         }

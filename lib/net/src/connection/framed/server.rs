@@ -296,6 +296,7 @@ impl FrameServer {
             hello,
             memory,
             identified,
+            key,
             encryption,
         } = match greeted {
             Ok(greeted) => greeted,
@@ -313,6 +314,7 @@ impl FrameServer {
             link,
             cluster: hello.cluster,
             identified: identified.map(Arc::new),
+            key,
             encryption,
             memory,
             outstanding: Arc::new(Semaphore::new(outstanding as usize)),
@@ -330,7 +332,15 @@ impl FrameServer {
                 writing.link.close(&reason);
                 server.end_reader(id);
             }));
-        let is_wanted = match self.connections.entries.lock().get_mut(&id) {
+        if self.enter(&peer) {
+            let reason = self.read_requests(&peer, &mut reader).await;
+            peer.link.close(&reason);
+        }
+    }
+
+    /// Adds a peer to the entry of its connection. Returns whether its requests may be read; otherwise it is closed.
+    fn enter(self: &Arc<Self>, peer: &Arc<Peer>) -> bool {
+        let is_wanted = match self.connections.entries.lock().get_mut(&peer.id) {
             Some(entry) => {
                 entry.peer = Some(peer.clone());
                 true
@@ -340,17 +350,15 @@ impl FrameServer {
         if !is_wanted {
             // It was closed for another connection during the handshake.
             peer.link.close(&CloseReason::Idle);
-            return;
+            return false;
         }
         // From now on, `close_removed` finds it. The list may have changed before.
         let protection = self.context.protection.as_ref();
         if protection.is_some_and(|protection| !peer.is_listed(&protection.subscribe().borrow())) {
             peer.link.close(&CloseReason::Removed);
-            return;
+            return false;
         }
-        self.check_policy(&peer);
-        let reason = self.read_requests(&peer, &mut reader).await;
-        peer.link.close(&reason);
+        self.check_policy(peer)
     }
 
     /// Ends the task that reads from a connection.

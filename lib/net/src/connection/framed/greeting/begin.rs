@@ -1,15 +1,15 @@
-//! The first step of a connection: TLS, if the process has a `Protection`.
+//! The first step of a connection: TLS, if both processes have keys.
 
 use std::{net::SocketAddr, sync::Arc};
 
 use tokio::net::TcpStream;
-use types::access::PublicKey;
+use types::access::{Admission, PublicKey};
 
 use super::{goodbye, no_hello, read_body};
 use crate::{
     connection::framed::{CloseReason, Context, reader::FrameReader},
     frame::{Kind, MAGIC},
-    protection::Identified,
+    protection::{Identified, Protection, peer_key},
     transport::{ReadHalf, WriteHalf, tcp, tls::TlsSocket, write_all},
 };
 
@@ -19,6 +19,12 @@ pub(super) struct Begun {
     pub(super) reader: FrameReader,
     pub(super) socket: Box<dyn WriteHalf>,
     tls: Option<Arc<TlsSocket>>,
+}
+
+/// The protection of this process, if it has a key.
+fn with_key(context: &Context) -> Option<&Protection> {
+    let protection = context.protection.as_ref();
+    protection.filter(|protection| protection.own_key().is_some())
 }
 
 /// Tells a client without a key why it is refused.
@@ -42,51 +48,55 @@ impl Begun {
     /// Begins a connection to the server with this key.
     ///
     /// # Errors
-    /// `NoKey` when only one of the two processes has a key.
+    /// `NoKey` when the address has no key, and this process must know who answers.
     pub(super) async fn with_server(
         context: &Context,
         stream: TcpStream,
         key: Option<PublicKey>,
     ) -> Result<Self, CloseReason> {
-        let session = match (&context.protection, key) {
-            (None, None) => return Self::without_tls(context, stream),
-            (Some(protection), Some(key)) => protection.connect(key)?,
-            (None, Some(_)) => {
-                let what = "the cluster is protected, and this process has no key";
-                return Err(CloseReason::NoKey { what });
+        match (with_key(context), key) {
+            (Some(protection), Some(key)) => {
+                Self::with_tls(context, stream, protection.connect(key)?).await
             }
-            (Some(_), None) => {
-                let what =
-                    "this process belongs to a protected cluster, and the address has no key";
-                return Err(CloseReason::NoKey { what });
+            (Some(protection), None) if !protection.is_open() => {
+                let what = "this process has a key, and the address has no key";
+                Err(CloseReason::NoKey { what })
             }
-        };
-        Self::with_tls(context, stream, session).await
+            // The server says so if it accepts only keys.
+            _ => Self::without_tls(context, stream),
+        }
     }
 
-    /// Begins a connection that a client has opened. Returns who it is, if this server is protected.
+    /// Begins a connection that a client has opened. Returns who it is, if its key is on the list.
     pub(super) async fn with_client(
         context: &Context,
         stream: TcpStream,
     ) -> Result<(Self, Option<Identified>), CloseReason> {
-        let Some(protection) = &context.protection else {
+        let Some(protection) = with_key(context) else {
             return Ok((Self::without_tls(context, stream)?, None));
         };
         let mut first = [0];
         stream.peek(&mut first).await?;
         if first[0] == MAGIC[0] {
-            return Err(refuse(context, stream).await?);
+            return match protection.policy().map(|policy| policy.admission) {
+                Some(Admission::Everyone) => Ok((Self::without_tls(context, stream)?, None)),
+                Some(Admission::Listed) => Err(refuse(context, stream).await?),
+                // Without a Goodbye, the client tries again.
+                None => Err(CloseReason::Local),
+            };
         }
         let begun = Self::with_tls(context, stream, protection.accept()?).await?;
-        let tls = begun.tls.as_ref();
-        let identified = tls.and_then(|tls| tls.session(|session| protection.identify(session)));
-        match identified {
-            Some(identified) => Ok((begun, Some(identified))),
-            None => {
-                let what = "the key of the client was just removed from the list";
-                Err(CloseReason::NoKey { what })
-            }
+        let identified = begun.key().and_then(|key| protection.identify_key(key));
+        if identified.is_none() && !protection.is_open() {
+            let what = "the key of the client was just removed from the list";
+            return Err(CloseReason::NoKey { what });
         }
+        Ok((begun, identified))
+    }
+
+    /// The key that the peer has shown.
+    pub(super) fn key(&self) -> Option<PublicKey> {
+        self.tls.as_ref()?.session(peer_key)
     }
 
     fn without_tls(context: &Context, stream: TcpStream) -> Result<Self, CloseReason> {

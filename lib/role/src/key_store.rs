@@ -1,0 +1,240 @@
+//! Where a server keeps its key, and how it gets one while it runs (protocol AU19).
+//!
+//! The key is in the file that the setting `key` names. A server without this setting makes the file `key` in its data
+//! directory when its cluster gets a list. Before that, it stores the keys of the managers beside it.
+//!
+//! Invariant: a server that has a key knows at each start which keys the managers must have. So it cannot be told by a
+//! stranger that the cluster is open.
+
+use std::{
+    fmt::Display,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use common::{
+    env::{Env, Task},
+    shutdown::ShutdownSignal,
+};
+use discovery::{ClusterConfig, MgmtdClient};
+use net::{
+    Endpoint,
+    protection::{Afterwards, Protection, SecretKey},
+};
+use types::{
+    access::{at_with_key_of, has_key, without_key},
+    rpc::mgmtd::GetManagers,
+};
+
+use crate::{
+    error::StartError,
+    key::{read_key, read_or_make_key, sync_name},
+};
+
+/// The names of the files in the data directory.
+const KEY_FILE: &str = "key";
+const MANAGERS_FILE: &str = "managers.toml";
+/// How long the managers may take to answer.
+const ANSWER_LIMIT: Duration = Duration::from_secs(10);
+/// The pause while the managers make their keys.
+const WAIT_PAUSE: Duration = Duration::from_millis(200);
+/// The pause after a failure.
+const FAILURE_PAUSE: Duration = Duration::from_secs(2);
+
+/// See the module documentation.
+#[derive(Clone, Debug)]
+pub struct KeyStore {
+    setting: PathBuf,
+    data: PathBuf,
+}
+
+fn wrong(reason: impl Display) -> StartError {
+    StartError::Config {
+        reason: format!("`key`: {reason}"),
+    }
+}
+
+/// The addresses that the managers have named, and the configured ones. This server may reach a manager only at the
+/// configured address. It is not known which manager answers there, so that address is tried with each key.
+fn with_keys(configured: &[String], named: &[String]) -> Vec<String> {
+    let mut addresses = named.to_vec();
+    for address in configured {
+        if has_key(address) {
+            addresses.push(address.clone());
+        } else if !named.iter().any(|named| without_key(named) == address) {
+            addresses.extend(named.iter().map(|named| at_with_key_of(address, named)));
+        }
+    }
+    addresses
+}
+
+impl KeyStore {
+    /// The store of a server with these settings `key` and `data`. Both may be empty.
+    pub fn new(setting: &Path, data: &Path) -> Self {
+        Self {
+            setting: setting.to_owned(),
+            data: data.to_owned(),
+        }
+    }
+
+    fn has_setting(&self) -> bool {
+        !self.setting.as_os_str().is_empty()
+    }
+
+    fn file(&self) -> PathBuf {
+        match self.has_setting() {
+            true => self.setting.clone(),
+            false => self.data.join(KEY_FILE),
+        }
+    }
+
+    /// Whether the server has made a key in its data directory.
+    ///
+    /// # Errors
+    /// `Config` if that cannot be found out. The server must not start as if its cluster were open.
+    pub fn has_made_key(&self) -> Result<bool, StartError> {
+        if self.has_setting() || self.data.as_os_str().is_empty() {
+            return Ok(false);
+        }
+        let file = self.file();
+        file.try_exists().map_err(|error| {
+            let file = file.display();
+            wrong(format!("cannot find out whether {file} has a key: {error}"))
+        })
+    }
+
+    /// The key of the server, if it has one. Makes it if the setting names a file that does not exist.
+    ///
+    /// # Errors
+    /// `Config`
+    pub fn load(&self) -> Result<Option<SecretKey>, StartError> {
+        if self.has_setting() {
+            return read_or_make_key(&self.setting).map(Some);
+        }
+        match self.has_made_key()? {
+            true => read_key(&self.file()),
+            false => Ok(None),
+        }
+    }
+
+    /// The protection with this key.
+    ///
+    /// # Errors
+    /// `Config`
+    pub fn protection(&self, afterwards: Afterwards) -> Result<Protection, StartError> {
+        match self.load()? {
+            Some(key) => Protection::new(&key, afterwards).map_err(wrong),
+            None => Ok(Protection::without_key(afterwards)),
+        }
+    }
+
+    /// The addresses of the managers. If the server has made a key, all of them have keys.
+    ///
+    /// # Errors
+    /// `Config`
+    pub fn managers(&self, configured: &[String]) -> Result<Vec<String>, StartError> {
+        if !self.has_made_key()? || configured.iter().all(|address| has_key(address)) {
+            return Ok(configured.to_vec());
+        }
+        let stored = ClusterConfig::load(&self.data.join(MANAGERS_FILE));
+        Ok(with_keys(configured, &stored.map_err(wrong)?.mgmtd))
+    }
+
+    /// Makes a key in the data directory. `managers` are the addresses of the managers with their keys; a manager has
+    /// them in its log instead.
+    ///
+    /// # Errors
+    /// `Config`
+    pub fn make(&self, managers: Option<Vec<String>>) -> Result<SecretKey, StartError> {
+        if self.data.as_os_str().is_empty() {
+            return Err(wrong(
+                "there is no directory for it; set `data`, and restart this server",
+            ));
+        }
+        // Otherwise the file would make the directory look like that of another program.
+        if !self.data.join("VERSION").exists() {
+            return Err(wrong(format!(
+                "{} is not a data directory yet",
+                self.data.display()
+            )));
+        }
+        if let Some(mgmtd) = managers {
+            let path = self.data.join(MANAGERS_FILE);
+            let key = None.into();
+            let saved = ClusterConfig { mgmtd, key }.save(&path);
+            let saved = saved.and_then(|()| sync_name(&path));
+            saved.map_err(|error| wrong(format!("cannot write {}: {error}", path.display())))?;
+        }
+        read_or_make_key(&self.file())
+    }
+
+    /// Starts the task that gives the server a key when its cluster wants that.
+    pub fn keep(
+        self,
+        env: &Env,
+        endpoint: &Endpoint,
+        mgmtd: &MgmtdClient,
+        mut shutdown: ShutdownSignal,
+    ) -> Option<Task<()>> {
+        let keeper = Keeper {
+            env: env.clone(),
+            store: self,
+            protection: endpoint.protection()?.clone(),
+            mgmtd: mgmtd.clone(),
+        };
+        Some(env.spawn("key", async move {
+            tokio::select! {
+                () = keeper.run() => {}
+                () = shutdown.wait() => {}
+            }
+        }))
+    }
+}
+
+struct Keeper {
+    env: Env,
+    store: KeyStore,
+    protection: Protection,
+    mgmtd: MgmtdClient,
+}
+
+impl Keeper {
+    async fn run(&self) {
+        // The policy comes with the first list.
+        if self
+            .protection
+            .policies()
+            .wait_for(Option::is_some)
+            .await
+            .is_err()
+        {
+            return;
+        }
+        while self.protection.own_key().is_none() {
+            if let Err(error) = self.make_first().await {
+                tracing::warn!(%error, "this server has no key yet; trying again");
+                self.env.sleep(FAILURE_PAUSE).await;
+            }
+        }
+    }
+
+    /// Makes the first key and uses it. The next heartbeat puts it on the list.
+    async fn make_first(&self) -> Result<(), StartError> {
+        let managers = loop {
+            let asked = self
+                .mgmtd
+                .call::<GetManagers>(&(), self.env.now() + ANSWER_LIMIT);
+            let members = asked.await.map_err(wrong)?.members.into_iter();
+            let managers: Vec<String> = members.map(|(_, address)| address).collect();
+            if !managers.is_empty() && managers.iter().all(|address| has_key(address)) {
+                break managers;
+            }
+            self.env.sleep(WAIT_PAUSE).await;
+        };
+        let (store, stored) = (self.store.clone(), managers.clone());
+        let key = self.env.blocking(move || store.make(Some(stored))).await?;
+        let configured = self.mgmtd.configured();
+        self.mgmtd.configure(with_keys(&configured, &managers));
+        self.protection.set_key(&key).map_err(wrong)
+    }
+}

@@ -1,0 +1,234 @@
+//! An open cluster becomes protected, and open again, while it is used (protocol AU19).
+
+use std::{
+    env, fs,
+    net::TcpStream,
+    path::PathBuf,
+    process::{Command, Stdio},
+    time::Duration,
+};
+
+use common::{buf::BufPool, env::Env};
+use net::{Endpoint, NetConfig, Transports};
+use tests::{binary, cluster::Cluster, prober::Prober, run, wait};
+
+const LIMIT: Duration = Duration::from_secs(60);
+/// The environment variable with the number of rounds.
+const ROUNDS_VARIABLE: &str = "PENSTOCK_TEST_SWITCH_ROUNDS";
+
+fn access(file: &str, args: &[&str]) -> run::Ended {
+    run::penstock([&["admin", "access"], args, &["--cluster", file]].concat())
+}
+
+fn local(cluster: &Cluster, name: &str) -> String {
+    fs::create_dir_all(cluster.local("")).expect("a directory can be made");
+    cluster.local(name).display().to_string()
+}
+
+/// A mount that starts without a key, and has a cluster file of its own.
+struct Mount {
+    dir: String,
+    file: String,
+}
+
+impl Mount {
+    fn new(cluster: &Cluster, name: &str, keyless: &str) -> Self {
+        let (dir, file) = (
+            local(cluster, name),
+            local(cluster, &format!("{name}.toml")),
+        );
+        fs::create_dir(&dir).expect("a directory can be made");
+        fs::copy(keyless, &file).expect("a file can be copied");
+        let log = cluster
+            .dir()
+            .join("logs/other-mount.log")
+            .display()
+            .to_string();
+        let args = [
+            "mount",
+            &dir,
+            "--transport",
+            "tcp",
+            "--log-file",
+            &log,
+            "--cluster",
+            &file,
+        ];
+        run::penstock(args).expect_ok("mount");
+        Self { dir, file }
+    }
+}
+
+impl Drop for Mount {
+    fn drop(&mut self) {
+        if run::penstock(["umount", &self.dir]).code != Some(0) {
+            run::penstock(["umount", "--lazy", &self.dir]);
+        }
+    }
+}
+
+/// Checks for each server whether a process without a key can connect to it.
+fn expect_strangers(cluster: &Cluster, are_accepted: bool) {
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let env = Env::real();
+    for service in cluster
+        .services()
+        .iter()
+        .filter(|service| service.kind != "mount")
+    {
+        let stranger = Endpoint::new(
+            &env,
+            Transports::tcp(),
+            BufPool::new(0),
+            NetConfig::default(),
+        );
+        let connected =
+            runtime.block_on(stranger.transport_to(&service.address, env.now() + LIMIT));
+        assert_eq!(
+            connected.is_ok(),
+            are_accepted,
+            "{}: {connected:?}",
+            service.name
+        );
+    }
+}
+
+fn wait_for_keys(admin: &str) {
+    wait::until("all processes to use keys", LIMIT, || {
+        let listed = access(admin, &["list"]).expect_ok("access list").stdout;
+        (!listed.contains("without a key"))
+            .then_some(())
+            .ok_or(listed)
+    });
+}
+
+/// A new mount without a key prevents the protection until it gets one. Returns the longest round of its user.
+fn protect_and_open(cluster: &Cluster, (admin, keyless): (&str, &str), round: u32) -> Duration {
+    let name = format!("gpu-{round}");
+    let mount = Mount::new(cluster, &name, keyless);
+    let prober = Prober::start(&PathBuf::from(&mount.dir).join(&name));
+    access(admin, &["require"]).expect_error(1, &["no key", &mount.dir]);
+    let new = local(cluster, "new.toml");
+    access(admin, &["create", &name, &new, "--keep-root"]).expect_ok("access create");
+    fs::rename(&new, &mount.file).expect("a file can be renamed");
+    wait_for_keys(admin);
+    access(admin, &["require"]).expect_ok("access require");
+    expect_strangers(cluster, false);
+    access(keyless, &["open"]).expect_error(1, &["key"]);
+    fs::write(PathBuf::from(&mount.dir).join("last"), &name).expect("a file can be written");
+    let seen = fs::read_to_string(cluster.mount().join("last"));
+    assert_eq!(seen.expect("the other mount can read it"), name);
+    access(admin, &["open"]).expect_ok("access open");
+    expect_strangers(cluster, true);
+    prober.expect_no_error(LIMIT)
+}
+
+#[test]
+fn an_open_cluster_becomes_protected_and_open_again_while_it_is_used() {
+    let shape = [
+        "--open",
+        "--storage",
+        "3",
+        "--replicas",
+        "3",
+        "--mgmtd",
+        "3",
+    ];
+    let cluster = Cluster::up(&shape);
+    let rounds = env::var(ROUNDS_VARIABLE).map_or(3, |text| text.parse().expect("a number"));
+    let own = cluster.dir().join("cluster.toml");
+    let (admin, keyless) = (
+        local(&cluster, "admin.toml"),
+        local(&cluster, "keyless.toml"),
+    );
+    fs::copy(&own, &keyless).expect("a file can be copied");
+    let (pids, chains) = (cluster.pids(), format!("{:?}", cluster.chains()));
+    let prober = Prober::start(&cluster.mount().join("probe"));
+    access(&keyless, &["require"]).expect_error(1, &["access start"]);
+    let started = access(&keyless, &["start", &admin]).expect_ok("access start");
+    assert!(
+        started.stdout.contains("without a key: mount"),
+        "{started:?}"
+    );
+    access(&keyless, &["start", &admin]).expect_ok("access start again");
+    access(&keyless, &["require", "--force"]).expect_error(1, &["shut itself out"]);
+    fs::copy(&admin, &own).expect("a file can be copied");
+    let others = (0..rounds).map(|round| protect_and_open(&cluster, (&admin, &keyless), round));
+    let others = others.max().unwrap_or_default();
+    access(&admin, &["require"]).expect_ok("access require");
+    let seen = prober.stop();
+    assert!(seen.errors.is_empty() && seen.rounds > 0, "{seen:?}");
+    run::note(&format!(
+        "switched {rounds} times; the longest of {} rounds took {:?}, and {others:?} on the other mounts",
+        seen.rounds, seen.longest
+    ));
+    assert_eq!(cluster.pids(), pids, "no process was restarted");
+    run::note(&format!(
+        "chains are unchanged: {}",
+        chains == format!("{:?}", cluster.chains())
+    ));
+
+    // The configuration files still have no keys.
+    cluster.kill_all();
+    cluster.dev_up(&[]).expect_ok("dev up");
+    cluster.wait_all_serving();
+    expect_strangers(&cluster, false);
+    fs::write(cluster.mount().join("after"), "x").expect("a file can be written");
+}
+
+#[test]
+fn servers_that_have_keys_and_reach_no_manager_accept_no_stranger() {
+    let cluster = Cluster::up(&["--storage", "1", "--replicas", "1", "--mgmtd", "3"]);
+    cluster
+        .command(&["admin", "access", "open"])
+        .expect_ok("access open");
+    expect_strangers(&cluster, true);
+    // These two miss the change. The log of the manager still says that the cluster is open.
+    let absent = ["mgmtd-3", "storage-1"];
+    absent.into_iter().for_each(|name| cluster.kill(name));
+    let required = cluster.command(&["admin", "access", "require", "--force"]);
+    required.expect_error(1, &["have not confirmed"]);
+    let services = cluster.services();
+    cluster.kill_all();
+    let mut children = absent.map(|name| {
+        let config = cluster.dir().join(name).join("config.toml");
+        let mut command = Command::new(binary::path());
+        command
+            .args([name.trim_end_matches(['-', '1', '3']), "--config"])
+            .arg(config);
+        command
+            .stderr(Stdio::null())
+            .spawn()
+            .expect("the program starts")
+    });
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let env = Env::real();
+    let mut accepted = Vec::new();
+    for service in services
+        .iter()
+        .filter(|service| absent.contains(&service.name.as_str()))
+    {
+        wait::until("the server to listen", LIMIT, || {
+            TcpStream::connect(&service.address).map_err(|error| error.to_string())
+        });
+        for _ in 0..5 {
+            let stranger = Endpoint::new(
+                &env,
+                Transports::tcp(),
+                BufPool::new(0),
+                NetConfig::default(),
+            );
+            let connected =
+                runtime.block_on(stranger.transport_to(&service.address, env.now() + LIMIT));
+            accepted.extend(connected.map(|_| service.name.clone()));
+            wait::pause(Duration::from_millis(200));
+        }
+    }
+    for child in &mut children {
+        child.kill().expect("it is our own process");
+        child.wait().expect("it is our own process");
+    }
+    assert!(accepted.is_empty(), "{accepted:?}");
+    cluster.dev_up(&[]).expect_ok("dev up");
+    expect_strangers(&cluster, false);
+}
