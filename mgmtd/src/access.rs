@@ -8,6 +8,7 @@ use types::{
     access::{Policy, Principal, PublicKey, Role},
     grant::Grant,
     id::NodeId,
+    rpc::access::PrincipalList,
     version::RoutingVersion,
 };
 
@@ -22,6 +23,8 @@ pub(crate) struct Access {
     /// The grants of clients, by their names.
     pub(crate) grants: BTreeMap<String, Grant>,
     pub(crate) policy: Policy,
+    /// The keys that their servers are to replace, each with the new key once its server has named it (AU5).
+    pub(crate) renewing: BTreeMap<PublicKey, Option<PublicKey>>,
 }
 
 impl Access {
@@ -35,6 +38,29 @@ impl Access {
             (self.version, self.removed) = (next, next);
         }
         is_changed
+    }
+
+    /// The list as servers use it. A server that is replacing its key has both keys in it.
+    pub(crate) fn list(&self) -> PrincipalList {
+        let mut principals = self.principals.clone();
+        for (old, new) in &self.renewing {
+            principals.extend(new.zip(self.principals.get(old).cloned()));
+        }
+        PrincipalList {
+            version: self.version,
+            principals,
+            grants: self.grants.clone(),
+            policy: self.policy,
+            renewing: self.renewing.keys().copied().collect(),
+        }
+    }
+
+    /// The key that this new key is to replace.
+    pub(crate) fn replaced_by(&self, new: PublicKey) -> Option<PublicKey> {
+        let mut renewing = self.renewing.iter();
+        renewing
+            .find(|(_, next)| **next == Some(new))
+            .map(|(old, _)| *old)
     }
 
     /// The key with this name.
@@ -61,6 +87,13 @@ impl Access {
         let limited = clients.filter(|entry| self.grants.contains_key(&entry.name));
         if limited.count() != self.grants.len() {
             wrong.push("a grant belongs to no client".to_owned());
+        }
+        if !self
+            .renewing
+            .keys()
+            .all(|key| self.principals.contains_key(key))
+        {
+            wrong.push("a key that is to be replaced is not on the list".to_owned());
         }
         for principal in self.principals.values() {
             if principal.role.node_kind().is_some() != principal.node.is_some() {

@@ -17,7 +17,6 @@ use tokio::sync::watch;
 use types::{
     access::{Admission, Policy, Principal, PublicKey, Role, has_key, split_address},
     id::NodeId,
-    rpc::access::PrincipalList,
     version::RoutingVersion,
 };
 
@@ -50,23 +49,17 @@ pub(crate) struct AccessList {
 impl AccessList {
     /// Accepts the entries of the log, and these managers.
     pub(crate) fn update(&self, state: &Cluster, managers: &Principals) {
-        let logged = &state.access.principals;
-        let mut current = if logged.is_empty() {
-            self.first.clone()
-        } else {
-            logged.clone()
-        };
-        for (key, manager) in managers {
-            current.entry(*key).or_insert_with(|| manager.clone());
+        let mut list = state.access.list();
+        if list.principals.is_empty() {
+            list.principals = self.first.clone();
         }
-        let policy = self.policy(state);
-        self.protection.set_policy(policy);
-        self.protection.set_list(PrincipalList {
-            version: state.access.version,
-            principals: current,
-            grants: state.access.grants.clone(),
-            policy: policy.unwrap_or_default(),
-        });
+        for (key, manager) in managers {
+            list.principals
+                .entry(*key)
+                .or_insert_with(|| manager.clone());
+        }
+        self.protection.set_policy(self.policy(state));
+        self.protection.set_list(list);
     }
 
     /// The policy of the cluster; `None` if this manager cannot know it.

@@ -38,11 +38,13 @@ use crate::{
 
 mod access;
 mod policy;
+mod renewal;
 #[cfg(test)]
 pub(crate) mod tests;
 
 pub(crate) use access::begin;
 pub(crate) use policy::{enroll, entry_to_enroll, keyless_servers, refusal};
+pub(crate) use renewal::finish_renewal;
 
 /// The most chains in one version of a table: the log entry stays below 100 KiB.
 const TABLE_CHAINS_MAX: usize = 32_768;
@@ -82,6 +84,8 @@ pub(crate) fn act(cluster: &mut Cluster, action: &Action) -> Result<(Change, Act
         Action::Join { invitation, key } => access::join(cluster, *invitation, *key),
         Action::Expel { name } => access::expel(cluster, name),
         Action::Encrypt(encryption) => policy::encrypt(cluster, *encryption),
+        Action::Renew { name } => renewal::begin(cluster, name),
+        Action::Announce { old, new } => renewal::announce(cluster, *old, *new),
         Action::StartList(admin) => policy::start_list(cluster, *admin),
         Action::SetAdmission { admission, force } => {
             policy::set_admission(cluster, *admission, *force)

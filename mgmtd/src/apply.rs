@@ -14,7 +14,7 @@ use types::{
 };
 
 use crate::{
-    action::{Change, act, begin, enroll},
+    action::{Change, act, begin, enroll, finish_renewal},
     cluster::{Cluster, NEVER_SERVED, id_conflict},
     command::{Asked, Command, Location, Observation, Outcome, Registration, refuse},
     transition,
@@ -33,6 +33,7 @@ pub(crate) fn apply(cluster: &mut Cluster, command: &Command) -> Outcome {
         Command::TakeVersion => Ok(true),
         Command::NameCluster(id) => name_cluster(cluster, *id),
         Command::RecordNamespace(id) => record_namespace(cluster, *id),
+        Command::FinishRenewal(key) => Ok(finish_renewal(cluster, *key)),
         Command::Enroll(node, key) => Ok(enroll(cluster, *node, *key)),
         Command::Protect(principals) => begin(cluster, principals),
         Command::CreateChains {

@@ -8,7 +8,6 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use common::env::Instant;
 use types::{
-    access::PublicKey,
     id::ClientId,
     rpc::access::Keyless,
     session::ClientSession,
@@ -39,8 +38,8 @@ pub(crate) struct ClientSessions {
 struct Entry {
     session: ClientSession,
     renewed: Instant,
-    /// The key of the client, if it is on the list. No client with another key can renew or end the session.
-    owner: Option<PublicKey>,
+    /// The name of the client, if its key is on the list. No other client on the list can renew or end the session.
+    owner: Option<String>,
     /// The address from which it was renewed.
     peer: Option<Arc<str>>,
 }
@@ -65,7 +64,7 @@ impl ClientSessions {
         &mut self,
         now: Instant,
         session: ClientSession,
-        owner: Option<PublicKey>,
+        owner: Option<&str>,
     ) -> Result<(), Status> {
         self.check_owner(session.client, owner)?;
         if session.description.len() > DESCRIPTION_BYTES_MAX {
@@ -78,7 +77,7 @@ impl ClientSessions {
         }
         let entry = Entry {
             renewed: now,
-            owner,
+            owner: owner.map(str::to_owned),
             peer: None,
             session,
         };
@@ -112,18 +111,19 @@ impl ClientSessions {
     ///
     /// # Errors
     /// Unauthorized when it belongs to another client.
-    pub(crate) fn end(&mut self, client: ClientId, owner: Option<PublicKey>) -> Result<(), Status> {
+    pub(crate) fn end(&mut self, client: ClientId, owner: Option<&str>) -> Result<(), Status> {
         self.check_owner(client, owner)?;
         self.sessions.remove(&client);
         Ok(())
     }
 
-    fn check_owner(&self, client: ClientId, owner: Option<PublicKey>) -> Result<(), Status> {
+    fn check_owner(&self, client: ClientId, owner: Option<&str>) -> Result<(), Status> {
         match self.sessions.get(&client) {
             // A request without a key arrives only in an open cluster, where a client can get or lose its key.
             Some(entry)
                 if entry
                     .owner
+                    .as_deref()
                     .zip(owner)
                     .is_some_and(|(own, other)| own != other) =>
             {
@@ -234,9 +234,9 @@ mod tests {
         let start = Env::seeded(1).now();
         let mut sessions = ClientSessions::new(EXPIRY, start);
         let later = start + EXPIRY;
-        let owner = Some(PublicKey([1; 32]));
+        let owner = Some("gpu-1");
         sessions.extend(later, session(1), owner).unwrap();
-        let other = Some(PublicKey([2; 32]));
+        let other = Some("gpu-2");
         assert!(sessions.end(ClientId(1), other).is_err());
         assert!(sessions.extend(later, session(1), other).is_err());
         assert_eq!(sessions.list(later).unwrap(), [session(1)]);

@@ -317,10 +317,12 @@ mod tests {
         let bytes = codec::encode(&cluster);
         assert_eq!(codec::decode::<Cluster>(&bytes).unwrap(), cluster);
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        let pinned = "0500030000010707000103613a3101017201010101070201010901010101010100010101030103010101020201070301040501010101010101000000000000";
+        let pinned = "0600030000010707000103613a310101720101010107020101090101010101010001010103010301010102020107030104050101010101010100000000000000000000";
         assert_eq!(hex, pinned);
-        // Releases before protected clusters wrote this version.
-        let older = [&[4, 0], &bytes[2..bytes.len() - 3]].concat();
-        assert_eq!(codec::decode::<Cluster>(&older).unwrap(), cluster);
+        // Version 4 has no list of keys, and version 5 only the first three fields of it.
+        for (version, missing) in [(4, 7), (5, 4)] {
+            let older = [&[version, 0], &bytes[2..bytes.len() - missing]].concat();
+            assert_eq!(codec::decode::<Cluster>(&older).unwrap(), cluster);
+        }
     }
 }

@@ -56,6 +56,8 @@ pub(crate) enum Command {
     Protect(BTreeMap<PublicKey, Principal>),
     /// Puts the key that a server of an open cluster has made on the list.
     Enroll(NodeId, PublicKey),
+    /// A server uses this new key, so its old one is removed.
+    FinishRenewal(PublicKey),
 }
 
 /// An operator's action (see `action`).
@@ -119,6 +121,15 @@ pub(crate) enum Action {
         admission: Admission,
         force: bool,
     },
+    /// Asks the server with this name to replace its key.
+    Renew {
+        name: String,
+    },
+    /// Lists the next key of a server beside its present one.
+    Announce {
+        old: PublicKey,
+        new: PublicKey,
+    },
 }
 
 /// The result of an action that was carried out.
@@ -133,8 +144,10 @@ pub(crate) enum Acted {
     Admitted,
     /// The version of the list without the entry, or without its old grant.
     Expelled(RoutingVersion),
-    /// The version of the list with the new policy.
+    /// The version of the list with the new policy or key.
     Decided(RoutingVersion),
+    /// The key that is to be replaced.
+    Renewing(PublicKey),
 }
 
 /// What a node reports about itself when it registers.

@@ -49,6 +49,7 @@ mod group;
 mod operate;
 mod policy;
 mod recover;
+mod renewal;
 
 pub(crate) use access::check_sender;
 pub(crate) use distrust::Paced;
@@ -356,7 +357,7 @@ impl Manager {
     pub(crate) fn extend_client_session(
         &self,
         session: ClientSession,
-        owner: Option<PublicKey>,
+        owner: Option<&str>,
         peer: Arc<str>,
     ) -> Result<(), Status> {
         self.lead(|memory, _, now| {
@@ -371,7 +372,7 @@ impl Manager {
     pub(crate) fn end_client_session(
         &self,
         client: ClientId,
-        owner: Option<PublicKey>,
+        owner: Option<&str>,
     ) -> Result<(), Status> {
         self.lead(|memory, _, _| memory.sessions.end(client, owner))?
     }

@@ -7,18 +7,19 @@ use bytes::Bytes;
 use common::env::Instant;
 use net::{Endpoint, Incoming, Router};
 use types::{
-    access::{PublicKey, Roles, at_with_key_of},
+    access::{Roles, at_with_key_of},
     id::{ClientId, NodeId, RequestId},
     node::NodeKind,
     rpc::{
         Caller, Rpc, Service, callers,
         mgmtd::{
-            AddManager, AddPrincipal, AddTarget, AppendTable, CreateChains, EndClientSession,
-            EnlistManager, EnlistManagerRequest, ExtendClientSession, ForceLastServing,
-            GetManagers, GetSpace, Heartbeat, HeartbeatReply, Join, ListClientSessions,
-            ListKeyless, ListLosses, ManagersReply, RecordNamespace, RecoverAdmin, RemoveManager,
-            RemovePrincipal, RemoveTarget, RotateChain, SendHeartbeat, SetAdmission, SetEncryption,
-            SetGrant, SetPreferred, StartList, TakeVersion, WatchPrincipals, WatchRouting,
+            AddManager, AddPrincipal, AddTarget, AnnounceKey, AppendTable, CreateChains,
+            EndClientSession, EnlistManager, EnlistManagerRequest, ExtendClientSession,
+            ForceLastServing, GetManagers, GetSpace, Heartbeat, HeartbeatReply, Join,
+            ListClientSessions, ListKeyless, ListLosses, ManagersReply, RecordNamespace,
+            RecoverAdmin, RemoveManager, RemovePrincipal, RemoveTarget, RenewKey, RotateChain,
+            SendHeartbeat, SetAdmission, SetEncryption, SetGrant, SetPreferred, StartList,
+            TakeVersion, WatchPrincipals, WatchRouting,
         },
     },
     status::Status,
@@ -183,6 +184,7 @@ operator_methods! {
     SetGrant = set_grant;
     SetEncryption = set_encryption;
     StartList = start_list;
+    RenewKey = renew_key;
 }
 
 fn asked(incoming: &Incoming) -> Asked {
@@ -228,7 +230,7 @@ fn recovery_route(manager: &Arc<Manager>) -> Router {
 }
 
 fn policy_routes(manager: &Arc<Manager>) -> Router {
-    let (admissions, lists) = (manager.clone(), manager.clone());
+    let (admissions, lists, keys) = (manager.clone(), manager.clone(), manager.clone());
     Router::new()
         .on::<SetAdmission, _, _>(move |request, incoming| {
             let (manager, has_key) = (admissions.clone(), incoming.identified.is_some());
@@ -237,6 +239,11 @@ fn policy_routes(manager: &Arc<Manager>) -> Router {
                 let result = manager.set_admission(request, has_key, asked).await;
                 audit::record::<SetAdmission>(&incoming, &audit::describe(&request), result)
             }
+        })
+        .on::<AnnounceKey, _, _>(move |new, incoming| {
+            let old = incoming.identified.as_ref().map(|server| server.key);
+            let (manager, asked) = (keys.clone(), (asked(&incoming), incoming.deadline));
+            async move { manager.announce_key(old, new, asked).await }
         })
         .on::<ListKeyless, _, _>(move |(), _| std::future::ready(lists.keyless()))
 }
@@ -262,9 +269,12 @@ fn session_routes(manager: &Arc<Manager>) -> Router {
         })
 }
 
-/// The key of the client that a session belongs to.
-fn owner(incoming: &Incoming) -> Option<PublicKey> {
-    incoming.identified.as_ref().map(|client| client.key)
+/// The name of the client that a session belongs to. It stays the same when a mover replaces its key.
+fn owner(incoming: &Incoming) -> Option<&str> {
+    incoming
+        .identified
+        .as_ref()
+        .map(|client| client.principal.name.as_str())
 }
 
 /// Sends requests to the other members over the network.

@@ -26,6 +26,7 @@ mod lost_disks;
 mod lost_keys;
 mod many_requests;
 mod mounts;
+mod new_keys;
 mod outage;
 mod protecting;
 mod requests;

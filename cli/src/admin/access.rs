@@ -71,6 +71,7 @@ pub(super) async fn run(
         AccessVerb::Change(args) => change(&open()?, args, json).await,
         AccessVerb::Recover(args) => recover::run(env, args, json).await,
         AccessVerb::Remove { name } => remove(&open()?, name, json).await,
+        AccessVerb::Renew { name } => policy::renew(&open()?, name, json).await,
         AccessVerb::Encrypt { what } => policy::encrypt(&open()?, *what, json).await,
         AccessVerb::Start { file } => policy::start(&open()?, file, json).await,
         AccessVerb::Require { force } => policy::require(&open()?, *force, json).await,

@@ -24,6 +24,11 @@ pub(crate) enum AccessVerb {
         /// The name; see `penstock admin access list`.
         name: String,
     },
+    /// Let a storage node, metadata server or mover replace its key. It is not restarted.
+    Renew {
+        /// The name; see `penstock admin access list`.
+        name: String,
+    },
     /// Choose what is encrypted between the machines. No process has to be restarted.
     Encrypt {
         /// `names`: everything except the content of files. `all`: the content as well; RDMA is not used then.

@@ -251,6 +251,8 @@ struct Keys {
     own: RwLock<Option<Arc<Own>>>,
     /// How many keys this process has had.
     key_count: AtomicU64,
+    /// The key of this process, if the list says that it is to be replaced.
+    outdated: watch::Sender<Option<PublicKey>>,
     known: watch::Sender<Arc<List>>,
     /// The version of the list.
     version: AtomicU64,
@@ -282,6 +284,7 @@ impl Protection {
         Self(Arc::new(Keys {
             own: RwLock::default(),
             key_count: AtomicU64::new(0),
+            outdated: watch::Sender::default(),
             known: watch::Sender::default(),
             version: AtomicU64::new(0),
             afterwards,
@@ -356,6 +359,16 @@ impl Protection {
     pub fn set_list(&self, list: PrincipalList) {
         self.set_principals(list.principals, list.grants);
         self.0.version.store(list.version.0, Ordering::Release);
+        let own = self.own_key().filter(|key| list.renewing.contains(key));
+        self.0.outdated.send_replace(own);
+    }
+
+    /// Waits until the list says that the present key of this server is to be replaced.
+    pub async fn until_outdated(&self) {
+        let mut outdated = self.0.outdated.subscribe();
+        let is_own = |key: &Option<PublicKey>| key.is_some() && *key == self.own_key();
+        // The sender belongs to `self`, so this does not fail.
+        let _found = outdated.wait_for(is_own).await.is_ok();
     }
 
     /// Takes the secret for capabilities that a manager has just sent.

@@ -1,4 +1,4 @@
-//! Where a server keeps its key, and how it gets one while it runs (protocol AU19).
+//! Where a server keeps its key, and how it gets a new one while it runs (protocol AU5, AU19).
 //!
 //! The key is in the file that the setting `key` names. A server without this setting makes the file `key` in its data
 //! directory when its cluster gets a list. Before that, it stores the keys of the managers beside it.
@@ -8,6 +8,7 @@
 
 use std::{
     fmt::Display,
+    fs,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -23,7 +24,7 @@ use net::{
 };
 use types::{
     access::{at_with_key_of, has_key, without_key},
-    rpc::mgmtd::GetManagers,
+    rpc::mgmtd::{AnnounceKey, GetManagers},
 };
 
 use crate::{
@@ -168,7 +169,7 @@ impl KeyStore {
         read_or_make_key(&self.file())
     }
 
-    /// Starts the task that gives the server a key when its cluster wants that.
+    /// Starts the task that gives the server a first or a new key when its cluster wants that.
     pub fn keep(
         self,
         env: &Env,
@@ -216,6 +217,37 @@ impl Keeper {
                 self.env.sleep(FAILURE_PAUSE).await;
             }
         }
+        loop {
+            self.protection.until_outdated().await;
+            if let Err(error) = self.renew().await {
+                tracing::warn!(%error, "this server still uses its old key; trying again");
+                self.env.sleep(FAILURE_PAUSE).await;
+            }
+        }
+    }
+
+    /// Replaces the key. The list has the key in the file after each step, so the server may crash at any time. The first
+    /// heartbeat with the new key removes the old one from the list.
+    async fn renew(&self) -> Result<(), StartError> {
+        let file = self.store.file();
+        let mut next = file.clone().into_os_string();
+        next.push(".next");
+        let next = PathBuf::from(next);
+        let made = next.clone();
+        let key = self.env.blocking(move || read_or_make_key(&made)).await?;
+        let (public, deadline) = (key.public().map_err(wrong)?, self.env.now() + ANSWER_LIMIT);
+        let announced = self
+            .mgmtd
+            .call_within::<AnnounceKey>(&public, deadline, ANSWER_LIMIT);
+        announced.await.map_err(wrong)?;
+        let replace = move || fs::rename(&next, &file).and_then(|()| sync_name(&file));
+        self.env.blocking(replace).await.map_err(|error| {
+            wrong(format!(
+                "cannot replace {}: {error}",
+                self.store.file().display()
+            ))
+        })?;
+        self.protection.set_key(&key).map_err(wrong)
     }
 
     /// Makes the first key and uses it. The next heartbeat puts it on the list.

@@ -231,6 +231,7 @@ pub(crate) fn expel(cluster: &mut Cluster, name: &str) -> Result<(Change, Acted)
     let next = next(cluster);
     (cluster.access.version, cluster.access.removed) = (next, next);
     cluster.access.grants.remove(name);
+    cluster.access.renewing.remove(&key);
     let removed = cluster.access.principals.remove(&key);
     // Clients must not ask it any more. A storage node stays in the map with its targets, but gets no lease.
     if let Some(Principal {

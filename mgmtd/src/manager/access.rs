@@ -50,12 +50,7 @@ impl Manager {
         }
         self.watch(request.wait_ms, deadline, |state| {
             let access = &state.access;
-            (access.version > request.known).then(|| PrincipalList {
-                version: access.version,
-                principals: access.principals.clone(),
-                grants: access.grants.clone(),
-                policy: access.policy,
-            })
+            (access.version > request.known).then(|| access.list())
         })
         .await
     }

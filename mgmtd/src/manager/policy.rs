@@ -81,7 +81,7 @@ impl Manager {
         self.decide(action, all_servers, (asked, deadline)).await
     }
 
-    async fn decide(
+    pub(super) async fn decide(
         &self,
         action: Action,
         servers: fn(&Cluster) -> Vec<NodeId>,
@@ -115,18 +115,24 @@ impl Manager {
 
     /// Handles the key in the address of a heartbeat. After a failure, the next heartbeat tries again.
     pub(super) async fn note_key(&self, heartbeat: &Heartbeat, deadline: Instant) {
-        if let Err(status) = self.enroll(heartbeat, deadline).await {
+        if let Err(status) = self.list_key(heartbeat, deadline).await {
             tracing::debug!(node = %heartbeat.node, %status, "the key of a server is not noted yet");
         }
     }
 
-    /// In an open cluster, puts the key of a server on the list, and that of a manager also into its address in the group.
-    async fn enroll(&self, heartbeat: &Heartbeat, deadline: Instant) -> Result<(), Status> {
+    /// Removes the key that this one replaces. In an open cluster, puts the key of a server on the list, and that of a manager also into its address in the group.
+    async fn list_key(&self, heartbeat: &Heartbeat, deadline: Instant) -> Result<(), Status> {
         let (cluster, node) = (self.cluster(), heartbeat.node);
         let address = heartbeat.addresses.first().map_or("", String::as_str);
         let Ok((_, Some(key))) = split_address(address) else {
             return Ok(());
         };
+        if cluster.access.replaced_by(key).is_some() {
+            return self
+                .propose(Command::FinishRenewal(key), deadline)
+                .await
+                .map(drop);
+        }
         if cluster.access.policy.admission != Admission::Everyone {
             return Ok(());
         }

@@ -1,7 +1,7 @@
 //! The messages about who may use the cluster (protocol section 15). The methods are part of the manager's service
 //! (`rpc::mgmtd`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -32,6 +32,8 @@ pub struct PrincipalList {
     pub grants: BTreeMap<String, Grant>,
     /// What applies to all connections.
     pub policy: Policy,
+    /// The keys that their servers are to replace. Once a server has named its new key, `principals` has both.
+    pub renewing: BTreeSet<PublicKey>,
 }
 
 /// Adds a process or person to the list.

@@ -15,8 +15,8 @@ use crate::{
     routing_delta::RoutingDelta,
     rpc::{
         access::{
-            AddPrincipalRequest, Keyless, PrincipalList, RecoverAdminRequest, RemovePrincipalReply, SetAdmissionRequest,
-            WatchPrincipalsRequest,
+            AddPrincipalRequest, Keyless, PrincipalList, RecoverAdminRequest, RemovePrincipalReply,
+            SetAdmissionRequest, WatchPrincipalsRequest,
         },
         callers::{ADMINS, ALL, CLIENTS, INVITED, MANAGERS, META, SERVERS, VIEWERS},
         methods,
@@ -91,6 +91,10 @@ methods! { Mgmtd:
     SetAdmission = 32, "mgmtd.set_admission", SetAdmissionRequest => Vec<NodeId>, by ADMINS;
     /// The servers and clients that have no key on the list.
     ListKeyless = 33, "mgmtd.list_keyless", () => Vec<Keyless>, by VIEWERS;
+    /// Asks the server with this name to replace its key. Returns that key.
+    RenewKey = 34, "mgmtd.renew_key", String => PublicKey, by ADMINS;
+    /// Lists the next key of the calling server beside its present one. Returns when the other servers accept both.
+    AnnounceKey = 35, "mgmtd.announce_key", PublicKey => (), by SERVERS;
 }
 
 /// The heartbeat of a node, sent every 500 ms (protocol M3).
