@@ -22,7 +22,7 @@ use crate::invitation::Invitation;
 pub(crate) use self::access::{AccessCreateArgs, AccessInviteArgs, AccessRecoverArgs, AccessVerb};
 pub(crate) use self::backup::{BackupVerb, RestoreArgs};
 pub(crate) use self::bench::{
-    BenchArgs, BenchCommand, CompareArgs, Load, MetaArgs, MountBenchArgs, RingArgs,
+    AccessBenchArgs, BenchArgs, BenchCommand, CompareArgs, Load, MetaArgs, MountBenchArgs, RingArgs,
 };
 pub(crate) use self::dataset::{DatasetAddArgs, DatasetVerb};
 pub(crate) use self::file::{FileVerb, SetLayoutArgs};

@@ -1,6 +1,7 @@
 //! `penstock bench`: measures parts of the system on this machine and compares them with fio on the same disk. The
 //! crate `measure` contains what the benchmarks share.
 
+mod access;
 mod chain;
 mod compare;
 mod load;
@@ -24,6 +25,7 @@ pub(crate) async fn run(env: &Env, args: BenchArgs) -> anyhow::Result<()> {
         BenchCommand::Chain(args) => chain::run(env, &args).await,
         BenchCommand::Ring(args) => ring::run(env, &args).await,
         BenchCommand::Meta(args) => meta::run(env, &args).await,
+        BenchCommand::Access(args) => access::run(env, &args).await,
         BenchCommand::Mount(args) => mount::run(env, &args).await,
     }
 }

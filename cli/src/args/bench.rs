@@ -25,6 +25,8 @@ pub(crate) enum BenchCommand {
     /// Measure a mounted directory, and compare it with the raw disk.
     #[command(after_help = MOUNT_HELP)]
     Mount(MountBenchArgs),
+    /// Measure what keys, grants and encryption cost, and compare it with an open cluster.
+    Access(AccessBenchArgs),
 }
 
 const CHAIN_HELP: &str = "\
@@ -199,6 +201,32 @@ pub(crate) struct MountBenchArgs {
     /// The size of the file in MiB.
     #[arg(long, value_name = "MIB", default_value_t = 512, value_parser = clap::value_parser!(u32).range(64..=65536))]
     pub(crate) size: u32,
+    /// Print JSON.
+    #[arg(long)]
+    pub(crate) json: bool,
+}
+
+#[derive(Clone, Debug, ClapArgs)]
+#[command(after_help = "\
+Starts two temporary clusters on this machine, an open one and a protected one, each with one storage
+node. Clients in this process read a file of 256 MiB at random offsets, through shared memory and over
+TCP. They alternate every half second, so that all of them see the same disturbances. The figures are
+medians over the rounds. The processor time is that of the client and the storage node together, for
+one read. At the end, and after Ctrl-C, all servers are stopped and all files are removed.
+
+Examples:
+  penstock bench access                        about three minutes
+  penstock bench access --rounds 60 --json     less noise, and JSON for programs
+
+JSON: a list of {transport, bytes, protection, reads_per_second, ratio, cpu_microseconds}. The
+protection is open, key, grant or encrypted, and the ratio compares with the open cluster.")]
+pub(crate) struct AccessBenchArgs {
+    /// The directory for all files. On a tmpfs, the disk does not hide the cost.
+    #[arg(long, value_name = "DIR", default_value = "penstock-bench")]
+    pub(crate) dir: PathBuf,
+    /// The number of rounds. In each round, every client reads once.
+    #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    pub(crate) rounds: u32,
     /// Print JSON.
     #[arg(long)]
     pub(crate) json: bool,

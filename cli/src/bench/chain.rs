@@ -10,7 +10,11 @@ use measure::{
     load::{Done, Payloads, Random, drive},
     table::Goal,
 };
-use types::{id::ChainTableId, layout::Layout, version::ChainTableVersion};
+use types::{
+    id::{ChainTableId, InodeId},
+    layout::Layout,
+    version::ChainTableVersion,
+};
 
 use super::{
     compare::{self, Access, Operations},
@@ -50,6 +54,8 @@ impl Library {
             .await
             .context("connect to the cluster")?;
         let file = File {
+            // The file has no name: storage nodes know files only by their inode numbers.
+            inode: InodeId(1),
             storage: client.storage.clone(),
             layout: Layout {
                 table: ChainTableId(1),

@@ -13,13 +13,11 @@ use measure::{
 };
 use types::{id::InodeId, layout::Layout};
 
-/// A file without a name: storage nodes know files only by their inode numbers.
-const INODE: InodeId = InodeId(1);
-
 /// The file that is read and written.
 #[derive(Clone, Debug)]
 pub(crate) struct File {
     pub(crate) storage: StorageClient,
+    pub(crate) inode: InodeId,
     pub(crate) layout: Layout,
     /// The number of chunks, each with `LARGE_BYTES`.
     pub(crate) chunks: u32,
@@ -49,10 +47,8 @@ impl Work for Reader {
     async fn step(&mut self) -> Result<bool, Failure> {
         let offset = random_offset(self.file.chunks, self.length, &mut self.random);
         let buf = self.buf.take().ok_or("an earlier read failed")?;
-        let File {
-            storage, layout, ..
-        } = &self.file;
-        let (result, buf) = storage.read(INODE, layout, offset, buf).await;
+        let (storage, layout) = (&self.file.storage, &self.file.layout);
+        let (result, buf) = storage.read(self.file.inode, layout, offset, buf).await;
         result?;
         self.buf = Some(buf);
         Ok(true)
@@ -115,10 +111,10 @@ impl Work for Writer {
             return Ok(false);
         };
         let (payload, _checksum) = self.payloads.choose(self.length, &mut self.random);
-        let File {
-            storage, layout, ..
-        } = &self.file;
-        storage.write(INODE, layout, offset, payload).await?;
+        let (storage, layout) = (&self.file.storage, &self.file.layout);
+        storage
+            .write(self.file.inode, layout, offset, payload)
+            .await?;
         Ok(true)
     }
 }

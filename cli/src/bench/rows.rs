@@ -15,7 +15,7 @@ use crate::args::{CompareArgs, Load};
 pub(super) const REPLICAS: u32 = 3;
 /// The number of concurrent requests.
 pub(super) const LARGE_DEPTH: u32 = 16;
-const SMALL_DEPTH: u32 = 64;
+pub(super) const SMALL_DEPTH: u32 = 64;
 
 /// The results of one round of Penstock.
 pub(super) struct Measured {

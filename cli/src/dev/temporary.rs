@@ -36,6 +36,19 @@ impl Servers {
     /// # Errors
     /// When the directory cannot be used.
     pub(crate) fn plan(env: &Env, dir: &Path, storage: u32, meta: u32) -> anyhow::Result<Self> {
+        Self::plan_with(env, dir, (storage, meta), true)
+    }
+
+    /// Like `plan`, but the cluster can be an open one.
+    ///
+    /// # Errors
+    /// When the directory cannot be used.
+    pub(crate) fn plan_with(
+        env: &Env,
+        dir: &Path,
+        (storage, meta): (u32, u32),
+        protected: bool,
+    ) -> anyhow::Result<Self> {
         let paths = Paths::create(dir)?;
         let shape = Shape {
             storage,
@@ -46,7 +59,7 @@ impl Servers {
             transport: Transport::Tcp,
             kv: KvBackend::Embedded,
             bucket: false,
-            protected: true,
+            protected,
         };
         let services = services::plan(env, &paths, &shape, &paths.mount())?;
         let state = State::new(&paths, shape, services);

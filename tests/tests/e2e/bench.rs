@@ -176,6 +176,25 @@ fn the_namespace_is_measured_and_nothing_stays() {
 }
 
 #[test]
+fn an_open_and_a_protected_cluster_are_compared_and_nothing_stays() {
+    let outer = tempfile::tempdir_in(binary::scratch()).expect("a directory can be made");
+    let dir = outer.path().join("bench");
+    let name = dir.display().to_string();
+    let args = ["bench", "access", "--json", "--rounds", "1", "--dir", &name];
+    let ended = run::penstock(args).expect_ok("bench access");
+    let figures: Vec<Value> =
+        serde_json::from_str(&ended.stdout).expect("only JSON on standard output");
+    // Two sizes, with three kinds of protection through shared memory and four over TCP.
+    assert_eq!(figures.len(), 14);
+    for figure in figures {
+        let ratio = figure["ratio"].as_f64();
+        assert!(ratio.is_some_and(|ratio| ratio > 0.0), "{figure}");
+    }
+    assert!(!dir.exists());
+    wait_until_none(&dir);
+}
+
+#[test]
 fn an_interrupted_benchmark_leaves_no_process_and_no_data() {
     let outer = tempfile::tempdir_in(binary::scratch()).expect("a directory can be made");
     let dir = outer.path().join("bench");
