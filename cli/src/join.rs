@@ -5,7 +5,7 @@ use std::{
     fs,
     io::Write as _,
     net::{IpAddr, SocketAddr, TcpListener, UdpSocket},
-    path::Path,
+    path::{Path, PathBuf},
     time::Duration,
 };
 
@@ -13,6 +13,7 @@ use anyhow::{Context as _, bail};
 use common::{buf::BufPool, env::Env, private};
 use discovery::{ClusterConfig, MgmtdClient};
 use net::{Endpoint, NetConfig, Transports, protection::SecretKey};
+use role::KeyStore;
 use toml::{Table, Value};
 use types::{
     access::{Principal, PublicKey, Role, without_key},
@@ -44,12 +45,17 @@ pub(crate) async fn prepare(env: &Env, role: Role, args: &ServeArgs) -> anyhow::
     let (Some(dir), false) = (&args.data, args.print_config) else {
         return Ok(());
     };
-    let file = std::path::absolute(dir.join("key"))?;
+    let usual = std::path::absolute(dir.join("key"))?;
     let Some(invitation) = &args.join else {
-        return check_key(dir, &file, role);
+        return check_key(dir, &usual, role);
     };
     // A server that has lost only its key keeps its configuration.
     let is_configured = dir.join(CONFIG).exists();
+    let keys = match (setting(dir, "key"), setting(dir, "data")) {
+        (None, None) => KeyStore::new(&usual, Path::new("")),
+        (key, data) => KeyStore::new(&key.unwrap_or_default(), &data.unwrap_or_default()),
+    };
+    let file = keys.file();
     if is_configured && file.exists() {
         return Ok(());
     }
@@ -57,7 +63,7 @@ pub(crate) async fn prepare(env: &Env, role: Role, args: &ServeArgs) -> anyhow::
         .with_context(|| format!("cannot use the directory {}", dir.display()))?;
     let joining = match file.exists() {
         true => file.clone(),
-        false => dir.join(JOINING_KEY),
+        false => file.with_file_name(JOINING_KEY),
     };
     let key = role::read_or_make_key(&joining)?;
     let entry = join(env, &key, invitation).await?;
@@ -67,7 +73,12 @@ pub(crate) async fn prepare(env: &Env, role: Role, args: &ServeArgs) -> anyhow::
             entry.role.word()
         )));
     }
-    let renamed = fs::rename(&joining, &file).and_then(|()| fs::File::open(dir)?.sync_all());
+    // An attacker who has stolen the old key may also have the one that was to replace it.
+    let next = keys.next_file();
+    if next.exists() {
+        fs::remove_file(&next).with_context(|| format!("cannot remove {}", next.display()))?;
+    }
+    let renamed = fs::rename(&joining, &file).and_then(|()| role::sync_name(&file));
     renamed.with_context(|| format!("cannot write {}", file.display()))?;
     if is_configured {
         out::say(&format!("`{}` has a new key", entry.name));
@@ -155,12 +166,16 @@ pub(crate) async fn as_client(
     fs::rename(&joining, file).with_context(unwritable)
 }
 
+/// A path in the configuration of a server. Errors in the configuration are reported when it is loaded.
+fn setting(dir: &Path, name: &str) -> Option<PathBuf> {
+    let table: Table = fs::read_to_string(dir.join(CONFIG)).ok()?.parse().ok()?;
+    let path = table.get(name)?.as_str()?;
+    (!path.is_empty()).then(|| path.into())
+}
+
 /// Refuses to start a server that has joined and has lost its key. It would make a key that no other process accepts.
 fn check_key(dir: &Path, file: &Path, role: Role) -> anyhow::Result<()> {
-    // Errors in the configuration are reported when it is loaded.
-    let text = fs::read_to_string(dir.join(CONFIG)).unwrap_or_default();
-    let table: Table = text.parse().unwrap_or_default();
-    if table.get("key") == Some(&path_value(file)) && !file.exists() {
+    if setting(dir, "key").is_some_and(|key| key == file) && !file.exists() {
         bail!(
             "this server has lost its key, {}; remove its entry with `penstock admin access remove NAME`, and start it \
              with the invitation of `penstock admin access invite {} --node ID`",

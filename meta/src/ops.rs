@@ -222,6 +222,19 @@ impl Context<'_> {
         &self.caller.identity
     }
 
+    /// A session that the caller names. A client with a grant cannot name the sessions of other keys (protocol AU9).
+    async fn session(
+        &self,
+        txn: &mut dyn Transaction,
+        inode: InodeId,
+        id: SessionId,
+    ) -> Result<Option<FileSession>, MetaError> {
+        let Caller { client, grant, .. } = self.caller;
+        let found = store::session::load(txn, inode, id).await?;
+        Ok(found
+            .filter(|session| grant.is_none() || session.client.key_part() == client.key_part()))
+    }
+
     /// Adds an entry to the garbage queue, and wakes the collector.
     fn queue(&self, txn: &mut dyn Transaction, inode: InodeId, garbage: Garbage) {
         let entry = Entry {

@@ -6,7 +6,8 @@
 //!
 //! The state of a manager that has just started may be old, and may say that the cluster is open when it is protected
 //! by now. So it accepts no process without a key until a leader has shown that its state is current. The exception is a
-//! group in which some managers have no key yet: such a cluster cannot be protected, and they must reach each other.
+//! group in which some managers have no key yet: they must reach each other, and the cluster cannot become protected until
+//! this manager has confirmed a newer list.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

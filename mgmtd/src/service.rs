@@ -243,7 +243,13 @@ fn policy_routes(manager: &Arc<Manager>) -> Router {
         .on::<AnnounceKey, _, _>(move |new, incoming| {
             let old = incoming.identified.as_ref().map(|server| server.key);
             let (manager, asked) = (keys.clone(), (asked(&incoming), incoming.deadline));
-            async move { manager.announce_key(old, new, asked).await }
+            async move {
+                manager
+                    .pace(incoming.identified.as_deref(), Paced::Entry)
+                    .await?;
+                let result = manager.announce_key(old, new, asked).await;
+                audit::record::<AnnounceKey>(&incoming, &new.to_string(), result)
+            }
         })
         .on::<ListKeyless, _, _>(move |(), _| std::future::ready(lists.keyless()))
 }

@@ -88,7 +88,12 @@ async fn run(
     deadline: Instant,
 ) -> Result<UpdateDone, Status> {
     let mut forwarder = Forwarder::new(node, target, new, deadline);
-    let mut step = steps.first(target.disk.has_room());
+    // An update without a payload can take a whole slot, too.
+    let claim = target.disk.claim(match new.change {
+        Change::Update(Update::Remove) => 0,
+        _ => new.chunk_size.into(),
+    });
+    let mut step = steps.first(claim.has_room());
     loop {
         step = match step {
             Step::WriteAndForward => {

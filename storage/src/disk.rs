@@ -7,7 +7,10 @@ pub(crate) mod admission;
 pub(crate) mod mark;
 pub(crate) mod open;
 
-use std::path::PathBuf;
+use std::{
+    path::PathBuf,
+    sync::atomic::{AtomicU64, Ordering},
+};
 
 use engine::Engine;
 use types::{
@@ -44,6 +47,34 @@ pub(crate) struct Disk {
     engine: Result<Engine, String>,
     /// How fast it sends chunks for resyncs.
     pub(crate) pace: Pace,
+    /// The most bytes that the running updates can take.
+    claimed: AtomicU64,
+}
+
+/// The space that a running update can take. It is counted until this is dropped.
+#[derive(Debug)]
+pub(crate) struct Claim<'a> {
+    disk: &'a Disk,
+    bytes: u64,
+}
+
+impl Claim<'_> {
+    /// Whether the disk has space for all running updates, so that this one may be forwarded before it is written here.
+    pub(crate) fn has_room(&self) -> bool {
+        /// For updates that begin later, and for resyncs.
+        const RESERVE_BYTES: u64 = 1 << 30;
+        self.disk.engine.as_ref().is_ok_and(|engine| {
+            let (space, claimed) = (engine.space(), self.disk.claimed.load(Ordering::Relaxed));
+            let reserve = RESERVE_BYTES.max(space.capacity_bytes / 16);
+            space.used_bytes.saturating_add(claimed + reserve) < space.capacity_bytes
+        })
+    }
+}
+
+impl Drop for Claim<'_> {
+    fn drop(&mut self) {
+        self.disk.claimed.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
 }
 
 /// The longest failure reason that the manager accepts. It would refuse a heartbeat with a longer one, and so all
@@ -64,6 +95,7 @@ impl Disk {
             engine: engine.map_err(|reason| format!("{}: {reason}", dir.display())),
             dir,
             pace: Pace::new(limits),
+            claimed: AtomicU64::new(0),
         }
     }
 
@@ -78,6 +110,7 @@ impl Disk {
             engine: Err(reason.to_owned()),
             // The limits do not matter, because this disk sends nothing.
             pace: Pace::new(StorageConfig::default().resync_limits()),
+            claimed: AtomicU64::new(0),
         }
     }
 
@@ -98,16 +131,10 @@ impl Disk {
         Some(reason.chars().take(FAILURE_CHARS_MAX).collect())
     }
 
-    /// Whether the disk certainly has space for an update, so that the update may be forwarded before it is written
-    /// here.
-    pub(crate) fn has_room(&self) -> bool {
-        /// More than all updates take that are under way at one moment.
-        const RESERVE_BYTES: u64 = 1 << 30;
-        self.engine.as_ref().is_ok_and(|engine| {
-            let space = engine.space();
-            let reserve = RESERVE_BYTES.max(space.capacity_bytes / 16);
-            space.used_bytes.saturating_add(reserve) < space.capacity_bytes
-        })
+    /// Counts an update that can take this many bytes.
+    pub(crate) fn claim(&self, bytes: u64) -> Claim<'_> {
+        self.claimed.fetch_add(bytes, Ordering::Relaxed);
+        Claim { disk: self, bytes }
     }
 
     /// The disk's part of a heartbeat.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use net::{Incoming, Router, SharedBuf};
 use types::{
     capability::Right,
+    checksum::Checksum,
     layout::CHUNK_SIZE_MAX,
     rpc::{
         BulkIndex,
@@ -137,7 +138,12 @@ async fn update_chunks(
         incoming.check_client(item.tag.client)?;
         incoming.check_capability(item.capability.as_ref(), item.chunk.inode, Right::Write)?;
         let payload = pull(incoming, item.payload).await?;
-        serve_write::update(node, item, payload, incoming.deadline).await
+        let mut done = serve_write::update(node, item, payload, incoming.deadline).await?;
+        // A client that may only write could compute the content from the checksums before and after its writes.
+        if incoming.limited().is_some() {
+            done.checksum = Checksum::default();
+        }
+        Ok(done)
     };
     let updates = request.updates.into_iter();
     let updates = updates.map(|item| part("storage.update", update(item)));

@@ -24,15 +24,20 @@ pub fn invite(cluster: &Cluster, name: &str, more: &[&str]) -> String {
 pub struct Node(Child);
 
 impl Node {
-    /// Starts it with these environment variables, and waits until two storage nodes are alive.
-    pub fn start(cluster: &Cluster, dir: &Path, token: &str, variables: &[(&str, String)]) -> Self {
+    /// Starts it with these environment variables.
+    pub fn spawn(dir: &Path, token: &str, variables: &[(&str, String)]) -> Self {
         let mut command = Command::new(binary::path());
         command
             .args(["storage", "--join", token, "--data"])
             .arg(dir);
         command.envs(variables.iter().cloned());
         let child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn();
-        let node = Self(child.expect("the program starts"));
+        Self(child.expect("the program starts"))
+    }
+
+    /// Starts it, and waits until two storage nodes are alive.
+    pub fn start(cluster: &Cluster, dir: &Path, token: &str, variables: &[(&str, String)]) -> Self {
+        let node = Self::spawn(dir, token, variables);
         wait::until("the node to join", Duration::from_secs(60), || {
             let status = cluster.command(&["status"]).stdout;
             let is_alive = status.contains("storage 2/");

@@ -10,19 +10,20 @@ use discovery::ClusterConfig;
 use net::protection::SecretKey;
 use serde::Serialize;
 use types::{
-    access::{Principal, PublicKey, Role, has_key},
+    access::{Admission, Principal, PublicKey, Role, has_key},
     grant::Grant,
     id::NodeId,
     rpc::{
-        access::{
-            AddPrincipalRequest, PrincipalList, RemovePrincipalReply, WatchPrincipalsRequest,
-        },
-        mgmtd::{AddPrincipal, GetManagers, RemovePrincipal, SetGrant, WatchPrincipals},
+        access::{AddPrincipalRequest, RemovePrincipalReply},
+        mgmtd::{AddPrincipal, GetManagers, RemovePrincipal, SetGrant},
     },
-    version::RoutingVersion,
 };
 
-use super::{grant, policy, word};
+use super::{
+    grant,
+    policy::{self, listed},
+    word,
+};
 use crate::{
     args::{AccessChangeArgs, AccessCreateArgs, AccessInviteArgs, AccessVerb},
     cluster::Cluster,
@@ -77,15 +78,6 @@ pub(super) async fn run(
         AccessVerb::Require { force } => policy::require(&open()?, *force, json).await,
         AccessVerb::Open => policy::open(&open()?, json).await,
     }
-}
-
-async fn listed(cluster: &Cluster) -> anyhow::Result<PrincipalList> {
-    let request = WatchPrincipalsRequest {
-        known: RoutingVersion(0),
-        wait_ms: 0,
-    };
-    let listed = cluster.ask::<WatchPrincipals>(&request).await?;
-    Ok(listed.unwrap_or_default())
 }
 
 async fn list(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
@@ -283,10 +275,15 @@ async fn change(cluster: &Cluster, args: &AccessChangeArgs, json: bool) -> anyho
 }
 
 async fn remove(cluster: &Cluster, name: &String, json: bool) -> anyhow::Result<()> {
+    // Asked first, because an operator can remove the key that this command uses.
+    let is_open = listed(cluster).await?.policy.admission == Admission::Everyone;
     let removed = cluster
         .change::<RemovePrincipal>(name, CONFIRM_LIMIT)
         .await?;
-    let done = format!("`{name}` was removed; no server accepts its key any more");
+    let done = match is_open {
+        true => format!("`{name}` was removed, but {}", policy::OPEN),
+        false => format!("`{name}` was removed; no server accepts its key any more"),
+    };
     report(
         removed,
         (&format!("`{name}` was removed"), "accept its key"),

@@ -9,7 +9,7 @@ use types::{
     access::{Admission, Encryption, Policy},
     id::NodeId,
     rpc::{
-        access::{Keyless, SetAdmissionRequest, WatchPrincipalsRequest},
+        access::{Keyless, PrincipalList, SetAdmissionRequest, WatchPrincipalsRequest},
         mgmtd::{
             GetManagers, ListKeyless, RenewKey, SetAdmission, SetEncryption, StartList,
             WatchPrincipals,
@@ -25,7 +25,17 @@ const CHANGE_LIMIT: Duration = Duration::from_secs(30);
 /// How often the managers are asked whether the servers have made their keys.
 const ASK_INTERVAL: Duration = Duration::from_millis(100);
 
-const OPEN: &str = "this cluster is open: everyone who reaches its servers can use it, until `penstock admin access require`";
+pub(super) const OPEN: &str = "this cluster is open: everyone who reaches its servers can use it, until `penstock admin access require`";
+
+/// The list of keys, with the policy.
+pub(super) async fn listed(cluster: &Cluster) -> anyhow::Result<PrincipalList> {
+    let request = WatchPrincipalsRequest {
+        known: RoutingVersion(0),
+        wait_ms: 0,
+    };
+    let listed = cluster.ask::<WatchPrincipals>(&request).await?;
+    Ok(listed.unwrap_or_default())
+}
 
 /// Prints the policy, and in an open cluster the processes that have no key.
 pub(super) async fn show(cluster: &Cluster, policy: Policy) -> anyhow::Result<()> {
@@ -164,7 +174,13 @@ fn describe(encryption: Encryption) -> &'static str {
 /// `access encrypt`.
 pub(super) async fn encrypt(cluster: &Cluster, what: Encryption, json: bool) -> anyhow::Result<()> {
     let unconfirmed = cluster.change::<SetEncryption>(&what, CHANGE_LIMIT).await?;
-    report(&unconfirmed, describe(what), json)
+    report(&unconfirmed, describe(what), json)?;
+    if !json && listed(cluster).await?.policy.admission == Admission::Everyone {
+        out::say(&format!(
+            "processes without a key encrypt nothing, and {OPEN}"
+        ));
+    }
+    Ok(())
 }
 
 /// Prints the result of a change. Fails if servers have not confirmed it.

@@ -42,7 +42,7 @@ pub(crate) enum AccessVerb {
     },
     /// Accept only the keys on the list from now on. This is refused while a process has no key.
     Require {
-        /// Shut out the clients and the failed servers that have no key.
+        /// Shut out the clients and the failed storage nodes that have no key.
         #[arg(long)]
         force: bool,
     },

@@ -91,7 +91,7 @@ impl StorageClient {
             // All removals run to their end, even when one has failed: an abandoned removal could still remove what is
             // written later.
             let removed: Vec<Result<u64, Status>> = stream::iter(chains)
-                .map(|chain| async move { shared.remove_on(chain, inode, layout, indices).await })
+                .map(|chain| async move { shared.remove_on(chain, inode, indices).await })
                 .buffer_unordered(PARTS_MAX)
                 .collect()
                 .await;
@@ -349,13 +349,7 @@ impl StorageClient {
         chain: ChainId,
         inode: InodeId,
     ) -> BoxFuture<'a, Result<u64, Status>> {
-        Box::pin(async move {
-            let map = self.shared.routing.current();
-            let layout = stripe::only_on(&map, chain)?;
-            self.shared
-                .remove_on(chain, inode, &layout, &(0..=u32::MAX))
-                .await
-        })
+        Box::pin(async move { self.shared.remove_on(chain, inode, &(0..=u32::MAX)).await })
     }
 
     /// The chains of a layout, each once.
@@ -446,9 +440,10 @@ impl Shared {
         self: &Arc<Self>,
         chain: ChainId,
         inode: InodeId,
-        layout: &Layout,
         indices: &RangeInclusive<u32>,
     ) -> Result<u64, Status> {
+        // Not the layout of the file, because a faulty client may have written chunks that belong on another chain.
+        let layout = &stripe::only_on(&self.routing.current(), chain)?;
         let (mut removed, mut from) = (0, Some(*indices.start()));
         while let Some(from_index) = from.filter(|index| indices.contains(index)) {
             let deadline = self.deadline();

@@ -67,7 +67,10 @@ pub fn read_or_make_key(path: &Path) -> Result<SecretKey, StartError> {
 }
 
 /// Makes the name of a file durable.
-pub(crate) fn sync_name(path: &Path) -> io::Result<()> {
+///
+/// # Errors
+/// When its directory cannot be opened or synced.
+pub fn sync_name(path: &Path) -> io::Result<()> {
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
     File::open(dir.unwrap_or(Path::new(".")))?.sync_all()
 }

@@ -34,6 +34,8 @@ use crate::{
 
 /// The names of the files in the data directory.
 const KEY_FILE: &str = "key";
+/// The first key, until the keys of the managers are stored.
+const FIRST_KEY_FILE: &str = "key.first";
 const MANAGERS_FILE: &str = "managers.toml";
 /// How long the managers may take to answer.
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
@@ -82,26 +84,46 @@ impl KeyStore {
         !self.setting.as_os_str().is_empty()
     }
 
-    fn file(&self) -> PathBuf {
+    /// The file with the key. It may not exist.
+    pub fn file(&self) -> PathBuf {
         match self.has_setting() {
             true => self.setting.clone(),
             false => self.data.join(KEY_FILE),
         }
     }
 
+    /// The file with the next key, while the server replaces its key.
+    pub fn next_file(&self) -> PathBuf {
+        let mut next = self.file().into_os_string();
+        next.push(".next");
+        next.into()
+    }
+
     /// Whether the server has made a key in its data directory.
     ///
     /// # Errors
-    /// `Config` if that cannot be found out. The server must not start as if its cluster were open.
+    /// `Config` if that cannot be found out, or if the key is lost. The server must not start as if its cluster were open.
     pub fn has_made_key(&self) -> Result<bool, StartError> {
         if self.has_setting() || self.data.as_os_str().is_empty() {
             return Ok(false);
         }
-        let file = self.file();
-        file.try_exists().map_err(|error| {
-            let file = file.display();
-            wrong(format!("cannot find out whether {file} has a key: {error}"))
-        })
+        let exists = |name| {
+            let file = self.data.join(name);
+            file.try_exists().map_err(|error| {
+                let file = file.display();
+                wrong(format!("cannot find out whether {file} has a key: {error}"))
+            })
+        };
+        // The order of these checks also gives the right result while `make` runs.
+        let is_expected = exists(MANAGERS_FILE)? && !exists(FIRST_KEY_FILE)?;
+        let has_key = exists(KEY_FILE)?;
+        if is_expected && !has_key {
+            return Err(wrong(format!(
+                "this server has lost its key, {}; see \"A server that has lost its key\" in docs/operations.md",
+                self.file().display()
+            )));
+        }
+        Ok(has_key)
     }
 
     /// The key of the server, if it has one. Makes it if the setting names a file that does not exist.
@@ -159,14 +181,26 @@ impl KeyStore {
                 self.data.display()
             )));
         }
-        if let Some(mgmtd) = managers {
-            let path = self.data.join(MANAGERS_FILE);
-            let key = None.into();
-            let saved = ClusterConfig { mgmtd, key }.save(&path);
-            let saved = saved.and_then(|()| sync_name(&path));
-            saved.map_err(|error| wrong(format!("cannot write {}: {error}", path.display())))?;
-        }
-        read_or_make_key(&self.file())
+        let (Some(mgmtd), false) = (managers, self.file().exists()) else {
+            return read_or_make_key(&self.file());
+        };
+        // After a crash at any step, the directory does not look like that of a server that has lost its key.
+        let (first, path) = (
+            self.data.join(FIRST_KEY_FILE),
+            self.data.join(MANAGERS_FILE),
+        );
+        let key = read_or_make_key(&first)?;
+        let stored = ClusterConfig {
+            mgmtd,
+            key: None.into(),
+        };
+        stored
+            .save(&path)
+            .and_then(|()| sync_name(&path))
+            .and_then(|()| fs::rename(&first, self.file()))
+            .and_then(|()| sync_name(&path))
+            .map_err(|error| wrong(format!("cannot write in {}: {error}", self.data.display())))?;
+        Ok(key)
     }
 
     /// Starts the task that gives the server a first or a new key when its cluster wants that.
@@ -229,10 +263,7 @@ impl Keeper {
     /// Replaces the key. The list has the key in the file after each step, so the server may crash at any time. The first
     /// heartbeat with the new key removes the old one from the list.
     async fn renew(&self) -> Result<(), StartError> {
-        let file = self.store.file();
-        let mut next = file.clone().into_os_string();
-        next.push(".next");
-        let next = PathBuf::from(next);
+        let (file, next) = (self.store.file(), self.store.next_file());
         let made = next.clone();
         let key = self.env.blocking(move || read_or_make_key(&made)).await?;
         let (public, deadline) = (key.public().map_err(wrong)?, self.env.now() + ANSWER_LIMIT);

@@ -21,7 +21,7 @@ pub use crate::{
     data_disk::DataDisk,
     error::StartError,
     heartbeat::Reporter,
-    key::{KEY_SETTING, read_key, read_or_make_key},
+    key::{KEY_SETTING, read_key, read_or_make_key, sync_name},
     key_store::KeyStore,
     presence::Presence,
     role::{Role, fast_endpoint, open_data_dir, tcp_endpoint},

@@ -35,6 +35,15 @@ struct Asked {
     ended: BTreeSet<SessionId>,
 }
 
+impl Asked {
+    /// Whether the grant of a client allows it to have the file open. A client is also told about files with neighbouring ids, and could
+    /// claim to have them open.
+    fn allows(&self, client: ClientId, inode: &Inode) -> bool {
+        let grant = self.grants.get(&client);
+        grant.is_none_or(|grant| grant::check(grant, inode, Use::Lock).is_ok())
+    }
+}
+
 impl Readers {
     /// Takes the answer of a client that has a file open.
     pub(super) fn answer(
@@ -64,6 +73,8 @@ impl Readers {
 pub struct OpenElsewhere {
     all: Arc<Readers>,
     files: Mutex<BTreeMap<InodeId, Vec<Reader>>>,
+    /// The files as the operation has seen them last.
+    inodes: Mutex<BTreeMap<InodeId, Inode>>,
 }
 
 impl OpenElsewhere {
@@ -71,6 +82,7 @@ impl OpenElsewhere {
         Self {
             all: all.clone(),
             files: Mutex::default(),
+            inodes: Mutex::default(),
         }
     }
 
@@ -82,13 +94,21 @@ impl OpenElsewhere {
         });
     }
 
-    /// Takes the answers. Returns whether there are new ones.
+    /// Takes the answers. Returns whether there are new ones that count. Others must not make the operation run again and again.
     pub(super) fn take_answers(&self) -> bool {
         let (mut files, all, mut has_new) = (self.files.lock(), self.all.0.lock(), false);
-        for (inode, known) in &mut *files {
-            let asked = all.get(inode).map(|asked| &asked.readers);
-            let readers: Vec<Reader> = asked.into_iter().flatten().map(|(a, b)| (*a, *b)).collect();
-            has_new |= readers.len() > known.len();
+        let inodes = self.inodes.lock();
+        for (id, known) in &mut *files {
+            let Some(asked) = all.get(id) else {
+                continue;
+            };
+            let counts = |(client, _): &&Reader| {
+                inodes
+                    .get(id)
+                    .is_none_or(|inode| asked.allows(*client, inode))
+            };
+            let readers: Vec<Reader> = asked.readers.iter().map(|(a, b)| (*a, *b)).collect();
+            has_new |= readers.iter().filter(counts).count() > known.iter().filter(counts).count();
             *known = readers;
         }
         has_new
@@ -99,14 +119,12 @@ impl OpenElsewhere {
         self.files.lock().get(&inode).cloned().unwrap_or_default()
     }
 
-    /// Those of them whose grants allow it. A client is also told about files with neighbouring ids, and could claim to have them open.
+    /// Those of them whose grants allow it.
     pub(crate) fn allowed_readers(&self, inode: &Inode) -> Vec<Reader> {
+        self.inodes.lock().insert(inode.id, inode.clone());
         let mut readers = self.readers(inode.id);
         if let Some(asked) = self.all.0.lock().get(&inode.id) {
-            readers.retain(|(client, _)| {
-                let grant = asked.grants.get(client);
-                grant.is_none_or(|grant| grant::check(grant, inode, Use::Lock).is_ok())
-            });
+            readers.retain(|(client, _)| asked.allows(*client, inode));
         }
         readers
     }
@@ -143,10 +161,46 @@ impl Drop for OpenElsewhere {
 
 #[cfg(test)]
 mod tests {
+    use types::inode::InodeData;
+
     use super::*;
 
     const FILE: InodeId = InodeId(5);
     const READER: Reader = (ClientId(1), SessionId(7));
+
+    #[test]
+    fn clients_that_may_not_open_a_file_cannot_make_its_removal_run_again() {
+        let private = Inode {
+            id: FILE,
+            uid: 0,
+            gid: 0,
+            mode: 0o700,
+            nlink: 0,
+            times: types::inode::Times::default(),
+            acls: types::acl::Acls::default(),
+            has_extras: false,
+            data_set: None,
+            data: InodeData::Directory {
+                parent: InodeId(1),
+                layout: None,
+            },
+            tree: None,
+        };
+        let (all, without_root) = (Arc::new(Readers::default()), Arc::new(Grant::default()));
+        let operation = OpenElsewhere::new(&all);
+        assert_eq!(operation.allowed_readers(&private), []);
+        operation.asks(FILE);
+        for client in 2..5 {
+            all.answer(
+                (ClientId(client), Some(&without_root)),
+                (FILE, SessionId(9)),
+            );
+            assert!(!operation.take_answers());
+        }
+        all.answer((READER.0, None), (FILE, READER.1));
+        assert!(operation.take_answers());
+        assert_eq!(operation.allowed_readers(&private), [READER]);
+    }
 
     #[test]
     fn two_operations_that_remove_a_file_both_learn_who_reads_it() {

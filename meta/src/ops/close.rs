@@ -108,7 +108,7 @@ async fn report(
     ending: Ending,
 ) -> Result<Inode, MetaError> {
     let before = inode.clone();
-    let known = store::session::load(txn, inode.id, session).await?;
+    let known = ctx.session(txn, inode.id, session).await?;
     if !apply(ctx, &mut inode, ending, known.is_some())? {
         store::unreported::set(txn, inode.id);
     }
@@ -128,7 +128,7 @@ pub async fn end(
     ending: Ending,
 ) -> Result<Inode, MetaError> {
     let before = inode.clone();
-    let found = store::session::load(txn, inode.id, session).await?;
+    let found = ctx.session(txn, inode.id, session).await?;
     let known = found.is_some();
     let ending = match found {
         // It wrote nothing, also if its client was lost.

@@ -58,7 +58,7 @@ impl Operation for Link {
         if inode.nlink == 0 {
             // A file that was opened with O_TMPFILE can get a name, and a removed one cannot. The client's kernel knows which it is.
             let session = session.ok_or(MetaError::NotFound { parent: *parent })?;
-            let known = store::session::load(txn, inode.id, session).await?;
+            let known = ctx.session(txn, inode.id, session).await?;
             known.ok_or(MetaError::NotFound { parent: *parent })?;
         }
         if inode.nlink >= NLINK_MAX {

@@ -54,7 +54,7 @@ impl Operation for Sync {
         if let Err(denied) = permission::check(ctx.identity(), &inode, Access::WRITE) {
             // A client that opened the file with write permission may continue to write.
             let known = match request.session {
-                Some(session) => store::session::load(txn, inode.id, session).await?,
+                Some(session) => ctx.session(txn, inode.id, session).await?,
                 None => None,
             };
             known.ok_or(denied)?;

@@ -94,6 +94,9 @@ pub(crate) fn admit(
         }
         None => {}
     }
+    if cluster.access.replaced_by(key).is_some() {
+        return conflict("this is the new key of a server".to_owned());
+    }
     if cluster.access.key_of(name).is_some() {
         return conflict(format!(
             "the name `{name}` is taken; choose another one, or run `penstock admin access remove {name}` first"
@@ -198,7 +201,8 @@ pub(crate) fn join(
         let message = "the invitation was used or removed; ask for a new one".to_owned();
         return Err(refuse(StatusCode::UnknownEntity, message));
     };
-    if principals.contains_key(&key) {
+    // Others can see the new key of a server before it has replaced the old one.
+    if principals.contains_key(&key) || cluster.access.replaced_by(key).is_some() {
         let message = "the key of this process is on the list already; start it without --join";
         return Err(refuse(StatusCode::Conflict, message.to_owned()));
     }
@@ -395,6 +399,29 @@ mod tests {
         assert!(!cluster.access.principals.contains_key(&key(4)));
         let joined = &cluster.access.principals[&key(5)];
         assert_eq!(*joined, entry("storage-1", Role::Storage, Some(1)));
+    }
+
+    #[test]
+    fn the_new_key_of_a_server_cannot_get_another_entry() {
+        let mut cluster = protected();
+        let invited = Principal {
+            invited: true,
+            ..entry("gpu-1", Role::Client, None)
+        };
+        admit(&mut cluster, 4, invited).unwrap();
+        let (name, old, new) = ("meta-1".to_owned(), key(3), key(5));
+        act(&mut cluster, Action::Renew { name }).unwrap();
+        act(&mut cluster, Action::Announce { old, new }).unwrap();
+        let join = Action::Join {
+            invitation: key(4),
+            key: new,
+        };
+        act(&mut cluster, join).unwrap_err();
+        admit(&mut cluster, 5, entry("eve", Role::Viewer, None)).unwrap_err();
+        apply(&mut cluster, &Command::FinishRenewal(new))
+            .accepted()
+            .unwrap();
+        assert_eq!(cluster.access.key_of("meta-1"), Some(new));
     }
 
     #[test]

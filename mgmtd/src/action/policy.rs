@@ -109,7 +109,8 @@ pub(crate) fn keyless_servers(cluster: &Cluster) -> Vec<Keyless> {
         let state = if has_failed { " (failed)" } else { "" };
         Some(Keyless {
             description: format!("{role} {} at {address}{state}", node.id),
-            is_needed: !has_failed || node.kind == NodeKind::Mgmtd,
+            // Other servers need no lease. They would never learn that the cluster is protected, and serve everyone.
+            is_needed: !has_failed || node.kind != NodeKind::Storage,
         })
     };
     cluster.routing.nodes.values().filter_map(keyless).collect()
@@ -121,7 +122,7 @@ pub(crate) fn refusal(mut keyless: Vec<Keyless>, force: bool) -> Option<String> 
     let named = keyless.iter().take(NAMED_MAX);
     let named: Vec<&str> = named.map(|process| process.description.as_str()).collect();
     let advice = match keyless.iter().any(|process| process.is_needed) {
-        true => "a server says in its log why it has none",
+        true => "start such a server, or read in its log why it has none",
         false => "give them keys, or shut them out with --force",
     };
     (!named.is_empty()).then(|| {
@@ -167,4 +168,38 @@ fn decide(
         access.removed = next;
     }
     Ok((Change::Made, Acted::Decided(next)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn of_the_servers_without_a_key_only_a_failed_storage_node_can_be_shut_out() {
+        for kind in [
+            NodeKind::Mgmtd,
+            NodeKind::Meta,
+            NodeKind::Mover,
+            NodeKind::Storage,
+        ] {
+            for status in [NodeStatus::Alive, NodeStatus::Failed] {
+                let mut cluster = Cluster::default();
+                let node = Node {
+                    id: NodeId(1),
+                    kind,
+                    addresses: vec!["a:1".to_owned()],
+                    tags: Vec::new(),
+                    status,
+                };
+                cluster.routing_mut().nodes.insert(node.id, node);
+                start_list(&mut cluster, PublicKey([1; 32])).unwrap();
+                set_admission(&mut cluster, Admission::Listed, false).unwrap_err();
+                let forced = set_admission(&mut cluster, Admission::Listed, true);
+                assert_eq!(
+                    forced.is_ok(),
+                    (kind, status) == (NodeKind::Storage, NodeStatus::Failed)
+                );
+            }
+        }
+    }
 }

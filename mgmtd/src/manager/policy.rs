@@ -7,6 +7,7 @@ use common::env::Instant;
 use types::{
     access::{Admission, Encryption, PublicKey, at_with_key_of, has_key, split_address},
     id::NodeId,
+    node::NodeKind,
     rpc::{
         access::{Keyless, SetAdmissionRequest},
         mgmtd::Heartbeat,
@@ -24,6 +25,12 @@ use crate::{
 /// All servers, also the managers.
 fn all_servers(cluster: &Cluster) -> Vec<NodeId> {
     cluster.routing.nodes.keys().copied().collect()
+}
+
+fn managers(cluster: &Cluster) -> Vec<NodeId> {
+    let nodes = cluster.routing.nodes.values();
+    let managers = nodes.filter(|node| node.kind == NodeKind::Mgmtd);
+    managers.map(|node| node.id).collect()
 }
 
 impl Manager {
@@ -76,9 +83,24 @@ impl Manager {
                 let message = "this manager has just become the leader, and has not heard from all clients yet";
                 return Err(Status::new(StatusCode::NotReady, message));
             }
+            self.check_managers(deadline).await?;
         }
         let action = Action::SetAdmission { admission, force };
         self.decide(action, all_servers, (asked, deadline)).await
+    }
+
+    /// Refuses to protect the cluster while a manager may not know that all managers have keys. That manager would accept
+    /// strangers at its next start, and they could use its vote.
+    async fn check_managers(&self, deadline: Instant) -> Result<(), Status> {
+        let version = self.cluster().access.version;
+        let behind = self.until_confirmed(version, managers, deadline).await?;
+        let Some(manager) = behind.first() else {
+            return Ok(());
+        };
+        let message = format!(
+            "the cluster stays open, because manager {manager} has not confirmed the list of keys; start it, or remove it from the group"
+        );
+        Err(Status::new(StatusCode::Conflict, message))
     }
 
     pub(super) async fn decide(

@@ -10,7 +10,9 @@ use std::{
 
 use common::{buf::BufPool, env::Env};
 use net::{Endpoint, NetConfig, Transports};
-use tests::{binary, cluster::Cluster, prober::Prober, run, wait};
+use tests::{binary, cluster::Cluster, joined, prober::Prober, run, wait};
+
+use super::servers;
 
 const LIMIT: Duration = Duration::from_secs(60);
 /// The environment variable with the number of rounds.
@@ -184,7 +186,12 @@ fn servers_that_have_keys_and_reach_no_manager_accept_no_stranger() {
         .expect_ok("access open");
     expect_strangers(&cluster, true);
     // These two miss the change. The log of the manager still says that the cluster is open.
-    let absent = ["mgmtd-3", "storage-1"];
+    let leader = servers::leader(&cluster).expect("the cluster has a leader");
+    let follower = match servers::name_of(&cluster, leader).as_str() {
+        "mgmtd-3" => "mgmtd-2",
+        _ => "mgmtd-3",
+    };
+    let absent = [follower, "storage-1"];
     absent.into_iter().for_each(|name| cluster.kill(name));
     let required = cluster.command(&["admin", "access", "require", "--force"]);
     required.expect_error(1, &["have not confirmed"]);
@@ -194,7 +201,7 @@ fn servers_that_have_keys_and_reach_no_manager_accept_no_stranger() {
         let config = cluster.dir().join(name).join("config.toml");
         let mut command = Command::new(binary::path());
         command
-            .args([name.trim_end_matches(['-', '1', '3']), "--config"])
+            .args([name.trim_end_matches(['-', '1', '2', '3']), "--config"])
             .arg(config);
         command
             .stderr(Stdio::null())
@@ -231,4 +238,55 @@ fn servers_that_have_keys_and_reach_no_manager_accept_no_stranger() {
     assert!(accepted.is_empty(), "{accepted:?}");
     cluster.dev_up(&[]).expect_ok("dev up");
     expect_strangers(&cluster, false);
+}
+
+#[test]
+fn a_manager_that_has_missed_keys_keeps_the_cluster_open() {
+    let cluster = Cluster::up(&["--storage", "1", "--replicas", "1", "--mgmtd", "3"]);
+    let own = cluster.dir().join("cluster.toml").display().to_string();
+    access(&own, &["open"]).expect_ok("access open");
+    cluster.kill("mgmtd-3");
+    wait::until("a leader", LIMIT, || {
+        servers::leader(&cluster).and_then(|leader| {
+            let name = servers::name_of(&cluster, leader);
+            (name != "mgmtd-3").then_some(()).ok_or(name)
+        })
+    });
+    access(&own, &["create", "new", &local(&cluster, "new.toml")]).expect_ok("access create");
+    access(&own, &["require", "--force"]).expect_error(1, &["stays open", "has not confirmed"]);
+    let removed = access(&own, &["remove", "new"]).expect_ok("access remove");
+    assert!(
+        removed.stdout.contains("this cluster is open"),
+        "{removed:?}"
+    );
+    cluster.start("mgmtd-3");
+    access(&own, &["require", "--force"]).expect_ok("access require");
+}
+
+#[test]
+fn a_server_that_has_made_its_key_and_lost_it_does_not_start_open() {
+    let cluster = Cluster::up(&["--open", "--storage", "1", "--replicas", "1"]);
+    let own = cluster.dir().join("cluster.toml");
+    let admin = local(&cluster, "admin.toml");
+    access(&own.display().to_string(), &["start", &admin]).expect_ok("access start");
+    fs::copy(&admin, &own).expect("a file can be copied");
+    wait_for_keys(&admin);
+    access(&admin, &["require"]).expect_ok("access require");
+    cluster.kill("storage-1");
+    let dir = cluster.dir().join("storage-1");
+    let (key, next) = (dir.join("data/key"), dir.join("data/key.next"));
+    fs::rename(&key, &next).expect("it has a key");
+    run::penstock(["storage", "--data", &dir.display().to_string()])
+        .expect_error(1, &["has lost its key"]);
+    access(&admin, &["remove", "storage-1"]).expect_ok("access remove");
+    let token = joined::invite(&cluster, "storage-1", &["--node", "1"]);
+    let _node = joined::Node::spawn(&dir, &token, &[]);
+    wait::until("the new key", LIMIT, || {
+        key.exists().then_some(()).ok_or(String::new())
+    });
+    assert!(!next.exists(), "a key that may be stolen is kept");
+    let file = cluster.mount().join("after");
+    fs::write(&file, "x")
+        .and_then(|()| fs::File::open(&file)?.sync_all())
+        .expect("the node serves again");
 }

@@ -54,7 +54,7 @@ fn write_and_read(cluster: &Cluster, name: &str) {
     );
 }
 
-fn leader(cluster: &Cluster) -> Result<u32, String> {
+pub(super) fn leader(cluster: &Cluster) -> Result<u32, String> {
     #[derive(Deserialize)]
     struct Report {
         leader: Option<u32>,
@@ -67,7 +67,7 @@ fn leader(cluster: &Cluster) -> Result<u32, String> {
     report.leader.ok_or_else(|| "no leader".to_owned())
 }
 
-fn name_of(cluster: &Cluster, node: u32) -> String {
+pub(super) fn name_of(cluster: &Cluster, node: u32) -> String {
     let found = cluster
         .services()
         .into_iter()

@@ -266,7 +266,12 @@ impl Attacker {
             updates: vec![item],
         };
         let reply = self.ask::<storage::UpdateChunks>(self.address(head), &request);
-        reply.expect("the node answers").results[0].is_ok()
+        let done = reply.expect("the node answers").results.remove(0);
+        if let (Ok(done), Some(_)) = (&done, capability) {
+            let why = "a checksum tells a writer the content";
+            assert_eq!(done.checksum, Checksum::default(), "{why}");
+        }
+        done.is_ok()
     }
 
     /// Whether the file can be read and written with the best capability that this key gets.
@@ -806,4 +811,122 @@ fn chunks_on_the_wrong_chain_do_not_stop_a_truncate() {
     drop(open);
     cluster.remount();
     assert!(fs::read(&path).expect("it can be read") == vec![7; 3 << 20]);
+    let stray = |index| attacker.extends(head, ChunkId { inode, index }, None, attacker.client);
+    assert!((10..20).all(stray));
+    fs::remove_file(&path).expect("it can be removed");
+    wait::until("all chunks to be removed", LIMIT, || {
+        let request = storage::QueryChunksRequest {
+            chain: head.0.id,
+            chain_version: head.0.version,
+            inode,
+            from_index: 0,
+            limit: 100,
+            capability: None,
+        };
+        let found = attacker.ask::<storage::QueryChunks>(attacker.address(head.1), &request);
+        let found = found.expect("the node answers").chunks;
+        found.is_empty().then_some(()).ok_or(format!("{found:?}"))
+    });
+}
+
+#[test]
+fn updates_that_need_more_than_the_free_space_take_no_head_out_of_its_chain() {
+    let cluster = Cluster::up(&["--storage", "2", "--replicas", "2"]);
+    cluster.dev(&["down"]).expect_ok("dev down");
+    for node in ["storage-1", "storage-2"] {
+        cluster.configure(node, "capacity_bytes", "1400000000");
+    }
+    cluster.dev_up(&[]).expect_ok("dev up");
+    cluster.wait_all_serving();
+    let attacker = Attacker::of_mount(&cluster, "key", &["--keep-root"], Transports::tcp());
+    let (chain, head) = attacker.heads().next().expect("there are chains");
+    let item = |index: u16| storage::UpdateItem {
+        chain: chain.id,
+        chain_version: chain.version,
+        chunk: ChunkId {
+            inode: InodeId(99),
+            index: index.into(),
+        },
+        chunk_size: 64 << 20,
+        update: Update::Extend {
+            length: (32 << 20) + 1,
+        },
+        payload: None,
+        checksum: Checksum::default(),
+        tag: UpdateTag {
+            client: attacker.client,
+            channel: ChannelId(index),
+            seq: ChannelSeq(1),
+        },
+        guard: storage::Guard::None,
+        capability: None,
+    };
+    let request = storage::UpdateRequest {
+        updates: (0..24).map(item).collect(),
+    };
+    let reply = attacker.ask::<storage::UpdateChunks>(attacker.address(head), &request);
+    let results = reply.expect("the node answers").results;
+    let is_full = |status: &Status| status.code == StatusCode::NoSpace;
+    assert!(
+        results
+            .iter()
+            .any(|result| result.as_ref().is_err_and(is_full)),
+        "{results:?}"
+    );
+    for node in ["storage-1", "storage-2"] {
+        let log = fs::read_to_string(cluster.dir().join(format!("logs/{node}.log")))
+            .expect("it has a log");
+        assert!(
+            !log.contains("may hold a version that was not written here"),
+            "{log}"
+        );
+    }
+}
+
+#[test]
+fn a_stolen_mount_cannot_end_the_session_of_another_key() {
+    let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);
+    let owner = Attacker::of_mount(&cluster, "owner", &["--keep-root"], Transports::tcp());
+    let thief = Attacker::of_mount(&cluster, "thief", &["--read-only"], Transports::tcp());
+    let (root, parent, name, session) = (
+        Identity::root(),
+        types::id::ROOT_INODE,
+        b"file".to_vec(),
+        SessionId(5),
+    );
+    let create = meta::CreateRequest {
+        parent,
+        name: name.clone(),
+        mode: 0o666,
+        umask: 0,
+        exclusive: true,
+        session: Some(session),
+        layout: None,
+    };
+    let inode = owner
+        .meta::<meta::Create>(&root, &create)
+        .expect("root may")
+        .inode
+        .id;
+    let unlink = meta::UnlinkRequest {
+        parent,
+        name,
+        hold: None,
+    };
+    owner
+        .meta::<meta::Unlink>(&root, &unlink)
+        .expect("root may");
+    let close = meta::CloseRequest {
+        inode,
+        session,
+        length: None,
+        keeps_removed: false,
+    };
+    for (closer, is_kept) in [(&thief, true), (&owner, false)] {
+        closer
+            .meta::<meta::Close>(&root, &close)
+            .expect("a session can always end");
+        let found = owner.meta::<meta::GetAttr>(&root, &meta::InodeRequest { inode });
+        assert_eq!(found.is_ok(), is_kept);
+    }
 }

@@ -133,7 +133,8 @@ pub(super) async fn list(client: &Client, json: bool) -> anyhow::Result<()> {
     out::table(&header, rows.collect());
     for view in &views {
         for (key, reason) in view.problems {
-            out::say(&format!("{}/{key}: {reason}", view.path));
+            // Users choose these names, and could send commands to the terminal.
+            out::say(&format!("{}/{}: {reason}", view.path, key.escape_debug()));
         }
         if let Some(failure) = view.failure {
             out::say(&format!("{}: {failure}", view.path));
@@ -170,7 +171,7 @@ pub(super) async fn wait(client: &Client, path: &str, json: bool) -> anyhow::Res
         }
         let problem = upload.problems.iter().find(|(key, _)| left.contains(key));
         if let Some((key, reason)) = problem {
-            bail!("{}/{key}: {reason}", upload.path);
+            bail!("{}/{}: {reason}", upload.path, key.escape_debug());
         }
         let left = left.len();
         let line = match &upload.failure {

@@ -83,6 +83,6 @@ pub struct SetAdmissionRequest {
 pub struct Keyless {
     /// What and where it is, for people.
     pub description: String,
-    /// Whether it is a manager, or another server that has not failed. These cannot be shut out.
+    /// Whether it cannot be shut out. Only clients and failed storage nodes can.
     pub is_needed: bool,
 }

@@ -114,7 +114,7 @@ pub struct UpdateDone {
     pub commit_version: ChunkVersion,
     /// The chain version under which it was committed.
     pub chain_version: ChainVersion,
-    /// The checksum of the chunk's content.
+    /// The checksum of the chunk's content. It is 0 for a client with a grant.
     pub checksum: Checksum,
 }
 
