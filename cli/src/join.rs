@@ -67,12 +67,7 @@ pub(crate) async fn prepare(env: &Env, role: Role, args: &ServeArgs) -> anyhow::
     };
     let key = role::read_or_make_key(&joining)?;
     let entry = join(env, &key, invitation).await?;
-    if entry.role != role {
-        bail!(Usage(format!(
-            "the invitation is for the role {0}; run `penstock {0}` with it",
-            entry.role.word()
-        )));
-    }
+    check_entry(&entry, role, dir)?;
     // An attacker who has stolen the old key may also have the one that was to replace it.
     let next = keys.next_file();
     if next.exists() {
@@ -109,6 +104,26 @@ pub(crate) async fn prepare(env: &Env, role: Role, args: &ServeArgs) -> anyhow::
         "joined as `{}`, node {node}, at {listen}",
         entry.name
     ));
+    Ok(())
+}
+
+/// Checks that the invitation was for this server.
+fn check_entry(entry: &Principal, role: Role, dir: &Path) -> anyhow::Result<()> {
+    if entry.role != role {
+        bail!(Usage(format!(
+            "the invitation is for the role {0}; run `penstock {0}` with it",
+            entry.role.word()
+        )));
+    }
+    let configured = settings(dir).get("node_id").and_then(Value::as_integer);
+    if let Some(node) =
+        configured.filter(|node| entry.node.is_none_or(|own| i64::from(own.0) != *node))
+    {
+        bail!(Usage(format!(
+            "this server is node {node}, and the invitation was for another one; run `penstock admin access remove {}`, and invite it with --node {node}",
+            entry.name
+        )));
+    }
     Ok(())
 }
 
@@ -166,9 +181,15 @@ pub(crate) async fn as_client(
     fs::rename(&joining, file).with_context(unwritable)
 }
 
-/// A path in the configuration of a server. Errors in the configuration are reported when it is loaded.
+/// The configuration of a server. Errors in it are reported when it is loaded.
+fn settings(dir: &Path) -> Table {
+    let text = fs::read_to_string(dir.join(CONFIG)).unwrap_or_default();
+    text.parse().unwrap_or_default()
+}
+
+/// A path in the configuration of a server.
 fn setting(dir: &Path, name: &str) -> Option<PathBuf> {
-    let table: Table = fs::read_to_string(dir.join(CONFIG)).ok()?.parse().ok()?;
+    let table = settings(dir);
     let path = table.get(name)?.as_str()?;
     (!path.is_empty()).then(|| path.into())
 }

@@ -222,17 +222,21 @@ impl Context<'_> {
         &self.caller.identity
     }
 
-    /// A session that the caller names. A client with a grant cannot name the sessions of other keys (protocol AU9).
+    /// Whether the caller has a grant, and the session belongs to another key (protocol AU9).
+    fn is_foreign(&self, session: &FileSession) -> bool {
+        let Caller { client, grant, .. } = self.caller;
+        grant.is_some() && session.client.key_part() != client.key_part()
+    }
+
+    /// A session that the caller names, unless it is foreign.
     async fn session(
         &self,
         txn: &mut dyn Transaction,
         inode: InodeId,
         id: SessionId,
     ) -> Result<Option<FileSession>, MetaError> {
-        let Caller { client, grant, .. } = self.caller;
         let found = store::session::load(txn, inode, id).await?;
-        Ok(found
-            .filter(|session| grant.is_none() || session.client.key_part() == client.key_part()))
+        Ok(found.filter(|session| !self.is_foreign(session)))
     }
 
     /// Adds an entry to the garbage queue, and wakes the collector.

@@ -211,7 +211,8 @@ fn access_routes(manager: &Arc<Manager>) -> Router {
             let (asked, deadline) = (asked(&incoming), incoming.deadline);
             async move {
                 let client = incoming.identified.as_deref();
-                manager.join(key, client, (asked, deadline)).await
+                let result = manager.join(key, client, (asked, deadline)).await;
+                audit::record::<Join>(&incoming, &key.to_string(), result)
             }
         })
 }

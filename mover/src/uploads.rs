@@ -25,7 +25,7 @@ use types::{
     inode::Inode,
     rpc::meta::{ListUploaded, ListUploadedRequest, ListUploads, NoteUpload, NoteUploadRequest},
     status::Status,
-    upload::{FileVersion, PROBLEMS_MAX, Upload, UploadedFile},
+    upload::{FileVersion, PROBLEMS_MAX, Upload, UploadedFile, shortened},
 };
 
 use self::send::{Sent, Target};
@@ -133,7 +133,7 @@ impl Worker for UploadWorker {
             let now = looked.unwrap_or_else(|status| {
                 tracing::warn!(path = upload.path, %status, "an upload does not continue");
                 Upload {
-                    failure: Some(status.message),
+                    failure: Some(shortened(&status.message).to_owned()),
                     // It has not ended yet.
                     ends: false,
                     ..upload.clone()
@@ -244,9 +244,11 @@ impl Uploads {
                 Some(blocked) => {
                     match blocked.why.clone() {
                         Why::Problem(reason) => {
-                            add_problem(&mut shown, blocked.key.clone(), reason);
+                            add_problem(&mut shown, &blocked.key, &reason);
                         }
-                        Why::Failure(message) => shown.failure = Some(message),
+                        Why::Failure(message) => {
+                            shown.failure = Some(shortened(&message).to_owned())
+                        }
                     }
                     state.blocked.insert(directory, blocked.clone());
                 }
@@ -385,7 +387,7 @@ fn by_key(found: Vec<FileBelow>, shown: &mut Upload) -> BTreeMap<String, Inode> 
             Err(error) => {
                 let path = String::from_utf8_lossy(error.as_bytes()).into_owned();
                 let reason = "the name is not UTF-8, so it cannot be a key".to_owned();
-                add_problem(shown, path, reason);
+                add_problem(shown, &path, &reason);
             }
         }
     }
@@ -425,9 +427,11 @@ fn oldest_first(
     directories
 }
 
-fn add_problem(upload: &mut Upload, key: String, reason: String) {
+fn add_problem(upload: &mut Upload, key: &str, reason: &str) {
     if upload.problems.len() < PROBLEMS_MAX {
-        upload.problems.push((key, reason));
+        upload
+            .problems
+            .push((shortened(key).to_owned(), shortened(reason).to_owned()));
     }
 }
 

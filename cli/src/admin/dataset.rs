@@ -375,7 +375,7 @@ async fn list(client: &Client, json: bool) -> anyhow::Result<()> {
             view.here(),
             view.hits(),
             out::bytes(view.fetched_bytes),
-            (view.gets + view.lists).to_string(),
+            view.gets.saturating_add(view.lists).to_string(),
             view.last_used(),
         ]
     });

@@ -84,7 +84,13 @@ impl ClusterConfig {
     /// # Errors
     /// When it does not exist, is not TOML, or has an unknown key.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
-        config::load(path)
+        config::load(path).map_err(|mut error| {
+            if let ConfigError::Invalid(invalid) = &mut error {
+                // The message would quote the line, which may have the secret key.
+                invalid.set_input(None);
+            }
+            error
+        })
     }
 
     /// How the client proves who it is, if it has a key.

@@ -6,6 +6,7 @@
 //! another member may not have.
 
 use std::{
+    collections::BTreeSet,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -22,7 +23,7 @@ use common::{
 use futures::future::BoxFuture;
 use net::{Bulk, EncodedRequest, Endpoint};
 use types::{
-    access::has_key,
+    access::{PublicKey, has_key, split_address},
     id::{ClientId, ClusterId, RequestId},
     rpc::{Caller, Rpc, mgmtd::HeartbeatReply},
     status::{Detail, Status, StatusCode},
@@ -57,6 +58,8 @@ struct Choice {
     configured: Vec<String>,
     /// Addresses of all members.
     members: Vec<String>,
+    /// The keys of all managers that have been in a map.
+    seen: BTreeSet<PublicKey>,
     /// The address of the leader, if it is known.
     leader: Option<String>,
     /// The index of the member to ask when the leader is not known.
@@ -98,15 +101,24 @@ impl MgmtdClient {
     }
 
     /// Sets the current managers. The managers of the configuration are asked after these, because they may be
-    /// available when the current ones are not.
+    /// available when the current ones are not. A manager that was removed is not asked any more, because its key may be stolen.
     pub fn learn_managers(&self, mut addresses: Vec<String>) {
         let mut choice = self.0.choice.lock();
         addresses.retain(|address| choice.is_usable(address));
+        let key_of = |address: &String| split_address(address).ok()?.1;
+        let present: BTreeSet<PublicKey> = addresses.iter().filter_map(key_of).collect();
+        choice.seen.extend(&present);
+        let was_removed = |address: &String| {
+            key_of(address).is_some_and(|key| choice.seen.contains(&key) && !present.contains(&key))
+        };
         let configured = choice.configured.iter();
         let others: Vec<String> = configured
-            .filter(|address| !addresses.contains(address))
+            .filter(|address| !addresses.contains(address) && !was_removed(address))
             .cloned()
             .collect();
+        if choice.leader.as_ref().is_some_and(was_removed) {
+            choice.leader = None;
+        }
         addresses.extend(others);
         choice.members = addresses;
     }
@@ -412,5 +424,20 @@ mod tests {
         let status = fixture.ask().await.unwrap_err();
         assert_eq!(status.code, StatusCode::Unreachable);
         assert!(fixture.env.now() - started <= Duration::from_secs(20));
+    }
+
+    #[tokio::test]
+    async fn a_manager_that_was_removed_is_not_asked_although_it_is_configured() {
+        let client = fixture(&[]).await.client;
+        let [a, b, c] = [1, 2, 3].map(|id| format!("mem://m{id}#{}", PublicKey([id; 32])));
+        client.configure(vec![a.clone(), b.clone(), c.clone()]);
+        // The third one may just not have registered yet.
+        client.learn_managers(vec![a.clone(), b.clone()]);
+        client.0.choice.lock().leader = Some(b.clone());
+        client.learn_managers(vec![a.clone()]);
+        assert_eq!(client.0.choice.lock().members, [a.clone(), c.clone()]);
+        assert_eq!(client.0.address().unwrap(), a);
+        client.learn_managers(vec![a.clone(), b.clone()]);
+        assert_eq!(client.0.choice.lock().members, [a, b, c]);
     }
 }

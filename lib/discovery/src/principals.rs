@@ -8,9 +8,13 @@ use common::{
     shutdown::ShutdownSignal,
     trace,
 };
-use net::{Endpoint, protection::Protection};
+use net::{
+    Endpoint,
+    protection::{Grants, Principals, Protection},
+};
 use types::{
     rpc::{access::WatchPrincipalsRequest, mgmtd::WatchPrincipals},
+    status::StatusCode,
     version::RoutingVersion,
 };
 
@@ -21,6 +25,9 @@ use crate::mgmtd::MgmtdClient;
 const POLL: Duration = Duration::from_millis(1000);
 /// A manager that takes this much longer to answer does not respond.
 const POLL_MARGIN: Duration = Duration::from_millis(300);
+
+/// After this many refusals in a row, a server believes that its key was removed. One manager with an old list could cause fewer.
+const REFUSALS_MAX: u32 = 4;
 
 /// Starts to follow the list of those who may connect to this server, until shutdown. An open cluster may get a list later.
 pub fn follow_principals(
@@ -42,6 +49,7 @@ pub fn follow_principals(
 async fn watch(env: &Env, mgmtd: &MgmtdClient, protection: &Protection) {
     let first = || Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
     let (mut known, mut backoff) = (RoutingVersion(0), first());
+    let mut refusals = 0;
     loop {
         let request = WatchPrincipalsRequest {
             known,
@@ -50,7 +58,20 @@ async fn watch(env: &Env, mgmtd: &MgmtdClient, protection: &Protection) {
         let limit = POLL + POLL_MARGIN;
         let asked = mgmtd.call_within::<WatchPrincipals>(&request, env.now() + limit, limit);
         // Otherwise every poll would be logged as a slow request.
-        match trace::untraced(pin!(asked)).await {
+        let answer = trace::untraced(pin!(asked)).await;
+        refusals = match &answer {
+            Err(status) if status.code == StatusCode::NotListed => (refusals + 1).min(REFUSALS_MAX),
+            _ => 0,
+        };
+        if refusals == REFUSALS_MAX && known > RoutingVersion(0) {
+            // It would never learn of later removals.
+            tracing::error!(
+                "the key of this server was removed, so it accepts no client any more; stop it"
+            );
+            protection.set_principals(Principals::new(), Grants::new());
+            known = RoutingVersion(0);
+        }
+        match answer {
             Ok(Some(list)) => {
                 protection.set_policy(Some(list.policy));
                 // The next request confirms that removed keys are not accepted any more.

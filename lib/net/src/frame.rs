@@ -358,6 +358,17 @@ pub(crate) struct Meeting {
 }
 
 impl Meeting {
+    /// What the server sends to show that it knows the secret: the meeting with only the upper half of it.
+    pub(crate) fn of_server(self) -> Self {
+        let secret = self.secret >> 64 << 64;
+        Self { secret, ..self }
+    }
+
+    /// What the client sends to show that it knows the secret: the lower half.
+    pub(crate) fn proof_of_client(self) -> [u8; 8] {
+        take(&self.secret.to_le_bytes(), 0)
+    }
+
     fn decode(bytes: &[u8]) -> Option<Self> {
         if bytes.len() < HELLO_LENGTH_MAX - HELLO_LENGTH {
             return None;

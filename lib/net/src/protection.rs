@@ -185,7 +185,13 @@ fn provider() -> &'static Arc<CryptoProvider> {
         deprecated,
         reason = "aws-lc, which has post-quantum algorithms, takes minutes to compile"
     )]
-    let make = || Arc::new(ring::default_provider());
+    let make = || {
+        Arc::new(CryptoProvider {
+            // The default is P-384, with which a handshake takes four times as long.
+            kx_groups: vec![ring::kx_group::X25519],
+            ..ring::default_provider()
+        })
+    };
     PROVIDER.get_or_init(make)
 }
 

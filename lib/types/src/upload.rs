@@ -11,6 +11,14 @@ use crate::{
 
 /// The most problems that are described.
 pub const PROBLEMS_MAX: usize = 20;
+/// The longest key and the longest reason in the state of an upload. S3 has no longer keys.
+const TEXT_BYTES_MAX: usize = 1024;
+
+/// The part of a key or reason that is kept. Users can make paths of any length, and the state of an upload must fit into one record.
+pub fn shortened(text: &str) -> &str {
+    let mut ends = (0..=TEXT_BYTES_MAX).rev();
+    ends.find_map(|end| text.get(..end)).unwrap_or_default()
+}
 
 /// The content of a file at one time. It is another one after each change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,4 +105,15 @@ pub struct Upload {
 
 impl Versioned for Upload {
     const VERSION: u16 = 1;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_long_texts_are_shortened_and_characters_stay_whole() {
+        assert_eq!(shortened("a/b"), "a/b");
+        assert_eq!(shortened(&"\u{20ac}".repeat(50_000)).len(), 1023);
+    }
 }

@@ -21,6 +21,9 @@ use crate::grant::{self, Use};
 /// A client that has a file open, and the session that keeps the content for it.
 pub(crate) type Reader = (ClientId, SessionId);
 
+/// How often the readers of one file can make an operation run again. Clients answer in the first round; an attacker would do so in each.
+const ROUNDS_MAX: u32 = 2;
+
 /// The files that operations are removing now.
 #[derive(Debug, Default)]
 pub(crate) struct Readers(Mutex<BTreeMap<InodeId, Asked>>);
@@ -73,6 +76,8 @@ impl Readers {
 pub struct OpenElsewhere {
     all: Arc<Readers>,
     files: Mutex<BTreeMap<InodeId, Vec<Reader>>>,
+    /// How often each file had new readers.
+    rounds: Mutex<BTreeMap<InodeId, u32>>,
     /// The files as the operation has seen them last.
     inodes: Mutex<BTreeMap<InodeId, Inode>>,
 }
@@ -82,6 +87,7 @@ impl OpenElsewhere {
         Self {
             all: all.clone(),
             files: Mutex::default(),
+            rounds: Mutex::default(),
             inodes: Mutex::default(),
         }
     }
@@ -97,7 +103,7 @@ impl OpenElsewhere {
     /// Takes the answers. Returns whether there are new ones that count. Others must not make the operation run again and again.
     pub(super) fn take_answers(&self) -> bool {
         let (mut files, all, mut has_new) = (self.files.lock(), self.all.0.lock(), false);
-        let inodes = self.inodes.lock();
+        let (inodes, mut rounds) = (self.inodes.lock(), self.rounds.lock());
         for (id, known) in &mut *files {
             let Some(asked) = all.get(id) else {
                 continue;
@@ -108,7 +114,11 @@ impl OpenElsewhere {
                     .is_none_or(|inode| asked.allows(*client, inode))
             };
             let readers: Vec<Reader> = asked.readers.iter().map(|(a, b)| (*a, *b)).collect();
-            has_new |= readers.iter().filter(counts).count() > known.iter().filter(counts).count();
+            if readers.iter().filter(counts).count() > known.iter().filter(counts).count() {
+                let rounds = rounds.entry(*id).or_default();
+                *rounds += 1;
+                has_new |= *rounds <= ROUNDS_MAX;
+            }
             *known = readers;
         }
         has_new
@@ -200,6 +210,12 @@ mod tests {
         all.answer((READER.0, None), (FILE, READER.1));
         assert!(operation.take_answers());
         assert_eq!(operation.allowed_readers(&private), [READER]);
+        // Neither can an allowed one with ever new ids.
+        let again = (10..20).filter(|client| {
+            all.answer((ClientId(*client), None), (FILE, SessionId(9)));
+            operation.take_answers()
+        });
+        assert_eq!(again.count(), 1);
     }
 
     #[test]

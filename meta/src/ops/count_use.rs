@@ -28,9 +28,16 @@ impl Operation for CountUse {
                 0 => 0,
                 _ => ctx.now_ns / 1_000_000_000,
             };
+            // The other numbers come from movers, and decide what is kept.
+            let others = match ctx.caller.grant {
+                Some(_) => DataSetUse::default(),
+                None => request.added,
+            };
             let added = DataSetUse {
+                read_bytes: request.added.read_bytes,
+                missed_bytes: request.added.missed_bytes,
                 used_s,
-                ..request.added
+                ..others
             };
             store::data_set::count(txn, set, &added);
         }

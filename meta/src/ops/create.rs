@@ -159,7 +159,7 @@ async fn existing(
             permission::check(ctx.identity(), &inode, Access::WRITE)?;
             permission::check_mutable(&inode)?;
             open::check_not_running(txn, ctx, &inode).await?;
-            open::begin_session(txn, ctx, &inode, session)?;
+            open::begin_session(txn, ctx, &inode, session).await?;
         }
         None => open::check_read(ctx.identity(), &inode)?,
     }

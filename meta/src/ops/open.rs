@@ -68,7 +68,7 @@ impl Operation for Open {
             permission::check(ctx.identity(), &inode, Access::WRITE)?;
             permission::check_mutable(&inode)?;
             check_not_running(txn, ctx, &inode).await?;
-            begin_session(txn, ctx, &inode, session)?;
+            begin_session(txn, ctx, &inode, session).await?;
         }
         shown(txn, inode).await
     }
@@ -107,6 +107,7 @@ impl Operation for Run {
         if !writing.is_empty() {
             return Err(MetaError::ProgramWritten { inode: inode.id });
         }
+        check_not_foreign(txn, ctx, inode.id, request.session).await?;
         let session = FileSession {
             runs: true,
             ..new_session(ctx, inode.id, request.session)
@@ -158,7 +159,7 @@ pub(super) async fn check_whole(txn: &mut dyn Transaction, inode: &Inode) -> Res
 
 /// Starts a write session on an existing file, after an unfinished truncate. A file without names has another session,
 /// or its inode would have been removed.
-pub(super) fn begin_session(
+pub(super) async fn begin_session(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
     inode: &Inode,
@@ -171,8 +172,25 @@ pub(super) fn begin_session(
     {
         return Err(MetaError::Needs(Need::FinishTruncate(inode.id)));
     }
+    check_not_foreign(txn, ctx, inode.id, session).await?;
     store_session(txn, ctx, inode.id, session);
     Ok(())
+}
+
+/// Refuses a client with a grant that would take over the session of another key (protocol AU9).
+async fn check_not_foreign(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    inode: InodeId,
+    id: SessionId,
+) -> Result<(), MetaError> {
+    if ctx.caller.grant.is_none() {
+        return Ok(());
+    }
+    match store::session::load(txn, inode, id).await? {
+        Some(session) if ctx.is_foreign(&session) => Err(MetaError::AccessDenied { inode }),
+        _ => Ok(()),
+    }
 }
 
 /// Stores a session of the calling client.

@@ -46,7 +46,11 @@ impl Manager {
         deadline: Instant,
     ) -> Result<Option<PrincipalList>, Status> {
         if let Some(server) = server {
-            self.lead(|memory, _, _| memory.confirmed.insert(server, request.known))?;
+            self.lead(|memory, cluster, _| {
+                memory
+                    .confirmed
+                    .insert(server, believable(cluster, request.known))
+            })?;
         }
         self.watch(request.wait_ms, deadline, |state| {
             let access = &state.access;
@@ -143,6 +147,19 @@ impl Manager {
             let made = memory.invitations.get(invitation).copied();
             made.map(|made| now.saturating_duration_since(made))
         })?;
+        // A repeated request needs no entry in the log.
+        let cluster = self.cluster();
+        if !cluster.access.principals.contains_key(invitation) {
+            let joined = cluster
+                .access
+                .principals
+                .get(&key)
+                .filter(|entry| entry.name == principal.name);
+            let message = "the invitation was used or removed; ask for a new one";
+            return joined
+                .cloned()
+                .ok_or_else(|| Status::new(StatusCode::UnknownEntity, message));
+        }
         // Only the leader that has made an invitation knows its age.
         if age.is_none_or(|age| age >= INVITATION_PERIOD) {
             let message = "the invitation has expired, or the managers have a new leader since; ask for a new one";
@@ -253,6 +270,14 @@ fn may_accept(memory: &Memory, cluster: &Cluster, node: NodeId, version: Routing
     !has_stopped && confirmed < version
 }
 
+/// The version of the list that a server has confirmed. A version that does not exist yet comes from another list, and confirms nothing.
+fn believable(cluster: &Cluster, version: RoutingVersion) -> RoutingVersion {
+    match version <= cluster.routing.version {
+        true => version,
+        false => RoutingVersion(0),
+    }
+}
+
 /// An id that no node has, and none that is about to join.
 fn unused_node(cluster: &Cluster) -> NodeId {
     let invited = cluster
@@ -310,7 +335,7 @@ pub(super) fn check_confirmed(
     heartbeat: &Heartbeat,
 ) -> Result<(), Status> {
     let confirmed = memory.confirmed.entry(heartbeat.node).or_default();
-    *confirmed = (*confirmed).max(heartbeat.principals);
+    *confirmed = (*confirmed).max(believable(cluster, heartbeat.principals));
     // Managers get the list with the log.
     if *confirmed >= cluster.access.removed || heartbeat.kind == NodeKind::Mgmtd {
         return Ok(());

@@ -11,7 +11,7 @@ use common::{
     env::{Env, Instant},
 };
 use types::{
-    access::at_with_key_of,
+    access::{Role, at_with_key_of},
     id::NodeId,
     node::NodeKind,
     rpc::mgmtd::{AddManagerRequest, EnlistManagerRequest, ManagersReply, RemoveManagerRequest},
@@ -100,7 +100,13 @@ impl Manager {
         // The result must reach the caller before its deadline.
         let deadline = deadline - REPLY_TIME;
         self.admit_manager(&request, asked, deadline).await?;
-        self.check_its_cluster(&request, deadline).await?;
+        if let Err(status) = self.check_its_cluster(&request, deadline).await {
+            // Its key would have all rights of a manager.
+            if self.member.members().address(id).is_none() {
+                self.propose(Command::ForgetManager(id), deadline).await?;
+            }
+            return Err(status);
+        }
         tracing::info!(manager = %id, address, "adding a manager");
         self.update_addresses(&members, deadline).await?;
         if members.learners.get(&id).is_some_and(|old| old != address) {
@@ -395,7 +401,9 @@ fn check_addition(
 fn check_known(members: &Members, cluster: &Cluster, id: NodeId) -> Result<(), Status> {
     let node = cluster.routing.nodes.get(&id);
     let listed = node.is_some_and(|node| node.kind == NodeKind::Mgmtd);
-    if listed || members.address(id).is_some() {
+    let mut entries = cluster.access.principals.values();
+    let has_key = entries.any(|entry| (entry.role, entry.node) == (Role::Mgmtd, Some(id)));
+    if listed || has_key || members.address(id).is_some() {
         return Ok(());
     }
     let message = format!("node {id} is not a manager; `penstock admin manager list` shows all");

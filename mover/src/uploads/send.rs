@@ -162,6 +162,10 @@ impl Uploads {
         let id = same.map(|partial| partial.id.clone());
         let sent = self.put_parts(target, object, (version, layout), (key, before, id));
         let (id, parts) = sent.await?;
+        let Some(parts) = parts else {
+            bucket.abort(object, &id).await?;
+            return Ok(Err(Sent::Changed));
+        };
         if let Some(other) = self.check(version).await? {
             bucket.abort(object, &id).await?;
             return Ok(Err(other));
@@ -173,14 +177,14 @@ impl Uploads {
         Ok(Ok(completed))
     }
 
-    /// Uploads the parts that the bucket does not have. Returns the id of the upload and all parts.
+    /// Uploads the parts that the bucket does not have. Returns the id of the upload and all parts; `None` if the file was changed or removed.
     async fn put_parts(
         &self,
         target: &Target<'_>,
         object: &NewObject<'_>,
         (version, layout): (FileVersion, &Layout),
         (key, before, id): (&str, &UploadedFile, Option<String>),
-    ) -> Result<(String, Vec<UploadedPart>), Status> {
+    ) -> Result<(String, Option<Vec<UploadedPart>>), Status> {
         let bucket = &*target.bucket;
         let known = match &id {
             Some(id) => match bucket.parts(object, id).await {
@@ -224,16 +228,19 @@ impl Uploads {
             let (same, id) = (same.cloned(), &id);
             async move {
                 if let Some(same) = same {
-                    return Ok(same);
+                    return Ok(Some(same));
+                }
+                // Otherwise a very long file would hold up the others after it was removed.
+                if matches!(self.check(version).await?, Some(Sent::Changed)) {
+                    return Ok(None);
                 }
                 let _memory = self.memory.reserve(range.end - range.start).await;
                 let data = self.read(version, layout, range).await?;
                 let part = bucket.put_part(object, (id, number), data).await;
-                part.map_err(Status::from)
+                part.map(Some).map_err(Status::from)
             }
         });
-        let parts = stream::iter(parts.collect::<Vec<_>>()).buffered(PARTS_AT_ONCE);
-        let parts = parts.try_collect().await?;
+        let parts = all_parts(parts.collect()).await?;
         Ok((id, parts))
     }
 
@@ -351,8 +358,24 @@ fn part_bytes(length: u64) -> u64 {
     length.div_ceil(PARTS_MAX).next_multiple_of(PART_BYTES)
 }
 
+/// Runs the uploads of parts, until one finds that the file has changed.
+async fn all_parts(
+    uploads: Vec<impl Future<Output = Result<Option<UploadedPart>, Status>>>,
+) -> Result<Option<Vec<UploadedPart>>, Status> {
+    let (mut running, mut parts) = (stream::iter(uploads).buffered(PARTS_AT_ONCE), Vec::new());
+    while let Some(part) = running.try_next().await? {
+        let Some(part) = part else {
+            return Ok(None);
+        };
+        parts.push(part);
+    }
+    Ok(Some(parts))
+}
+
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
     use super::*;
 
     #[test]
@@ -362,5 +385,17 @@ mod tests {
             assert!(size.is_multiple_of(PART_BYTES) && length.div_ceil(size) <= PARTS_MAX);
         }
         assert_eq!(part_bytes(PART_BYTES + 1), PART_BYTES);
+    }
+
+    #[tokio::test]
+    async fn no_more_parts_are_sent_after_the_file_has_changed() {
+        let begun = AtomicUsize::new(0);
+        let changed = || async {
+            begun.fetch_add(1, Ordering::Relaxed);
+            Ok(None)
+        };
+        let parts = all_parts((0..1000).map(|_| changed()).collect()).await;
+        assert!(parts.unwrap().is_none());
+        assert!(begun.into_inner() <= PARTS_AT_ONCE);
     }
 }

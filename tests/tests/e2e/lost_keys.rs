@@ -17,9 +17,13 @@ fn a_server_that_has_lost_its_key_can_try_another_invitation() {
     fs::remove_file(dir.join("key")).expect("it has a key");
     let removed = cluster.command(&["admin", "access", "remove", "new"]);
     removed.expect_ok("access remove");
-    // Neither of these attempts may leave a key that looks as if it had joined.
+    // None of these attempts may leave a key that looks as if it had joined.
     run::penstock(data).expect_error(1, &["has lost its key"]);
     run::penstock(data.iter().chain(&["--join", &used])).expect_error(1, &["cannot join"]);
+    let other = joined::invite(&cluster, "other", &["--node", "8"]);
+    run::penstock(data.iter().chain(&["--join", &other])).expect_error(2, &["--node 9"]);
+    let removed = cluster.command(&["admin", "access", "remove", "other"]);
+    removed.expect_ok("access remove");
     assert!(!dir.join("key").exists());
     let token = joined::invite(&cluster, "new", &["--node", "9"]);
     let _node = joined::Node::start(&cluster, &dir, &token, &[]);
@@ -62,4 +66,28 @@ fn the_key_of_a_manager_makes_a_new_admin_and_changes_are_logged_by_name() {
             found.then_some(()).ok_or(logs)
         });
     }
+}
+
+#[test]
+fn a_manager_that_cannot_be_added_leaves_no_key_on_the_list() {
+    let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);
+    let address = format!("127.0.0.1:1#{}", "7".repeat(64));
+    let added = cluster.command(&["admin", "manager", "add", "204", &address]);
+    added.expect_error(1, &["cannot reach manager 204"]);
+    let listed = cluster
+        .command(&["admin", "access", "list"])
+        .expect_ok("access list");
+    assert!(!listed.stdout.contains("mgmtd-204"), "{listed:?}");
+}
+
+#[test]
+fn an_error_in_a_cluster_file_does_not_show_its_key() {
+    let dir = tempfile::tempdir().expect("a directory can be made");
+    let (file, key) = (dir.path().join("cluster.toml"), "7".repeat(64));
+    fs::write(&file, format!("mgmtd = []\nkey = \"{key}\n")).expect("a file can be written");
+    let ended = run::penstock(["status", "--cluster", &file.display().to_string()]);
+    assert!(
+        ended.stderr.contains("not valid") && !ended.stderr.contains(&key),
+        "{ended:?}"
+    );
 }

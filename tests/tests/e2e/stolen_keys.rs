@@ -887,7 +887,7 @@ fn updates_that_need_more_than_the_free_space_take_no_head_out_of_its_chain() {
 fn a_stolen_mount_cannot_end_the_session_of_another_key() {
     let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);
     let owner = Attacker::of_mount(&cluster, "owner", &["--keep-root"], Transports::tcp());
-    let thief = Attacker::of_mount(&cluster, "thief", &["--read-only"], Transports::tcp());
+    let thief = Attacker::of_mount(&cluster, "thief", &[], Transports::tcp());
     let (root, parent, name, session) = (
         Identity::root(),
         types::id::ROOT_INODE,
@@ -922,6 +922,14 @@ fn a_stolen_mount_cannot_end_the_session_of_another_key() {
         length: None,
         keeps_removed: false,
     };
+    let open = meta::OpenRequest {
+        inode,
+        read: false,
+        session: Some(session),
+    };
+    thief
+        .meta::<meta::Open>(&root, &open)
+        .expect_err("the session is taken");
     for (closer, is_kept) in [(&thief, true), (&owner, false)] {
         closer
             .meta::<meta::Close>(&root, &close)
@@ -929,4 +937,29 @@ fn a_stolen_mount_cannot_end_the_session_of_another_key() {
         let found = owner.meta::<meta::GetAttr>(&root, &meta::InodeRequest { inode });
         assert_eq!(found.is_ok(), is_kept);
     }
+}
+
+/// It gets no new list, so it would accept the keys that are removed later.
+#[test]
+fn a_removed_metadata_server_that_still_runs_stops_serving() {
+    let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);
+    let attacker = Attacker::of_mount(&cluster, "key", &[], Transports::tcp());
+    let mut nodes = attacker.map.nodes.values();
+    let server = nodes
+        .find(|node| node.kind == NodeKind::Meta)
+        .expect("there is one");
+    let ask = || {
+        let connected = attacker
+            .endpoint
+            .transport_to(&server.addresses[0], wait::now() + LIMIT);
+        attacker.runtime.block_on(connected)
+    };
+    ask().expect("the server serves");
+    cluster
+        .command(&["admin", "access", "remove", "meta-1"])
+        .expect_ok("access remove");
+    wait::until("the server to refuse the key", LIMIT, || match ask() {
+        Err(status) if status.message.contains("it was removed") => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
 }

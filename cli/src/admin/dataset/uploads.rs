@@ -169,7 +169,10 @@ pub(super) async fn wait(client: &Client, path: &str, json: bool) -> anyhow::Res
             out::say(&format!("all {done} files are in {}{below}", upload.target));
             return Ok(());
         }
-        let problem = upload.problems.iter().find(|(key, _)| left.contains(key));
+        let problem = upload.problems.iter().find(|(key, _)| {
+            left.iter()
+                .any(|waiting| types::upload::shortened(waiting) == key)
+        });
         if let Some((key, reason)) = problem {
             bail!("{}/{}: {reason}", upload.path, key.escape_debug());
         }

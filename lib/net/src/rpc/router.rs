@@ -12,7 +12,7 @@ use futures::future::{BoxFuture, FutureExt};
 use types::{
     access::Roles,
     codec,
-    rpc::{Rpc, Service},
+    rpc::{BulkIndex, Rpc, Service},
     status::{Status, StatusCode},
 };
 
@@ -95,6 +95,14 @@ impl Router {
         Fut: Future<Output = Result<Vec<u8>, Status>> + Send + 'static,
     {
         let run = move |incoming: Arc<Incoming>| {
+            // Long polls would keep the payload in memory.
+            if M::SERVICE == Service::Mgmtd && incoming.source_length(BulkIndex(0)).is_some() {
+                let refusal = Status::new(
+                    StatusCode::InvalidArgument,
+                    "requests to managers have no payload",
+                );
+                return std::future::ready(Err(refusal)).boxed();
+            }
             let answer = incoming
                 .decode::<M>()
                 .map(|request| handler(request, incoming.clone()));

@@ -34,7 +34,8 @@ const UNSENT_BYTES_MAX: usize = 64 << 10;
 pub(crate) struct NotListed;
 
 /// Why a peer does not know yet whether it accepts this process.
-const NO_LIST: &str = "it has not got the list of those who may connect from a manager yet";
+const NO_LIST: &str =
+    "it has not got the list of those who may connect from a manager yet, or it was removed";
 /// Why this process refuses a server.
 const ANOTHER_KEY: &str = "another process answers there: its key is not the one in the address";
 /// Why this process refuses a client.

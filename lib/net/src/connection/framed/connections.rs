@@ -260,7 +260,9 @@ impl Connections {
             (busy, self.max - count.min(self.max), asked.max(entry.used))
         };
         let open = entries.iter_mut().filter(|(_, entry)| !entry.is_closing);
-        let (id, entry) = open.min_by_key(|(_, entry)| value(entry))?;
+        // An owner with more than half of all connections loses one first, even a busy one.
+        let order = |value: (bool, usize, _)| (value.1 >= self.max / 2, value);
+        let (id, entry) = open.min_by_key(|(_, entry)| order(value(entry)))?;
         let (busy, others, _) = value(entry);
         if busy && others >= self.max / 2 {
             return None;

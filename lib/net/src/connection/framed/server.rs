@@ -4,7 +4,7 @@
 //! connections (`budget`), and the connections themselves (`connections`). The server reads no further requests from a
 //! connection at its limit. A request waits for payload memory at most `admission_ms_max`. Then the server skips its
 //! payload and answers Overloaded. Otherwise servers that forward to each other could wait for each other's memory
-//! until their deadlines.
+//! until their deadlines. Small requests are limited only by their number.
 //!
 //! Shutdown: 1. the port is closed; 2. every peer gets a Goodbye and nothing more is read from it; 3. requests under
 //! way are answered, for at most `drain_ms_max`; 4. connections close.

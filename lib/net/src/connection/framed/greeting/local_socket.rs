@@ -2,9 +2,10 @@
 //! of its buffers (`transport::shm`).
 //!
 //! 1. The Hello of the client names the socket and a secret.
-//! 2. The server connects to the socket, if the client belongs to the same user, and sends its Hello there, with the
+//! 2. The server connects to the socket, if the client belongs to the same user, and sends its Hello there, with half of the
 //!    secret. The client knows by this that it has met the server, and not another process that found the socket.
-//! 3. The client passes its memory. The server checks it and confirms with one byte.
+//! 3. The client passes its memory, and sends the other half. Otherwise a process that has taken over the name of the socket would get the
+//!    rights of the client. The server checks both and confirms with one byte.
 //! 4. Both use the Unix socket from now on, and close the one of TCP.
 //!
 //! So the address alone decides which server a client reaches. If the server cannot reach the socket, for example
@@ -85,11 +86,12 @@ async fn meet_server(
     let (reading, writing) = socket.split();
     let mut reader = FrameReader::new(context, reading);
     let hello = read_server_hello(context, &mut reader).await?;
-    if hello.meeting != Some(meeting) {
+    if hello.meeting != Some(meeting.of_server()) {
         let what = "another process than the server has connected to the Unix socket";
         return Err(FrameError::Inconsistent { what }.into());
     }
     shm::pass_memory(&*socket, memory.as_fd())?;
+    write_all(&*writing, &meeting.proof_of_client()).await?;
     if reader.bytes(CONFIRMED.len()).await?[..] != CONFIRMED {
         let what = "the server did not confirm the memory";
         return Err(FrameError::Inconsistent { what }.into());
@@ -112,12 +114,20 @@ pub(super) async fn meet_client(
 ) -> Result<Greeted<Arc<dyn ClientMemory>>, CloseReason> {
     let local = Arc::new(LocalSocket::new(stream)?);
     let (reading, socket) = local.split();
-    let meeting = hello.meeting;
+    let meeting = hello.meeting.map(Meeting::of_server);
     let hello_there = hello_frame(&Hello { meeting, ..answer });
     write_all(&*socket, &hello_there).await?;
     let memory = memories.open(local.receive_memory().await?)?;
+    let mut reader = FrameReader::new(context, reading);
+    let expected = hello
+        .meeting
+        .map(Meeting::proof_of_client)
+        .unwrap_or_default();
+    if reader.bytes(expected.len()).await?[..] != expected {
+        let what = "another process than the client listens at the Unix socket";
+        return Err(FrameError::Inconsistent { what }.into());
+    }
     write_all(&*socket, &CONFIRMED).await?;
-    let reader = FrameReader::new(context, reading);
     let memory = Arc::new(memory);
     Ok(Greeted::with_memory("shm", (reader, socket), hello, memory))
 }

@@ -57,8 +57,8 @@ fn offer(meeting: Meeting) -> Vec<u8> {
     })
 }
 
-/// Meets a server at a Unix socket, as a client does before it passes its memory.
-async fn meet(env: &Env, address: &str) -> UnixStream {
+/// Meets a server at a Unix socket, as a client does before it passes its memory. Also returns the client's half of the secret.
+async fn meet(env: &Env, address: &str) -> (UnixStream, [u8; 8]) {
     let listener = shm::Listener::open(env).unwrap();
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(&offer(listener.meeting)).await.unwrap();
@@ -66,14 +66,15 @@ async fn meet(env: &Env, address: &str) -> UnixStream {
     let mut answer = [0; HEADER_LENGTH + HELLO_LENGTH_MAX];
     met.read_exact(&mut answer).await.unwrap();
     let answer = Hello::decode(&answer[HEADER_LENGTH..]).unwrap();
-    assert_eq!(answer.meeting, Some(listener.meeting));
-    met
+    assert_eq!(answer.meeting, Some(listener.meeting.of_server()));
+    (met, listener.meeting.proof_of_client())
 }
 
 /// Meets a server and passes it this memory.
 async fn share(env: &Env, address: &str, memory: &OwnedFd) -> UnixStream {
-    let mut stream = meet(env, address).await;
+    let (mut stream, proof) = meet(env, address).await;
     shm::pass_memory(&stream, memory.as_fd()).unwrap();
+    stream.write_all(&proof).await.unwrap();
     assert_eq!(stream.read_u8().await.unwrap(), 1);
     stream
 }
@@ -153,7 +154,7 @@ async fn a_descriptor_that_is_not_sealed_memory_ends_the_connection() {
         ("memory that cannot be written", open(&again)),
     ] {
         println_claim(what);
-        let mut stream = meet(&fixture.env, &address).await;
+        let (mut stream, _) = meet(&fixture.env, &address).await;
         match passed {
             Some(passed) => shm::pass_memory(&stream, passed.as_fd()).unwrap(),
             None => stream.write_all(&[1]).await.unwrap(),
@@ -244,6 +245,18 @@ async fn a_client_that_the_server_cannot_meet_is_served_on_tcp() {
     assert_eq!(answer.meeting, None);
 }
 
+/// A process can take over the name of the socket after the client has given up.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_process_without_the_secret_gets_no_connection_at_the_socket_of_a_client() {
+    let fixture = Fixture::new(NetConfig::default());
+    let (_server, address) = fixture.serve("127.0.0.1:0").await;
+    let (mut stream, mut proof) = meet(&fixture.env, &address).await;
+    proof[0] ^= 1;
+    shm::pass_memory(&stream, sealed().as_fd()).unwrap();
+    stream.write_all(&proof).await.unwrap();
+    stream.read_u8().await.unwrap_err();
+}
+
 /// Each process of the host can find the socket of a client.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_the_server_gets_the_memory_and_otherwise_the_client_uses_tcp() {
@@ -257,8 +270,8 @@ async fn only_the_server_gets_the_memory_and_otherwise_the_client_uses_tcp() {
         let mut hello = Hello::decode(&hello[HEADER_LENGTH..]).unwrap();
         let mut meeting = hello.meeting.unwrap();
         let mut met = shm::connect(meeting).unwrap();
-        meeting.secret ^= 1;
-        hello.meeting = Some(meeting);
+        meeting.secret ^= 1 << 64;
+        hello.meeting = Some(meeting.of_server());
         let greeting = greeting::hello_frame(&hello);
         met.write_all(&greeting).await.unwrap();
         let passed = LocalSocket::new(met).unwrap().receive_memory().await;
