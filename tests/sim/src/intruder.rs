@@ -128,6 +128,7 @@ impl Intruder {
         for number in 1.. {
             let name = format!("stolen-{number}");
             let is_listed = self.admit(&name, grant.clone()).await.is_ok();
+            // The time is simulated. The attack begins at a random moment, so that it meets different faults.
             env.sleep(Duration::from_millis(env.random_below(4000)))
                 .await;
             if is_listed {

@@ -85,6 +85,7 @@ impl Server {
         let begin = self.env.now();
         while let Err(reason) = self.ask_at(client, &self.config.mgmtd[0]).await {
             assert!(self.env.now() < begin + LIMIT, "locked out: {reason}");
+            // Random pauses keep thousands of clients from retrying at the same moment.
             let pause = self.env.random_below(self.pause_ms_max);
             self.env.sleep(Duration::from_millis(pause)).await;
         }
@@ -128,6 +129,7 @@ impl Server {
             for from in from.iter().cycle().take(count as usize) {
                 held.push(server.send(*from, &bytes).await);
             }
+            // Holding the connections is the attack; `watch` measures meanwhile.
             server.env.sleep(Duration::from_secs(1)).await;
             for stream in held {
                 let mut answer = Vec::with_capacity(4096);
@@ -169,6 +171,7 @@ impl Server {
             requests.push(self.env.now() - asked);
             connections.push(self.ask(&self.client()).await);
             most = most.max(process::memory_bytes(self.pid));
+            // Without a pause, the measurements would be a load of their own.
             self.env.sleep(Duration::from_millis(50)).await;
         }
         for stranger in strangers {
