@@ -174,8 +174,22 @@ impl Cluster {
 
 /// Connects a full client, for commands that need files or sessions. End its session, and then trigger the shutdown.
 pub(crate) async fn connect(env: &Env, file: &Path) -> anyhow::Result<(Client, Shutdown)> {
+    connect_client(env, file, false).await
+}
+
+/// Connects a client for commands that viewers may run. It has no session.
+pub(crate) async fn connect_viewer(env: &Env, file: &Path) -> anyhow::Result<(Client, Shutdown)> {
+    connect_client(env, file, true).await
+}
+
+async fn connect_client(
+    env: &Env,
+    file: &Path,
+    only_views: bool,
+) -> anyhow::Result<(Client, Shutdown)> {
     let options = ClientOptions {
         description: format!("admin command, process {}", std::process::id()),
+        only_views,
         ..ClientOptions::default()
     };
     let end = Shutdown::new();

@@ -61,6 +61,8 @@ pub struct ClientOptions {
     pub handover: Handover,
     /// The cluster file. A client without a key uses one that appears there later (protocol AU19).
     pub cluster_file: Option<PathBuf>,
+    /// The client opens no session at the manager, so the key of a viewer is enough. It must not open or lock files.
+    pub only_views: bool,
 }
 
 impl Default for ClientOptions {
@@ -74,6 +76,7 @@ impl Default for ClientOptions {
             storage: StorageOptions::default(),
             handover: Handover::default(),
             cluster_file: None,
+            only_views: false,
         }
     }
 }
@@ -142,7 +145,9 @@ impl Client {
                 handover: handover.clone(),
             };
             renewals.resume();
-            renewals.renew(&session, deadline).await?;
+            if !options.only_views {
+                renewals.renew(&session, deadline).await?;
+            }
             let _watch = routing.start(shutdown.clone());
             first_map(env, &routing, deadline).await?;
             if let Some(file) = options.cluster_file.filter(|_| config.key.0.is_none()) {
@@ -154,7 +159,9 @@ impl Client {
                 session,
                 failures: 0,
             };
-            let _renewal = Workers::default().start(env, shutdown, renewal);
+            if !options.only_views {
+                let _renewal = Workers::default().start(env, shutdown, renewal);
+            }
             // Of its own, because the numbers of the predecessor's updates are not known.
             let updates = endpoint.new_client_id();
             let options = StorageOptions {

@@ -1,7 +1,7 @@
 //! The list of those who may connect to the servers of a protected cluster (protocol section 15). It is part of the
 //! replicated state.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use types::{
@@ -25,19 +25,34 @@ pub(crate) struct Access {
     pub(crate) policy: Policy,
     /// The keys that their servers are to replace, each with the new key once its server has named it (AU5).
     pub(crate) renewing: BTreeMap<PublicKey, Option<PublicKey>>,
+    /// The keys of servers that were removed. Only an operator can put one on the list again, and configuration files cannot.
+    pub(crate) former: BTreeSet<PublicKey>,
 }
 
 impl Access {
     /// Removes the entry of a manager that does not belong to the group any more. Returns whether there was one.
     pub(crate) fn forget(&mut self, node: NodeId, next: RoutingVersion) -> bool {
-        let before = self.principals.len();
         let is_it = |entry: &Principal| entry.role == Role::Mgmtd && entry.node == Some(node);
-        self.principals.retain(|_, principal| !is_it(principal));
-        let is_changed = self.principals.len() < before;
-        if is_changed {
-            (self.version, self.removed) = (next, next);
+        let found = self.principals.iter().find(|(_, entry)| is_it(entry));
+        let key = found.map(|(key, _)| *key);
+        key.and_then(|key| self.remove(key, next)).is_some()
+    }
+
+    /// Removes an entry in the version `next`, and returns it.
+    pub(crate) fn remove(&mut self, key: PublicKey, next: RoutingVersion) -> Option<Principal> {
+        let removed = self.principals.remove(&key)?;
+        (self.version, self.removed) = (next, next);
+        self.grants.remove(&removed.name);
+        let new = self.renewing.remove(&key).flatten();
+        if removed.node.is_some() && !removed.invited {
+            self.former.extend([key].into_iter().chain(new));
         }
-        is_changed
+        Some(removed)
+    }
+
+    /// Whether this is the key of a server that was removed, and was not added again.
+    pub(crate) fn was_removed(&self, key: PublicKey) -> bool {
+        self.former.contains(&key) && !self.principals.contains_key(&key)
     }
 
     /// The list as servers use it. A server that is replacing its key has both keys in it.

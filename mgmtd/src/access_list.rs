@@ -3,6 +3,7 @@
 //! The log has the list. But a manager that was away, or is new, may lack the entry for a manager that was added since, and could never
 //! copy the log from it. So while it has no leader, it also accepts the managers of its configuration, and those that one of
 //! the managers it knows names as members. Once it has a leader, only the leader remains in addition to the list.
+//! The configuration may still have a manager that was removed. Such a manager is neither accepted nor asked.
 //!
 //! The state of a manager that has just started may be old, and may say that the cluster is open when it is protected
 //! by now. So it accepts no process without a key until a leader has shown that its state is current. The exception is a
@@ -169,9 +170,12 @@ impl AccessList {
             .clone()
             .into_iter()
             .filter_map(|member| entry(&member));
+        let state = self.member.cluster();
+        let was_removed = |key: PublicKey| state.access.was_removed(key);
+        known.retain(|key, _| !was_removed(*key));
         for (key, manager) in configured.chain(logged) {
             let is_known = known.values().any(|known| known.node == manager.node);
-            if !is_known {
+            if !is_known && !was_removed(key) {
                 known.insert(key, manager);
             }
         }
@@ -180,6 +184,9 @@ impl AccessList {
         addresses.extend(members.learners);
         addresses.remove(&own);
         for (id, address) in addresses {
+            if matches!(split_address(&address), Ok((_, Some(key))) if was_removed(key)) {
+                continue;
+            }
             let peer = Peer { id, address };
             let until = self.env.now() + ANSWER_LIMIT;
             let Ok(group) = self.peers.managers(&peer, until).await else {

@@ -59,14 +59,15 @@ pub(crate) struct Cluster {
 pub(crate) const NEVER_SERVED: ChainVersion = ChainVersion(0);
 
 impl Versioned for Cluster {
-    const VERSION: u16 = 6;
+    const VERSION: u16 = 7;
 
     fn from_older(version: u16, body: &[u8]) -> Option<Result<Self, DecodeError>> {
-        // Version 4 ends before `access`, and version 5 after its first three fields. Default values are encoded as zeros.
+        // Version 4 ends before `access`, version 5 after its first three fields, and version 6 before its last one. Default values are encoded as zeros.
         let empty = codec::encode_body(&Access::default());
         let missing = match version {
             4 => &empty[..],
             5 => &empty[3..],
+            6 => &empty[empty.len() - 1..],
             _ => return None,
         };
         Some(codec::decode_body(&[body, missing].concat()))
@@ -317,10 +318,10 @@ mod tests {
         let bytes = codec::encode(&cluster);
         assert_eq!(codec::decode::<Cluster>(&bytes).unwrap(), cluster);
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        let pinned = "0600030000010707000103613a310101720101010107020101090101010101010001010103010301010102020107030104050101010101010100000000000000000000";
+        let pinned = "0700030000010707000103613a31010172010101010702010109010101010101000101010301030101010202010703010405010101010101010000000000000000000000";
         assert_eq!(hex, pinned);
-        // Version 4 has no list of keys, and version 5 only the first three fields of it.
-        for (version, missing) in [(4, 7), (5, 4)] {
+        // Older versions lack fields at the end.
+        for (version, missing) in [(4, 8), (5, 5), (6, 1)] {
             let older = [&[version, 0], &bytes[2..bytes.len() - missing]].concat();
             assert_eq!(codec::decode::<Cluster>(&older).unwrap(), cluster);
         }

@@ -128,7 +128,10 @@ fn operators_cases() -> Vec<Case> {
             id: NodeId(202),
             address: "mem://nobody".to_owned(),
         }),
-        Case::of::<RemoveManager>(RemoveManagerRequest { id: NodeId(201) }),
+        Case::of::<RemoveManager>(RemoveManagerRequest {
+            id: NodeId(201),
+            force: false,
+        }),
     ]
 }
 

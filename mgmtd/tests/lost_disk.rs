@@ -112,7 +112,7 @@ async fn a_manager_that_lost_its_log_has_no_vote_until_it_is_added_again() {
         refused.message.contains("admin manager remove"),
         "{refused}"
     );
-    let remove = RemoveManagerRequest { id };
+    let remove = RemoveManagerRequest { id, force: false };
     group.caller.ask::<RemoveManager>(&remove).await.unwrap();
     group.caller.ask::<AddManager>(&add).await.unwrap();
     group.wait_ready(1).await;
@@ -133,6 +133,7 @@ async fn no_manager_is_removed_while_the_group_needs_it_for_one_that_lost_its_lo
     group.start_manager(1).await;
     group.wait_reason(1, "Is its disk mounted?").await;
     let remove = |index| RemoveManagerRequest {
+        force: false,
         id: manager_id(index),
     };
     let refused = group.caller.ask::<RemoveManager>(&remove(2)).await;

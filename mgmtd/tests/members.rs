@@ -28,8 +28,9 @@ async fn remove(group: &Group, index: u32) -> Result<(), Status> {
     let id = manager_id(index);
     group
         .caller
-        .ask::<RemoveManager>(&RemoveManagerRequest { id })
+        .ask::<RemoveManager>(&RemoveManagerRequest { id, force: false })
         .await
+        .map(drop)
 }
 
 async fn managers(group: &Group, index: u32) -> ManagersReply {

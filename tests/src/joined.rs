@@ -1,4 +1,4 @@
-//! A second storage node that joins a cluster with an invitation.
+//! A second storage node that joins a cluster with an invitation, and other servers that `penstock dev` does not start.
 
 use std::{
     path::Path,
@@ -32,6 +32,16 @@ impl Node {
             .arg(dir);
         command.envs(variables.iter().cloned());
         let child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+        Self(child.expect("the program starts"))
+    }
+
+    /// Starts a server of the cluster that was killed. Unlike `Cluster::start`, this needs no working manager.
+    pub fn alone(cluster: &Cluster, name: &str) -> Self {
+        let config = cluster.dir().join(name).join("config.toml");
+        let role = name.split('-').next().unwrap_or(name);
+        let mut command = Command::new(binary::path());
+        command.args([role, "--config"]).arg(config);
+        let child = command.stderr(Stdio::null()).spawn();
         Self(child.expect("the program starts"))
     }
 

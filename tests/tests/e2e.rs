@@ -1,6 +1,7 @@
 //! Tests with real clusters of real processes. Each test states something on which users can rely.
 
 mod access;
+mod attacker;
 mod attributes;
 mod backups;
 mod bench;
@@ -35,7 +36,7 @@ mod servers;
 mod shared_files;
 mod slow_requests;
 mod special_files;
-mod stolen_keys;
+mod stolen_mounts;
 mod stolen_servers;
 mod strangers;
 mod surviving_mount;

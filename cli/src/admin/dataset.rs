@@ -128,7 +128,11 @@ pub(super) async fn run(
     verb: &DatasetVerb,
     json: bool,
 ) -> anyhow::Result<()> {
-    let (client, end) = cluster::connect(env, &cluster::file(args)?).await?;
+    let file = cluster::file(args)?;
+    let (client, end) = match verb {
+        DatasetVerb::List => cluster::connect_viewer(env, &file).await?,
+        _ => cluster::connect(env, &file).await?,
+    };
     let done = match verb {
         DatasetVerb::Add(args) => add(&client, args, json).await,
         DatasetVerb::List => list(&client, json).await,

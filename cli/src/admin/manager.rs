@@ -108,10 +108,18 @@ pub(super) async fn remove(
 ) -> anyhow::Result<()> {
     let request = RemoveManagerRequest {
         id: NodeId(args.id),
+        force: args.force,
     };
-    cluster
+    let reply = cluster
         .change::<RemoveManager>(&request, CHANGE_LIMIT)
         .await?;
+    if let Some(behind) = reply.unconfirmed.first().filter(|_| !args.force) {
+        anyhow::bail!(
+            "manager {} was removed, but manager {behind} has not confirmed it, and accepts its key until it reaches the leader. \
+             If that key was stolen, remove manager {behind} too, and empty its data directory",
+            args.id
+        );
+    }
     list(cluster, json).await
 }
 

@@ -211,7 +211,7 @@ pub(crate) struct ManagerAddArgs {
 #[derive(Debug, Clone, ClapArgs)]
 #[command(after_help = "\
 The group continues with the remaining managers. Removing the leader causes a pause of one or two
-seconds. The command is refused if fewer than a majority of the remaining managers are alive. Stop
+seconds. The command is refused while another manager is away; with --force, a majority is enough. Stop
 the removed process afterwards: it does not answer clients any more, and its /healthz reports this.
 Remove its address from `mgmtd` in the configuration and cluster files.
 
@@ -220,4 +220,8 @@ Example:
 pub(crate) struct ManagerRemoveArgs {
     /// The node id of the manager; see `penstock admin manager list`.
     pub(crate) id: u32,
+    /// Remove it although another manager is away. An attacker with the key of the removed manager can take over the cluster
+    /// through that one, until it has reached the leader or was removed too.
+    #[arg(long)]
+    pub(crate) force: bool,
 }

@@ -18,6 +18,8 @@ use types::{
 const SECRETS_MAX: usize = 3;
 /// A new secret is used for new capabilities after this time. By then the other servers have got it with their heartbeats.
 const SPREAD_PERIOD: Duration = Duration::from_secs(2);
+/// A secret ends those of earlier generations after this time. By then all metadata servers use it for new capabilities.
+const ENDING_PERIOD: Duration = Duration::from_secs(4);
 
 /// The secrets that a server knows, the newest one first, each with the time at which it arrived.
 #[derive(Debug, Default)]
@@ -26,11 +28,13 @@ pub(crate) struct Secrets(RwLock<VecDeque<(Secret, Instant)>>);
 impl Secrets {
     /// Takes the secret of a reply to a heartbeat.
     pub(crate) fn learn(&self, secret: Secret, now: Instant) {
-        if self.0.read().iter().any(|(known, _)| *known == secret) {
-            return;
-        }
         let mut secrets = self.0.write();
-        secrets.push_front((secret, now));
+        if secrets.iter().all(|(known, _)| *known != secret) {
+            secrets.push_front((secret, now));
+        }
+        let spread = secrets.iter().filter(|(_, at)| *at + ENDING_PERIOD <= now);
+        let oldest = spread.map(|(secret, _)| secret.generation).max();
+        secrets.retain(|(secret, _)| Some(secret.generation) >= oldest);
         secrets.truncate(SECRETS_MAX);
     }
 }
@@ -109,6 +113,7 @@ impl Limited {
 #[cfg(test)]
 mod tests {
     use common::env::Env;
+    use types::version::RoutingVersion;
 
     use super::*;
 
@@ -122,6 +127,7 @@ mod tests {
         Secret {
             id: [number; 4],
             key: [number; 32],
+            generation: RoutingVersion(1),
         }
     }
 
@@ -171,5 +177,26 @@ mod tests {
             secrets.learn(secret(number), later);
             assert_eq!(are_valid(), expected);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_secret_of_a_later_generation_ends_the_others_for_good() {
+        let (secrets, now) = (Arc::<Secrets>::default(), Env::seeded(1).now());
+        let client = Limited::new("a", &Grant::default(), secrets.clone());
+        secrets.learn(secret(1), now);
+        let old = client.issue(FILE, READ, now).unwrap();
+        let is_valid = || client.check(Some(&old), FILE, Right::Read).is_ok();
+        let later = Secret {
+            generation: RoutingVersion(2),
+            ..secret(2)
+        };
+        secrets.learn(later.clone(), now);
+        secrets.learn(later.clone(), now + SPREAD_PERIOD);
+        assert!(is_valid());
+        secrets.learn(later, now + ENDING_PERIOD);
+        assert!(!is_valid());
+        // A reply of an earlier leader arrives late.
+        secrets.learn(secret(1), now + ENDING_PERIOD);
+        assert!(!is_valid());
     }
 }

@@ -13,7 +13,7 @@ pub struct NetConfig {
     pub body_bytes_max: u32,
     /// The most payload of one request or push: the largest chunk (64 MiB), twice.
     pub payload_bytes_max: u32,
-    /// The memory of a server for the payload of requests under way.
+    /// The memory of a server for the payload of requests under way. Each key can use as much again for small requests.
     pub server_payload_bytes_max: u32,
     /// The memory of a server for the payload of replies until their callers have read it.
     pub server_reply_bytes_max: u32,

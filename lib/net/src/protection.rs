@@ -152,10 +152,11 @@ impl SecretKey {
 ///
 /// # Errors
 /// `Random`
-pub fn new_secret() -> Result<Secret, KeyError> {
+pub fn new_secret(generation: RoutingVersion) -> Result<Secret, KeyError> {
     Ok(Secret {
         id: random()?,
         key: random()?,
+        generation,
     })
 }
 

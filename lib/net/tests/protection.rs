@@ -168,11 +168,11 @@ async fn a_key_that_is_not_listed_is_refused_and_told_so() {
     // A process without a key is told why it is refused.
     let open = endpoint(&fixture.env, None);
     let refused = ask::<ForAll>(&fixture, &open, &address).await.unwrap_err();
-    assert_eq!(refused.code, StatusCode::Unsupported);
+    assert_eq!(refused.code, StatusCode::NotListed);
     let refused = ask::<ForAll>(&fixture, &open, without_key(&address))
         .await
         .unwrap_err();
-    assert_eq!(refused.code, StatusCode::Unsupported);
+    assert_eq!(refused.code, StatusCode::NotListed);
     assert!(
         refused.message.contains("the client has no key"),
         "{refused}"
@@ -289,4 +289,50 @@ async fn random_bytes_get_an_alert_and_nothing_else() {
     }
     fixture.shutdown.trigger();
     fixture.server.join().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_small_requests_of_one_key_have_a_limit_that_outlasts_its_connections() {
+    let (env, shutdown) = (Env::real(), Shutdown::new());
+    let protection = server_key(Afterwards::Plain);
+    protection.set_policy(Some(Policy::default()));
+    let (greedy, mut list) = principal("mallory", Role::Admin);
+    let (modest, other) = principal("ada", Role::Admin);
+    list.extend(other);
+    protection.set_principals(list, Grants::new());
+    let (arrivals, mut arrived) = tokio::sync::mpsc::unbounded_channel();
+    let router = Router::new().on::<ForAll, _, _>(|(), _| std::future::ready(Ok(None)));
+    let router = router.on::<ForAdmins, _, _>(move |(), _| {
+        arrivals.send(()).expect("the test runs");
+        std::future::pending()
+    });
+    // Enough for 15 requests.
+    let config = NetConfig {
+        server_payload_bytes_max: 64 << 10,
+        ..NetConfig::default()
+    };
+    let transports = Transports::tcp().protected(Some(protection.clone()));
+    let serving = Endpoint::new(&env, transports, BufPool::new(0), config);
+    let served = serving.serve("127.0.0.1:0", Arc::new(router), shutdown.signal());
+    let server = served.await.expect("the port is free");
+    let address = server.address();
+    let fixture = Fixture {
+        env,
+        protection,
+        server,
+        shutdown,
+    };
+    for _ in 0..15 {
+        let connection = endpoint(&fixture.env, Some(greedy.clone()));
+        tokio::select! {
+            answer = ask::<ForAdmins>(&fixture, &connection, &address) => panic!("{answer:?}"),
+            _ = arrived.recv() => {}
+        }
+    }
+    let [greedy, modest] = [greedy, modest].map(|key| endpoint(&fixture.env, Some(key)));
+    let refused = ask::<ForAll>(&fixture, &greedy, &address)
+        .await
+        .unwrap_err();
+    assert_eq!(refused.code, StatusCode::Overloaded);
+    assert_eq!(ask::<ForAll>(&fixture, &modest, &address).await, Ok(None));
 }

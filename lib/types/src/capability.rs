@@ -4,6 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::version::RoutingVersion;
+
 /// A way to use the chunks of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Right {
@@ -53,6 +55,8 @@ pub struct Secret {
     pub id: [u8; 4],
     /// The key of the hash.
     pub key: [u8; 32],
+    /// The version of the list in which rights were last taken away when it was made. It ends the secrets with a lower one.
+    pub generation: RoutingVersion,
 }
 
 impl fmt::Debug for Secret {

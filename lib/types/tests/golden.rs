@@ -688,7 +688,13 @@ fn manager_group_and_heartbeat_replies() {
         },
         "ca0107ac02",
     );
-    on_the_wire(&mgmtd::RemoveManagerRequest { id: NodeId(202) }, "ca01");
+    on_the_wire(
+        &mgmtd::RemoveManagerRequest {
+            id: NodeId(202),
+            force: true,
+        },
+        "ca0101",
+    );
 }
 
 #[test]

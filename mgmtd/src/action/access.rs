@@ -233,10 +233,7 @@ pub(crate) fn expel(cluster: &mut Cluster, name: &str) -> Result<(Change, Acted)
         return Err(refuse(StatusCode::Conflict, message));
     }
     let next = next(cluster);
-    (cluster.access.version, cluster.access.removed) = (next, next);
-    cluster.access.grants.remove(name);
-    cluster.access.renewing.remove(&key);
-    let removed = cluster.access.principals.remove(&key);
+    let removed = cluster.access.remove(key, next);
     // Clients must not ask it any more. A storage node stays in the map with its targets, but gets no lease.
     if let Some(Principal {
         role: Role::Meta | Role::Mover,

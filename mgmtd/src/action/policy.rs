@@ -60,14 +60,15 @@ fn role_of(kind: NodeKind) -> Option<Role> {
         .find(|role| role.node_kind() == Some(kind))
 }
 
-/// The entry that a server gets with this key. `None` if it has one, or if the cluster is not open.
+/// The entry that a server gets with this key. `None` if it has one, if the key was removed, or if the cluster is not open.
 pub(crate) fn entry_to_enroll(
     cluster: &Cluster,
     node: NodeId,
     key: PublicKey,
 ) -> Option<Principal> {
     let access = &cluster.access;
-    if access.policy.admission != Admission::Everyone || access.principals.contains_key(&key) {
+    let is_known = access.principals.contains_key(&key) || access.was_removed(key);
+    if access.policy.admission != Admission::Everyone || is_known {
         return None;
     }
     let role = role_of(cluster.routing.nodes.get(&node)?.kind)?;
@@ -174,6 +175,16 @@ fn decide(
 mod tests {
     use super::*;
 
+    fn server(kind: NodeKind, status: NodeStatus) -> Node {
+        Node {
+            id: NodeId(1),
+            kind,
+            addresses: vec!["a:1".to_owned()],
+            tags: Vec::new(),
+            status,
+        }
+    }
+
     #[test]
     fn of_the_servers_without_a_key_only_a_failed_storage_node_can_be_shut_out() {
         for kind in [
@@ -184,13 +195,7 @@ mod tests {
         ] {
             for status in [NodeStatus::Alive, NodeStatus::Failed] {
                 let mut cluster = Cluster::default();
-                let node = Node {
-                    id: NodeId(1),
-                    kind,
-                    addresses: vec!["a:1".to_owned()],
-                    tags: Vec::new(),
-                    status,
-                };
+                let node = server(kind, status);
                 cluster.routing_mut().nodes.insert(node.id, node);
                 start_list(&mut cluster, PublicKey([1; 32])).unwrap();
                 set_admission(&mut cluster, Admission::Listed, false).unwrap_err();
@@ -201,5 +206,17 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn a_removed_key_does_not_return_when_the_cluster_is_open() {
+        let (mut cluster, key) = (Cluster::default(), PublicKey([2; 32]));
+        let node = server(NodeKind::Storage, NodeStatus::Alive);
+        cluster.routing_mut().nodes.insert(node.id, node);
+        start_list(&mut cluster, PublicKey([1; 32])).unwrap();
+        assert!(enroll(&mut cluster, NodeId(1), key));
+        crate::action::access::expel(&mut cluster, "storage-1").unwrap();
+        assert!(!enroll(&mut cluster, NodeId(1), key));
+        assert!(enroll(&mut cluster, NodeId(1), PublicKey([3; 32])));
     }
 }

@@ -31,6 +31,8 @@ use crate::{
 const INVITATION_PERIOD: Duration = Duration::from_secs(3600);
 /// How long a secret for capabilities is the newest one.
 const SECRET_PERIOD: Duration = Duration::from_secs(600);
+/// The same after rights were taken away. Each server must get each secret, also while an operator removes many keys.
+const WITHDRAWN_SECRET_PERIOD: Duration = Duration::from_secs(5);
 /// How long the servers have to confirm that they do not accept a removed key any more. It is longer than a lease: a
 /// storage node that has not confirmed by then does not serve.
 const CONFIRM_PERIOD: Duration = Duration::from_secs(5);
@@ -199,15 +201,23 @@ impl Manager {
         self.withdraw(action, asked, deadline).await
     }
 
-    /// The secret for capabilities. It is new in each term, and after each `SECRET_PERIOD` (protocol AU13).
+    /// The secret for capabilities. It is new in each term, after each `SECRET_PERIOD`, and after rights were taken away (protocol AU13).
     pub(crate) fn secret(&self) -> Result<Secret, Status> {
-        self.lead(|memory, _, now| match &memory.secret {
-            Some((secret, made)) if now < *made + SECRET_PERIOD => Ok(secret.clone()),
-            _ => {
-                let failed = |error: KeyError| Status::new(StatusCode::Internal, error.to_string());
-                let secret = new_secret().map_err(failed)?;
-                memory.secret = Some((secret.clone(), now));
-                Ok(secret)
+        self.lead(|memory, cluster, now| {
+            let generation = cluster.access.removed;
+            let period = |secret: &Secret| match secret.generation == generation {
+                true => SECRET_PERIOD,
+                false => WITHDRAWN_SECRET_PERIOD,
+            };
+            match &memory.secret {
+                Some((secret, made)) if now < *made + period(secret) => Ok(secret.clone()),
+                _ => {
+                    let failed =
+                        |error: KeyError| Status::new(StatusCode::Internal, error.to_string());
+                    let secret = new_secret(generation).map_err(failed)?;
+                    memory.secret = Some((secret.clone(), now));
+                    Ok(secret)
+                }
             }
         })?
     }
@@ -258,6 +268,13 @@ pub(super) fn serving(cluster: &Cluster) -> Vec<NodeId> {
     let nodes = cluster.routing.nodes.values();
     let serving = nodes.filter(|node| node.kind != NodeKind::Mgmtd);
     serving.map(|node| node.id).collect()
+}
+
+/// The managers in the map.
+pub(super) fn managers(cluster: &Cluster) -> Vec<NodeId> {
+    let nodes = cluster.routing.nodes.values();
+    let managers = nodes.filter(|node| node.kind == NodeKind::Mgmtd);
+    managers.map(|node| node.id).collect()
 }
 
 /// Whether a server may still accept a key that was removed in this version. A storage node that has failed does not,

@@ -14,11 +14,14 @@ use types::{
     access::{Role, at_with_key_of},
     id::NodeId,
     node::NodeKind,
-    rpc::mgmtd::{AddManagerRequest, EnlistManagerRequest, ManagersReply, RemoveManagerRequest},
+    rpc::{
+        access::RemovePrincipalReply,
+        mgmtd::{AddManagerRequest, EnlistManagerRequest, ManagersReply, RemoveManagerRequest},
+    },
     status::{Status, StatusCode},
 };
 
-use super::{Manager, REPLY_TIME, STRING_BYTES_MAX};
+use super::{Manager, REPLY_TIME, STRING_BYTES_MAX, access::managers};
 use crate::{
     bootstrap::Obstacle,
     cluster::{Cluster, id_conflict},
@@ -124,17 +127,22 @@ impl Manager {
         self.member.add_voter(id, deadline).await
     }
 
-    /// Removes a manager. Returns once the group continues without it.
+    /// Removes a manager. Returns once the group continues without it, and the other managers have confirmed that they do not
+    /// accept its key any more.
     pub(crate) async fn remove_manager(
         &self,
         request: RemoveManagerRequest,
         _asked: Asked,
         deadline: Instant,
-    ) -> Result<(), Status> {
+    ) -> Result<RemovePrincipalReply, Status> {
         let (id, members) = (request.id, self.member.members());
+        let has_keys = !self.cluster().access.principals.is_empty();
         self.lead(|_, cluster, _| check_known(&members, cluster, id))??;
         if members.voters.contains_key(&id) {
-            self.check_rest(&members, id, deadline - REPLY_TIME).await?;
+            let away = self.check_rest(&members, id, deadline - REPLY_TIME).await?;
+            if let Some(away) = away.first().filter(|_| has_keys && !request.force) {
+                return Err(would_miss_removal(*away, id));
+            }
         }
         tracing::info!(manager = %id, "removing a manager");
         // Also finishes a change that was interrupted.
@@ -149,7 +157,9 @@ impl Manager {
         }
         // A leader that has removed itself cannot do this. The caller asks the next leader, which does it.
         self.propose(Command::ForgetManager(id), deadline).await?;
-        Ok(())
+        let version = self.cluster().access.removed;
+        let unconfirmed = self.until_confirmed(version, managers, deadline).await?;
+        Ok(RemovePrincipalReply { unconfirmed })
     }
 
     /// Handles the leader's answer to the heartbeat of this member.
@@ -262,13 +272,13 @@ impl Manager {
     }
 
     /// Checks that the remaining members would have a majority. They are asked, because the map shows a dead member as
-    /// alive for some seconds.
+    /// alive for some seconds. Returns those that do not answer.
     async fn check_rest(
         &self,
         members: &Members,
         removed: NodeId,
         deadline: Instant,
-    ) -> Result<(), Status> {
+    ) -> Result<Vec<NodeId>, Status> {
         let until = deadline.min(self.env.now() + ALIVE_TIME);
         let rest = members.voters.iter().filter(|(id, _)| **id != removed);
         let own = self.membership.cluster();
@@ -282,17 +292,18 @@ impl Manager {
             let address = self.address_of(*id).unwrap_or_else(|| logged.clone());
             let peer = Peer { id: *id, address };
             let (env, peers) = (self.env.clone(), self.peers.clone());
-            let asking = async move {
-                let theirs = reach(&env, &*peers, &peer, until).await;
+            let asking = async move { reach(&env, &*peers, &peer, until).await.ok() };
+            asked.push((*id, self.env.spawn("manager-alive", asking)));
+        }
+        let mut away = Vec::new();
+        for (id, answer) in asked {
+            match answer.join().await.flatten() {
                 // A member that has lost its log answers, but has no vote.
-                theirs.is_ok_and(|theirs| theirs.cluster == own)
-            };
-            asked.push(self.env.spawn("manager-alive", asking));
+                Some(theirs) => alive += usize::from(theirs.cluster == own),
+                None => away.push(id),
+            }
         }
-        for answer in asked {
-            alive += usize::from(answer.join().await == Some(true));
-        }
-        check_majority(count, alive)
+        check_majority(count, alive).map(|()| away)
     }
 
     /// Checks that a process may register as a manager.
@@ -356,6 +367,14 @@ fn not_copied(request: &AddManagerRequest, status: Status) -> Status {
         "manager {} at {} has not copied the log yet and has no vote. Run the command again, or `penstock admin manager \
          remove {}`",
         request.id, request.address, request.id
+    );
+    Status::new(StatusCode::Conflict, message)
+}
+
+fn would_miss_removal(away: NodeId, removed: NodeId) -> Status {
+    let message = format!(
+        "manager {away} does not answer, and would still accept the key of manager {removed} when it returns. Start it first. \
+         If you are going to remove it too, or if that key is in safe hands, add --force"
     );
     Status::new(StatusCode::Conflict, message)
 }

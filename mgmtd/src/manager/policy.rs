@@ -7,7 +7,6 @@ use common::env::Instant;
 use types::{
     access::{Admission, Encryption, PublicKey, at_with_key_of, has_key, split_address},
     id::NodeId,
-    node::NodeKind,
     rpc::{
         access::{Keyless, SetAdmissionRequest},
         mgmtd::Heartbeat,
@@ -15,7 +14,11 @@ use types::{
     status::{Status, StatusCode},
 };
 
-use super::{Manager, access::serving, operate};
+use super::{
+    Manager,
+    access::{managers, serving},
+    operate,
+};
 use crate::{
     action::{entry_to_enroll, keyless_servers, refusal},
     cluster::Cluster,
@@ -25,12 +28,6 @@ use crate::{
 /// All servers, also the managers.
 fn all_servers(cluster: &Cluster) -> Vec<NodeId> {
     cluster.routing.nodes.keys().copied().collect()
-}
-
-fn managers(cluster: &Cluster) -> Vec<NodeId> {
-    let nodes = cluster.routing.nodes.values();
-    let managers = nodes.filter(|node| node.kind == NodeKind::Mgmtd);
-    managers.map(|node| node.id).collect()
 }
 
 impl Manager {

@@ -141,9 +141,7 @@ struct Keys<'a> {
 
 impl Keys<'_> {
     fn of_server(&self, name: &str) -> SecretKey {
-        let text = fs::read_to_string(self.cluster.dir().join(name).join("key"));
-        let text = text.expect("each server has a key");
-        text.trim().parse().expect("a key")
+        super::attacker::key_of(self.cluster, name)
     }
 
     /// `None` for a mover, because this cluster has none.
@@ -323,4 +321,11 @@ fn a_storage_node_joins_with_one_command_and_leaves_with_another() {
         .expect_ok("access remove");
     nodes("storage 1/2 alive");
     end(&mut node);
+}
+
+#[test]
+fn a_viewer_lists_the_data_sets() {
+    let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);
+    let file = create(&cluster, "ada", "viewer");
+    run::penstock(["admin", "dataset", "list", "--cluster", &file]).expect_ok("dataset list");
 }

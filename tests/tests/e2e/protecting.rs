@@ -1,16 +1,11 @@
 //! An open cluster becomes protected, and open again, while it is used (protocol AU19).
 
-use std::{
-    env, fs,
-    net::TcpStream,
-    path::PathBuf,
-    process::{Command, Stdio},
-    time::Duration,
-};
+use std::{env, fs, net::TcpStream, path::PathBuf, time::Duration};
 
 use common::{buf::BufPool, env::Env};
 use net::{Endpoint, NetConfig, Transports};
-use tests::{binary, cluster::Cluster, joined, prober::Prober, run, wait};
+use tests::{cluster::Cluster, joined, prober::Prober, run, wait};
+use types::status::Status;
 
 use super::servers;
 
@@ -69,23 +64,29 @@ impl Drop for Mount {
     }
 }
 
-/// Checks for each server whether a process without a key can connect to it.
-fn expect_strangers(cluster: &Cluster, are_accepted: bool) {
+/// Connects to a server without a key.
+fn connect_stranger(address: &str) -> Result<(), Status> {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let env = Env::real();
+    let stranger = Endpoint::new(
+        &env,
+        Transports::tcp(),
+        BufPool::new(0),
+        NetConfig::default(),
+    );
+    runtime
+        .block_on(stranger.transport_to(address, env.now() + LIMIT))
+        .map(drop)
+}
+
+/// Checks for each server whether a process without a key can connect to it.
+fn expect_strangers(cluster: &Cluster, are_accepted: bool) {
     for service in cluster
         .services()
         .iter()
         .filter(|service| service.kind != "mount")
     {
-        let stranger = Endpoint::new(
-            &env,
-            Transports::tcp(),
-            BufPool::new(0),
-            NetConfig::default(),
-        );
-        let connected =
-            runtime.block_on(stranger.transport_to(&service.address, env.now() + LIMIT));
+        let connected = connect_stranger(&service.address);
         assert_eq!(
             connected.is_ok(),
             are_accepted,
@@ -197,19 +198,7 @@ fn servers_that_have_keys_and_reach_no_manager_accept_no_stranger() {
     required.expect_error(1, &["have not confirmed"]);
     let services = cluster.services();
     cluster.kill_all();
-    let mut children = absent.map(|name| {
-        let config = cluster.dir().join(name).join("config.toml");
-        let mut command = Command::new(binary::path());
-        command
-            .args([name.trim_end_matches(['-', '1', '2', '3']), "--config"])
-            .arg(config);
-        command
-            .stderr(Stdio::null())
-            .spawn()
-            .expect("the program starts")
-    });
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let env = Env::real();
+    let children = absent.map(|name| joined::Node::alone(&cluster, name));
     let mut accepted = Vec::new();
     for service in services
         .iter()
@@ -219,22 +208,12 @@ fn servers_that_have_keys_and_reach_no_manager_accept_no_stranger() {
             TcpStream::connect(&service.address).map_err(|error| error.to_string())
         });
         for _ in 0..5 {
-            let stranger = Endpoint::new(
-                &env,
-                Transports::tcp(),
-                BufPool::new(0),
-                NetConfig::default(),
-            );
-            let connected =
-                runtime.block_on(stranger.transport_to(&service.address, env.now() + LIMIT));
+            let connected = connect_stranger(&service.address);
             accepted.extend(connected.map(|_| service.name.clone()));
             wait::pause(Duration::from_millis(200));
         }
     }
-    for child in &mut children {
-        child.kill().expect("it is our own process");
-        child.wait().expect("it is our own process");
-    }
+    drop(children);
     assert!(accepted.is_empty(), "{accepted:?}");
     cluster.dev_up(&[]).expect_ok("dev up");
     expect_strangers(&cluster, false);

@@ -1,27 +1,34 @@
-//! What the stolen key of a server, or an invitation, can do to the managers (protocol AU22).
+//! What the stolen key of a server, or an invitation, can do to other servers (protocol AU4, AU15, AU22).
 
-use std::{fs, time::Duration};
+use std::time::Duration;
 
-use common::{buf::BufPool, env::Env};
-use discovery::ClusterConfig;
-use net::{Endpoint, NetConfig, Transports, protection::SecretKey};
+use net::{Endpoint, Transports, protection::SecretKey};
 use tests::{cluster::Cluster, joined, run, wait};
 use tokio::runtime::Runtime;
 use types::{
-    id::{BootId, ClientId, DiskIndex, NodeId, RequestId},
+    chain::Chain,
+    checksum::Checksum,
+    chunk::{ChunkId, Update},
+    id::{BootId, ClientId, DiskIndex, InodeId, NodeId, RequestId},
     node::NodeKind,
     routing::RoutingInfo,
     rpc::{
         Caller, Rpc,
         mgmtd::{
-            DiskReport, GetSpace, Heartbeat, ResyncReport, SendHeartbeat, TakeVersion,
-            TargetReport, WatchRouting, WatchRoutingRequest,
+            DiskReport, GetManagers, GetSpace, Heartbeat, Join, ResyncReport, SendHeartbeat,
+            TakeVersion, TargetReport, WatchRouting, WatchRoutingRequest,
         },
+        storage,
     },
     status::{Status, StatusCode},
     target::LocalState,
     user::Identity,
-    version::{ChainVersion, HeartbeatNumber, RoutingVersion},
+    version::{ChainVersion, ChunkVersion, HeartbeatNumber, RoutingVersion},
+};
+
+use super::{
+    attacker::{Attacker, endpoint, key_of},
+    servers,
 };
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -34,16 +41,13 @@ struct Thief {
 }
 
 impl Thief {
-    fn new(cluster: &Cluster, key: &str) -> Self {
-        let config = ClusterConfig::load(&cluster.dir().join("cluster.toml"));
-        let mut config = config.expect("the file is complete");
-        config.key = Some(key.trim().parse::<SecretKey>().expect("a key")).into();
-        let transports = Transports::tcp().protected(config.protection().expect("a key"));
-        let buffers = BufPool::new(0);
+    fn new(cluster: &Cluster, key: SecretKey) -> Self {
+        let (endpoint, manager) = endpoint(cluster, key, Transports::tcp());
+        let runtime = Runtime::new().expect("a runtime");
         Self {
-            runtime: Runtime::new().expect("a runtime"),
-            endpoint: Endpoint::new(&Env::real(), transports, buffers, NetConfig::default()),
-            manager: config.mgmtd.remove(0),
+            runtime,
+            endpoint,
+            manager,
         }
     }
 
@@ -51,8 +55,7 @@ impl Thief {
     fn replace(cluster: &Cluster, name: &str, kind: NodeKind) -> (Self, Heartbeat) {
         let node = NodeId(cluster.service(name).node.expect("it is a server"));
         cluster.kill(name);
-        let key = fs::read_to_string(cluster.dir().join(name).join("key"));
-        let thief = Self::new(cluster, &key.expect("each server has a key"));
+        let thief = Self::new(cluster, key_of(cluster, name));
         let map = thief.map();
         let heartbeat = Heartbeat {
             node,
@@ -103,6 +106,11 @@ impl Thief {
         let answer = self.ask::<SendHeartbeat>(heartbeat);
         answer.map(drop).map_err(|status| status.code)
     }
+}
+
+fn invitation(token: &str) -> SecretKey {
+    let key = token.split('@').next().and_then(|key| key.parse().ok());
+    key.expect("a token begins with a key")
 }
 
 fn disk(index: u8, used_bytes: u64, failure: Option<String>) -> DiskReport {
@@ -210,7 +218,7 @@ fn a_server_cannot_fill_the_log() {
 fn the_connection_of_a_removed_invitation_ends() {
     let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);
     let token = joined::invite(&cluster, "new", &[]);
-    let thief = Thief::new(&cluster, token.split('@').next().expect("a key"));
+    let thief = Thief::new(&cluster, invitation(&token));
     let is_connected =
         || thief.ask_for_map().expect_err("it can only join").code == StatusCode::Unauthorized;
     wait::until("the connection to begin", LIMIT, || {
@@ -221,4 +229,196 @@ fn the_connection_of_a_removed_invitation_ends() {
     wait::until("the connection to end", LIMIT, || {
         (!is_connected()).then_some(()).ok_or_else(String::new)
     });
+}
+
+#[test]
+fn a_stolen_storage_node_reaches_only_its_own_chains() {
+    let cluster = Cluster::up(&["--storage", "3", "--replicas", "2"]);
+    let attacker = Attacker::new(&cluster, key_of(&cluster, "storage-1"), Transports::tcp());
+    let stolen = cluster.service("storage-1").node;
+    let is_stolen = |target| attacker.map.node_of(target).map(|node| node.id.0) == stolen;
+    let (chunk, mut foreign) = (
+        ChunkId {
+            inode: InodeId(99),
+            index: 0,
+        },
+        0,
+    );
+    let refusal = Some(StatusCode::WrongRole);
+    for whole in attacker.map.chains.values() {
+        let (chain, chain_version) = (whole.id, whole.version);
+        let (from, target) = (whole.targets[0].id, whole.targets[1].id);
+        let head = attacker.address(from);
+        let is_member = is_stolen(from) || is_stolen(target);
+        foreign += usize::from(!is_member);
+        let read = attacker.read_at((whole, from), chunk.inode, None).err();
+        assert_eq!(read == refusal, !is_member, "{read:?}");
+        let versions = storage::ConfirmVersionsRequest {
+            chain,
+            chain_version,
+            versions: Vec::new(),
+        };
+        let confirmed = attacker.ask::<storage::ConfirmVersions>(head, &versions);
+        assert_eq!(confirmed.is_ok(), is_member);
+        if is_stolen(from) {
+            continue;
+        }
+        pose_as_predecessor(&attacker, whole, chunk);
+    }
+    assert!(foreign > 0);
+}
+
+/// Sends the requests of the head to the second target of a chain.
+fn pose_as_predecessor(attacker: &Attacker, whole: &Chain, chunk: ChunkId) {
+    let (chain, chain_version) = (whole.id, whole.version);
+    let (from, target) = (whole.targets[0].id, whole.targets[1].id);
+    let tail = attacker.address(target);
+    let forward = storage::ForwardRequest {
+        chain,
+        chain_version,
+        from,
+        chunk,
+        chunk_size: 1 << 20,
+        update_version: ChunkVersion(1),
+        change: Some(storage::Change::Update(Update::Extend { length: 1 })),
+        payload: None,
+        checksum: Checksum::default(),
+        tag: None,
+    };
+    let list = storage::ListChunksRequest {
+        chain,
+        chain_version,
+        target,
+        from: chunk,
+        limit: 1,
+    };
+    let adopt = storage::AdoptChannelsRequest {
+        chain,
+        chain_version,
+        target,
+        channels: Vec::new(),
+    };
+    let finish = storage::FinishSyncRequest {
+        chain,
+        chain_version,
+        target,
+    };
+    for refused in [
+        attacker.ask::<storage::ForwardUpdate>(tail, &forward).err(),
+        attacker.ask::<storage::ListChunks>(tail, &list).err(),
+        attacker.ask::<storage::AdoptChannels>(tail, &adopt).err(),
+        attacker.ask::<storage::FinishSync>(tail, &finish).err(),
+    ] {
+        // Other checks refuse with the same code.
+        let is_for_sender = |status: &Status| status.message.contains("the sender has no target");
+        assert_eq!(
+            refused.filter(is_for_sender).map(|status| status.code),
+            Some(StatusCode::WrongRole)
+        );
+    }
+}
+
+/// It gets no new list, so it would accept the keys that are removed later.
+#[test]
+fn a_removed_metadata_server_that_still_runs_stops_serving() {
+    let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);
+    let attacker = Attacker::of_mount(&cluster, "key", &[], Transports::tcp());
+    let mut nodes = attacker.map.nodes.values();
+    let server = nodes
+        .find(|node| node.kind == NodeKind::Meta)
+        .expect("there is one");
+    let ask = || {
+        let connected = attacker
+            .endpoint
+            .transport_to(&server.addresses[0], wait::now() + LIMIT);
+        attacker.runtime.block_on(connected)
+    };
+    ask().expect("the server serves");
+    cluster
+        .command(&["admin", "access", "remove", "meta-1"])
+        .expect_ok("access remove");
+    wait::until("the server to refuse the key", LIMIT, || match ask() {
+        Err(status) if status.message.contains("it was removed") => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+}
+
+#[test]
+fn an_invitation_makes_one_entry_in_the_log() {
+    let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);
+    let thief = Thief::new(&cluster, invitation(&joined::invite(&cluster, "new", &[])));
+    let [first, second] = [1, 2].map(|byte| types::access::PublicKey([byte; 32]));
+    wait::until("the invitation to work", LIMIT, || {
+        thief.ask::<Join>(&first).map_err(|status| status.message)
+    });
+    let log = || {
+        std::fs::metadata(cluster.dir().join("mgmtd-1/data/raft.log"))
+            .expect("it exists")
+            .len()
+    };
+    let before = log();
+    for _ in 0..100 {
+        thief
+            .ask::<Join>(&first)
+            .expect("a repeated request succeeds");
+    }
+    assert!(log() < before + 2000);
+    thief
+        .ask::<Join>(&second)
+        .expect_err("another key cannot use it");
+}
+
+#[test]
+fn a_version_of_the_list_that_does_not_exist_confirms_nothing() {
+    let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);
+    let (thief, mut heartbeat) = Thief::replace(&cluster, "meta-1", NodeKind::Meta);
+    heartbeat.principals = RoutingVersion(1 << 60);
+    assert_eq!(thief.report(&mut heartbeat), Ok(()));
+    joined::invite(&cluster, "new", &[]);
+    let removed = cluster.command(&["admin", "access", "remove", "new"]);
+    removed.expect_error(1, &["have not confirmed"]);
+}
+
+/// The configuration files of all managers still have its key.
+#[test]
+fn no_manager_accepts_the_key_of_a_removed_one() {
+    let cluster = Cluster::up(&["--storage", "1", "--replicas", "1", "--mgmtd", "5"]);
+    let leader = servers::leader(&cluster).expect("the cluster has a leader");
+    let mut others = cluster.services();
+    others.retain(|service| service.kind == "mgmtd" && service.node != Some(leader));
+    let (away, stolen) = (&others[0], &others[1]);
+    let id = stolen.node.expect("it is a server").to_string();
+    let remove = || cluster.command(&["admin", "manager", "remove", &id]);
+    cluster.kill(&away.name);
+    remove().expect_error(1, &["would still accept the key", "--force"]);
+    cluster.start(&away.name);
+    remove().expect_ok("manager remove");
+    // Without a leader, a manager accepts the managers of its configuration.
+    cluster.kill(&servers::name_of(&cluster, leader));
+    others
+        .iter()
+        .for_each(|service| cluster.kill(&service.name));
+    let _alone = joined::Node::alone(&cluster, &away.name);
+    let as_manager = |name| Thief {
+        manager: format!(
+            "{}#{}",
+            away.address,
+            key_of(&cluster, &away.name).public().expect("a key")
+        ),
+        ..Thief::new(&cluster, key_of(&cluster, name))
+    };
+    let (member, thief) = (as_manager(&others[2].name), as_manager(&stolen.name));
+    wait::until("the manager to listen", LIMIT, || {
+        member
+            .ask::<GetManagers>(&())
+            .map_err(|status| status.message)
+    });
+    // It looks for other managers twice a second.
+    for _ in 0..10 {
+        let refused = thief
+            .ask::<GetManagers>(&())
+            .expect_err("its key was removed");
+        assert_eq!(refused.code, StatusCode::NotListed);
+        wait::pause(Duration::from_millis(200));
+    }
 }

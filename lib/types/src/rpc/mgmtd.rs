@@ -64,7 +64,7 @@ methods! { Mgmtd:
     /// Adds a member to the manager group.
     AddManager = 16, "mgmtd.add_manager", AddManagerRequest => (), by ADMINS;
     /// Removes a member from the manager group.
-    RemoveManager = 17, "mgmtd.remove_manager", RemoveManagerRequest => (), by ADMINS;
+    RemoveManager = 17, "mgmtd.remove_manager", RemoveManagerRequest => RemovePrincipalReply, by ADMINS;
     /// Returns a new routing version, which no other caller gets. The map itself does not change.
     TakeVersion = 18, "mgmtd.take_version", () => RoutingVersion, by META;
     /// Tells a new manager without a log that the managers of a cluster have added it as a member.
@@ -349,4 +349,6 @@ pub struct AddManagerRequest {
 pub struct RemoveManagerRequest {
     /// Its node id.
     pub id: NodeId,
+    /// Remove it also if another manager is away, which will accept its key when it returns (protocol AU4).
+    pub force: bool,
 }

@@ -174,6 +174,8 @@ pub(super) struct FramedReply {
     pub(super) request_id: u64,
     /// The destinations that this server writes to directly. They belong to the client again with the reply.
     pub(super) in_memory: Option<Arc<Destinations>>,
+    /// The memory of a small request (`Peer::small`).
+    pub(super) small: Option<OwnedSemaphorePermit>,
     /// Given back when the reply is queued. A server that stops waits for all permits, and so loses no reply.
     pub(super) _outstanding: OwnedSemaphorePermit,
 }

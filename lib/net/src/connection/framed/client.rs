@@ -88,6 +88,7 @@ pub(crate) async fn connect(
     let failed = |reason: CloseReason| {
         let code = match &reason {
             CloseReason::Io(error) if is_refusal(error) => StatusCode::NotListed,
+            CloseReason::Refused { reason } if reason == greeting::NO_KEY => StatusCode::NotListed,
             CloseReason::Version { .. } | CloseReason::Refused { .. } => StatusCode::Unsupported,
             _ => StatusCode::Unreachable,
         };

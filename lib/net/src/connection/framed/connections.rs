@@ -9,7 +9,7 @@ use std::{
     collections::BTreeMap,
     net::IpAddr,
     sync::{
-        Arc,
+        Arc, Weak,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -70,6 +70,8 @@ pub(super) struct Peer {
     /// Its shares of the memory for payload that arrives and for replies.
     pub(super) payload: Arc<Share>,
     pub(super) replies: Arc<Share>,
+    /// The memory for the small requests of all connections with its key, if the key is on the list.
+    pub(super) small: Option<Arc<Semaphore>>,
 }
 
 impl Peer {
@@ -102,6 +104,8 @@ pub(super) struct Connections {
     /// Memory for replies until the clients have read them.
     pub(super) replies: MemoryBudget,
     pub(super) entries: Mutex<BTreeMap<u64, Entry>>,
+    /// See `Peer::small`. Requests can last longer than their connections.
+    small: Mutex<BTreeMap<PublicKey, Weak<Semaphore>>>,
     max: usize,
     next: AtomicU64,
     clock: AtomicU64,
@@ -136,11 +140,26 @@ impl Connections {
             payload: MemoryBudget::new(env, config.server_payload_bytes_max, PATIENCE),
             replies: MemoryBudget::new(env, config.server_reply_bytes_max, REPLY_PATIENCE),
             entries: Mutex::default(),
+            small: Mutex::default(),
             max: connections_max(context) as usize,
             next: AtomicU64::new(0),
             clock: AtomicU64::new(1),
             config: config.clone(),
         }
+    }
+
+    /// The memory for the small requests of a key.
+    pub(super) fn small_memory(&self, key: PublicKey) -> Arc<Semaphore> {
+        let mut all = self.small.lock();
+        if let Some(known) = all.get(&key).and_then(Weak::upgrade) {
+            return known;
+        }
+        all.retain(|_, memory| memory.strong_count() > 0);
+        let memory = Arc::new(Semaphore::new(
+            self.config.server_payload_bytes_max as usize,
+        ));
+        all.insert(key, Arc::downgrade(&memory));
+        memory
     }
 
     pub(super) fn next_id(&self) -> u64 {

@@ -37,6 +37,10 @@ use crate::{
     },
 };
 
+/// The Goodbye of a protected server to a client without a key.
+pub(super) const NO_KEY: &str =
+    "this cluster is protected, and the client has no key; use a cluster file that has one";
+
 /// A connection that is ready for requests.
 pub(super) struct Greeted<M> {
     pub(super) reader: FrameReader,

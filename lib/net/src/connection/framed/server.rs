@@ -4,7 +4,7 @@
 //! connections (`budget`), and the connections themselves (`connections`). The server reads no further requests from a
 //! connection at its limit. A request waits for payload memory at most `admission_ms_max`. Then the server skips its
 //! payload and answers Overloaded. Otherwise servers that forward to each other could wait for each other's memory
-//! until their deadlines. Small requests are limited only by their number.
+//! until their deadlines. Small requests do not wait. Each key has memory of its own for them, and gets Overloaded beyond it.
 //!
 //! Shutdown: 1. the port is closed; 2. every peer gets a Goodbye and nothing more is read from it; 3. requests under
 //! way are answered, for at most `drain_ms_max`; 4. connections close.
@@ -64,6 +64,8 @@ mod policy;
 
 /// Requests up to this size need no payload memory.
 const SMALL_REQUEST: u64 = 64 << 10;
+/// About what the task of a request takes in addition to its content.
+const REQUEST_OVERHEAD: u64 = 4 << 10;
 
 /// A frame must arrive within `stall_ms_max` and the time that its payload takes at this rate.
 const PAYLOAD_BYTES_PER_MS: u64 = 1 << 10;
@@ -313,6 +315,9 @@ impl FrameServer {
             id,
             link,
             cluster: hello.cluster,
+            small: identified
+                .as_ref()
+                .map(|client| self.connections.small_memory(client.key)),
             identified: identified.map(Arc::new),
             key,
             encryption,
@@ -412,9 +417,10 @@ impl FrameServer {
             config: self.context.config.clone(),
             request_id: header.request_id,
             in_memory: None,
+            small: None,
             _outstanding: outstanding.map_err(|_| CloseReason::Local)?,
         });
-        let reserved = self.admit(peer, &header).await;
+        let reserved = self.admit(&mut reply_to, &header).await;
         let admitted = self.context.env.now();
         let ms = self.context.config.stall_ms_max + header.payload_length / PAYLOAD_BYTES_PER_MS;
         let receiving = self.receive(&header, peer, reader, reserved.is_some());
@@ -563,13 +569,18 @@ impl FrameServer {
         }))
     }
 
-    /// Reserves memory for the content of a request; `None` when there was none for too long. Small requests need no
-    /// permit: their number is bounded, and they must not wait behind payload.
-    async fn admit(&self, peer: &Peer, header: &Header) -> Option<Option<Reserved>> {
+    /// Reserves memory for the content of a request; `None` when there was none for too long. Small requests must not
+    /// wait behind payload. They count against the memory of their key until they are answered.
+    async fn admit(&self, reply_to: &mut FramedReply, header: &Header) -> Option<Option<Reserved>> {
+        let peer = &reply_to.peer;
         let buffers = u64::from(header.source_count) * BUF_ALIGN as u64;
         let body_and_table = header.body_and_table_length() as u64;
         let bytes = body_and_table + header.payload_length.max(buffers);
         if bytes <= SMALL_REQUEST {
+            let bytes = u32::try_from(bytes + REQUEST_OVERHEAD).ok()?;
+            let small = peer.small.clone();
+            let permit = small.map(|small| small.try_acquire_many_owned(bytes));
+            reply_to.small = permit.transpose().ok()?;
             return Some(None);
         }
         let limit = Duration::from_millis(self.context.config.admission_ms_max);

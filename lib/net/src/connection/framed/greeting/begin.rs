@@ -5,7 +5,7 @@ use std::{net::SocketAddr, sync::Arc};
 use tokio::net::TcpStream;
 use types::access::{Admission, PublicKey};
 
-use super::{goodbye, no_hello, read_body};
+use super::{NO_KEY, goodbye, no_hello, read_body};
 use crate::{
     connection::framed::{CloseReason, Context, reader::FrameReader},
     frame::{Kind, MAGIC},
@@ -36,9 +36,7 @@ async fn refuse(context: &Context, stream: TcpStream) -> Result<CloseReason, Clo
     }
     // The kernel would drop the answer if it were sent before everything is read.
     read_body(&mut begun.reader, &header).await?;
-    let (header, body) = goodbye(
-        "this cluster is protected, and the client has no key; use a cluster file that has one",
-    );
+    let (header, body) = goodbye(NO_KEY);
     write_all(&*begun.socket, &[&header.encode(), &body[..]].concat()).await?;
     let what = "the client has no key";
     Ok(CloseReason::NoKey { what })

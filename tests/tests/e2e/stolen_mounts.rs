@@ -1,288 +1,30 @@
-//! What an attacker gets who has the key of a mount or of a storage node, and sends requests of its own (protocol AU8 to AU15, AU21).
+//! What an attacker gets who has the key of a mount (protocol AU8 to AU14, AU21).
 
 use std::{
     fs::{self, Permissions},
     os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown},
     path::Path,
-    sync::atomic::{AtomicU64, Ordering},
-    time::Duration,
 };
 
-use common::env::Env;
-use discovery::ClusterConfig;
-use net::{Bulk, EncodedRequest, Endpoint, NetConfig, Transports, protection::SecretKey};
+use net::{Bulk, Transports};
 use tests::{cluster::Cluster, run, wait};
-use tokio::runtime::Runtime;
 use types::{
-    capability::Capability,
-    chain::Chain,
     checksum::Checksum,
     chunk::{ChunkId, Update, UpdateTag},
     codec,
-    id::{ChannelId, ChannelSeq, ClientId, InodeId, LockOwner, RequestId, SessionId, TargetId},
+    id::{ChannelId, ChannelSeq, ClientId, InodeId, LockOwner, SessionId},
     lease::Fact,
     lock::{FileLock, LockMode},
-    node::NodeKind,
-    routing::RoutingInfo,
-    rpc::{BulkIndex, Caller, Rpc, meta, mgmtd, storage},
+    rpc::{BulkIndex, meta, mgmtd, storage},
     session::ClientSession,
     status::{Detail, Status, StatusCode},
     user::{Groups, Identity},
-    version::{ChunkVersion, RoutingVersion},
 };
 
-use super::grants::is_root;
-
-const LIMIT: Duration = Duration::from_secs(20);
-const CONTENT: &[u8] = b"content";
-
-/// A process with a stolen key.
-struct Attacker {
-    runtime: Runtime,
-    endpoint: Endpoint,
-    client: ClientId,
-    requests: AtomicU64,
-    manager: String,
-    map: RoutingInfo,
-}
-
-impl Attacker {
-    fn new(cluster: &Cluster, key: SecretKey, transports: Transports) -> Self {
-        let config = ClusterConfig {
-            key: Some(key).into(),
-            ..ClusterConfig::load(&cluster.dir().join("cluster.toml")).expect("it is complete")
-        };
-        let buffers = transports.buffers(0);
-        let transports = transports.protected(config.protection().expect("a key"));
-        let endpoint = Endpoint::new(&Env::real(), transports, buffers, NetConfig::default());
-        let mut attacker = Self {
-            runtime: Runtime::new().expect("a runtime"),
-            client: endpoint.new_client_id(),
-            endpoint,
-            requests: AtomicU64::new(1),
-            manager: config.mgmtd[0].clone(),
-            map: RoutingInfo::default(),
-        };
-        let request = mgmtd::WatchRoutingRequest {
-            known: RoutingVersion(0),
-            wait_ms: 0,
-            cluster: None,
-        };
-        let news = attacker.ask::<mgmtd::WatchRouting>(&attacker.manager, &request);
-        attacker.map = news
-            .expect("the key is listed")
-            .onto(&attacker.map)
-            .expect("a map");
-        attacker
-    }
-
-    /// Steals a new key that has this grant.
-    fn of_mount(cluster: &Cluster, name: &str, grant: &[&str], transports: Transports) -> Self {
-        let file = cluster.dir().join(name).with_extension("toml");
-        let path = file.display().to_string();
-        let command = [&["admin", "access", "create", name, &path], grant].concat();
-        cluster.command(&command).expect_ok("access create");
-        let key = ClusterConfig::load(&file).expect("it is complete").key.0;
-        Self::new(cluster, key.expect("a key"), transports)
-    }
-
-    /// Returns the result, and the bytes that the server has written to the destination.
-    fn call<M: Rpc>(
-        &self,
-        to: &str,
-        who: &Identity,
-        request: &M::Request,
-    ) -> (Result<M::Response, Status>, Vec<u8>) {
-        let bulk = || Bulk::destination(self.endpoint.buffers().allocate_zeroed(CONTENT.len()));
-        self.call_with::<M>(to, (who, &bulk), request)
-    }
-
-    fn call_with<M: Rpc>(
-        &self,
-        to: &str,
-        (who, bulk): (&Identity, &dyn Fn() -> Bulk),
-        request: &M::Request,
-    ) -> (Result<M::Response, Status>, Vec<u8>) {
-        let number = self.requests.fetch_add(1, Ordering::Relaxed);
-        let caller = Caller {
-            client: self.client,
-            request: RequestId::new(ChannelId(0), number),
-            identity: who.clone(),
-            grant: None,
-        };
-        wait::until("the server to know the key", LIMIT, || {
-            let bulk = bulk();
-            let request = EncodedRequest::of::<M>(request);
-            let called =
-                self.endpoint
-                    .call_encoded(to, &caller, &request, bulk, wait::now() + LIMIT);
-            let reply = self.runtime.block_on(called);
-            match reply.result {
-                Err(status) if status.code == StatusCode::NotListed => Err(status.message),
-                // Capabilities can follow a response.
-                result => Ok((
-                    result.and_then(|bytes| Ok(EncodedRequest::split_response::<M>(&bytes)?.0)),
-                    reply
-                        .destinations
-                        .iter()
-                        .flat_map(|buf| buf.to_vec())
-                        .collect(),
-                )),
-            }
-        })
-    }
-
-    fn ask<M: Rpc>(&self, to: &str, request: &M::Request) -> Result<M::Response, Status> {
-        self.call::<M>(to, &Identity::root(), request).0
-    }
-
-    fn meta<M: Rpc>(&self, who: &Identity, request: &M::Request) -> Result<M::Response, Status> {
-        let mut servers = self.map.nodes.values();
-        let server = servers
-            .find(|node| node.kind == NodeKind::Meta)
-            .expect("a server");
-        self.call::<M>(&server.addresses[0], who, request).0
-    }
-
-    fn capability(&self, inode: InodeId) -> Option<Capability> {
-        let request = meta::CapabilityRequest {
-            inode,
-            writes: true,
-        };
-        self.meta::<meta::GetCapability>(&Identity::of_client(), &request)
-            .ok()?
-    }
-
-    fn address(&self, target: TargetId) -> &str {
-        &self
-            .map
-            .node_of(target)
-            .expect("it is in the map")
-            .addresses[0]
-    }
-
-    fn read_at(
-        &self,
-        (chain, target): (&Chain, TargetId),
-        inode: InodeId,
-        capability: Option<Capability>,
-    ) -> Result<Vec<u8>, StatusCode> {
-        let item = storage::ReadItem {
-            chain: chain.id,
-            chain_version: chain.version,
-            target,
-            chunk: ChunkId { inode, index: 0 },
-            offset: 0,
-            length: 7,
-            destination: BulkIndex(0),
-            destination_offset: 0,
-            capability,
-        };
-        let request = storage::ReadRequest {
-            reads: vec![item],
-            mode: storage::ReadMode::Linearizable,
-        };
-        let (reply, bytes) =
-            self.call::<storage::ReadChunks>(self.address(target), &Identity::root(), &request);
-        let result = reply.expect("the node answers").results.remove(0);
-        assert!(
-            result.is_ok() || bytes != CONTENT,
-            "a refused read has sent the bytes"
-        );
-        result.map(|_| bytes).map_err(|status| status.code)
-    }
-
-    fn heads(&self) -> impl Iterator<Item = (&Chain, TargetId)> {
-        self.map
-            .chains
-            .values()
-            .map(|chain| (chain, chain.head().expect("it serves")))
-    }
-
-    /// Whether some head sends the content of a file.
-    fn reads(&self, inode: InodeId, capability: Option<Capability>) -> bool {
-        let mut read = self
-            .heads()
-            .map(|head| self.read_at(head, inode, capability));
-        read.any(|read| read.as_deref() == Ok(CONTENT))
-    }
-
-    /// Whether some head answers a question about the chunks of a file.
-    fn queries(&self, inode: InodeId, capability: Option<Capability>) -> bool {
-        self.heads().any(|(chain, target)| {
-            let (chain, chain_version, head) = (chain.id, chain.version, self.address(target));
-            let last = storage::QueryLastChunkRequest {
-                chain,
-                chain_version,
-                target,
-                inode,
-                capability,
-            };
-            let all = storage::QueryChunksRequest {
-                chain,
-                chain_version,
-                inode,
-                from_index: 0,
-                limit: 1,
-                capability,
-            };
-            self.ask::<storage::QueryLastChunk>(head, &last).is_ok()
-                || self.ask::<storage::QueryChunks>(head, &all).is_ok()
-        })
-    }
-
-    /// Whether some head runs an update of a file, on behalf of this client. The update changes no byte.
-    fn writes(&self, inode: InodeId, capability: Option<Capability>, client: ClientId) -> bool {
-        let chunk = ChunkId { inode, index: 0 };
-        self.heads()
-            .any(|head| self.extends(head, chunk, capability, client))
-    }
-
-    /// Whether a head makes a chunk at least one byte long.
-    fn extends(
-        &self,
-        (chain, head): (&Chain, TargetId),
-        chunk: ChunkId,
-        capability: Option<Capability>,
-        client: ClientId,
-    ) -> bool {
-        let item = storage::UpdateItem {
-            chain: chain.id,
-            chain_version: chain.version,
-            chunk,
-            chunk_size: 1 << 20,
-            update: Update::Extend { length: 1 },
-            payload: None,
-            checksum: Checksum::default(),
-            tag: UpdateTag {
-                client,
-                channel: ChannelId(0),
-                seq: ChannelSeq(self.requests.load(Ordering::Relaxed)),
-            },
-            guard: storage::Guard::None,
-            capability,
-        };
-        let request = storage::UpdateRequest {
-            updates: vec![item],
-        };
-        let reply = self.ask::<storage::UpdateChunks>(self.address(head), &request);
-        let done = reply.expect("the node answers").results.remove(0);
-        if let (Ok(done), Some(_)) = (&done, capability) {
-            let why = "a checksum tells a writer the content";
-            assert_eq!(done.checksum, Checksum::default(), "{why}");
-        }
-        done.is_ok()
-    }
-
-    /// Whether the file can be read and written with the best capability that this key gets.
-    fn rights(&self, inode: InodeId) -> [bool; 2] {
-        let shown = self.capability(inode);
-        [
-            self.reads(inode, shown),
-            self.writes(inode, shown, self.client),
-        ]
-    }
-}
+use super::{
+    attacker::{Attacker, CONTENT, LIMIT},
+    grants::is_root,
+};
 
 /// Creates a file, and returns its inode.
 fn file(path: &Path, owner: u32, mode: u32) -> InodeId {
@@ -561,98 +303,6 @@ fn a_stolen_mount_cannot_name_its_way_out_of_its_grant() {
         assert_eq!(
             refused.map(|status| status.code),
             Some(StatusCode::Unauthorized)
-        );
-    }
-}
-
-#[test]
-fn a_stolen_storage_node_reaches_only_its_own_chains() {
-    let cluster = Cluster::up(&["--storage", "3", "--replicas", "2"]);
-    let text = fs::read_to_string(cluster.dir().join("storage-1/key")).expect("it has a key");
-    let attacker = Attacker::new(
-        &cluster,
-        text.trim().parse().expect("a key"),
-        Transports::tcp(),
-    );
-    let stolen = cluster.service("storage-1").node;
-    let is_stolen = |target| attacker.map.node_of(target).map(|node| node.id.0) == stolen;
-    let (chunk, mut foreign) = (
-        ChunkId {
-            inode: InodeId(99),
-            index: 0,
-        },
-        0,
-    );
-    let refusal = Some(StatusCode::WrongRole);
-    for whole in attacker.map.chains.values() {
-        let (chain, chain_version) = (whole.id, whole.version);
-        let (from, target) = (whole.targets[0].id, whole.targets[1].id);
-        let head = attacker.address(from);
-        let is_member = is_stolen(from) || is_stolen(target);
-        foreign += usize::from(!is_member);
-        let read = attacker.read_at((whole, from), chunk.inode, None).err();
-        assert_eq!(read == refusal, !is_member, "{read:?}");
-        let versions = storage::ConfirmVersionsRequest {
-            chain,
-            chain_version,
-            versions: Vec::new(),
-        };
-        let confirmed = attacker.ask::<storage::ConfirmVersions>(head, &versions);
-        assert_eq!(confirmed.is_ok(), is_member);
-        if is_stolen(from) {
-            continue;
-        }
-        pose_as_predecessor(&attacker, whole, chunk);
-    }
-    assert!(foreign > 0);
-}
-
-/// Sends the requests of the head to the second target of a chain.
-fn pose_as_predecessor(attacker: &Attacker, whole: &Chain, chunk: ChunkId) {
-    let (chain, chain_version) = (whole.id, whole.version);
-    let (from, target) = (whole.targets[0].id, whole.targets[1].id);
-    let tail = attacker.address(target);
-    let forward = storage::ForwardRequest {
-        chain,
-        chain_version,
-        from,
-        chunk,
-        chunk_size: 1 << 20,
-        update_version: ChunkVersion(1),
-        change: Some(storage::Change::Update(Update::Extend { length: 1 })),
-        payload: None,
-        checksum: Checksum::default(),
-        tag: None,
-    };
-    let list = storage::ListChunksRequest {
-        chain,
-        chain_version,
-        target,
-        from: chunk,
-        limit: 1,
-    };
-    let adopt = storage::AdoptChannelsRequest {
-        chain,
-        chain_version,
-        target,
-        channels: Vec::new(),
-    };
-    let finish = storage::FinishSyncRequest {
-        chain,
-        chain_version,
-        target,
-    };
-    for refused in [
-        attacker.ask::<storage::ForwardUpdate>(tail, &forward).err(),
-        attacker.ask::<storage::ListChunks>(tail, &list).err(),
-        attacker.ask::<storage::AdoptChannels>(tail, &adopt).err(),
-        attacker.ask::<storage::FinishSync>(tail, &finish).err(),
-    ] {
-        // Other checks refuse with the same code.
-        let is_for_sender = |status: &Status| status.message.contains("the sender has no target");
-        assert_eq!(
-            refused.filter(is_for_sender).map(|status| status.code),
-            Some(StatusCode::WrongRole)
         );
     }
 }
@@ -939,27 +589,28 @@ fn a_stolen_mount_cannot_end_the_session_of_another_key() {
     }
 }
 
-/// It gets no new list, so it would accept the keys that are removed later.
 #[test]
-fn a_removed_metadata_server_that_still_runs_stops_serving() {
+fn a_grant_that_is_changed_back_does_not_bring_its_capabilities_back() {
+    if !is_root() {
+        return;
+    }
     let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);
     let attacker = Attacker::of_mount(&cluster, "key", &[], Transports::tcp());
-    let mut nodes = attacker.map.nodes.values();
-    let server = nodes
-        .find(|node| node.kind == NodeKind::Meta)
-        .expect("there is one");
-    let ask = || {
-        let connected = attacker
-            .endpoint
-            .transport_to(&server.addresses[0], wait::now() + LIMIT);
-        attacker.runtime.block_on(connected)
-    };
-    ask().expect("the server serves");
-    cluster
-        .command(&["admin", "access", "remove", "meta-1"])
-        .expect_ok("access remove");
-    wait::until("the server to refuse the key", LIMIT, || match ask() {
-        Err(status) if status.message.contains("it was removed") => Ok(()),
-        other => Err(format!("{other:?}")),
+    let path = cluster.mount().join("file");
+    let inode = file(&path, 1000, 0o600);
+    let old = attacker.capability(inode);
+    assert!(attacker.reads(inode, old));
+    own(&path, 0, 0o600);
+    for grant in [&["--read-only"][..], &[]] {
+        let command = [&["admin", "access", "change", "key"], grant].concat();
+        cluster.command(&command).expect_ok("access change");
+    }
+    // A new connection, because the change has closed the old one.
+    let attacker = Attacker::with_file(&cluster, "key", Transports::tcp());
+    wait::until("the capability to end", LIMIT, || {
+        (!attacker.reads(inode, old))
+            .then_some(())
+            .ok_or_else(String::new)
     });
+    assert!(attacker.rights(file(&cluster.mount().join("new"), 1000, 0o600))[0]);
 }
