@@ -181,7 +181,12 @@ async fn start(
     });
     match serving {
         Some(serving) => {
-            let succession = Succession::new(&namespace, kv.clone(), serving);
+            let succession = Succession::new(
+                &namespace,
+                kv.clone(),
+                serving,
+                endpoint.protection().cloned(),
+            );
             starting.start(settled.then(succession));
         }
         None => starting.start(settled.then(LeaseForgetter::new(&namespace, leased))),

@@ -17,6 +17,7 @@ use common::{
     worker::{Next, Worker},
 };
 use kv::{Kv, transact};
+use net::protection::Protection;
 use types::id::ClientId;
 
 use crate::{
@@ -37,13 +38,20 @@ const LIMIT: Duration = Duration::from_secs(1);
 pub(crate) struct Succession {
     namespace: Arc<Namespace>,
     candidate: Candidate,
+    protection: Option<Protection>,
 }
 
 impl Succession {
-    pub(crate) fn new(namespace: &Arc<Namespace>, kv: Arc<dyn Kv>, serving: Arc<Serving>) -> Self {
+    pub(crate) fn new(
+        namespace: &Arc<Namespace>,
+        kv: Arc<dyn Kv>,
+        serving: Arc<Serving>,
+        protection: Option<Protection>,
+    ) -> Self {
         let env = namespace.env.clone();
         Self {
             namespace: namespace.clone(),
+            protection,
             candidate: Candidate {
                 env,
                 kv,
@@ -55,7 +63,12 @@ impl Succession {
 
     async fn renew(&mut self) -> Result<(), MetaError> {
         let serving = self.candidate.serving.clone();
-        if !self.candidate.is_chosen().await? {
+        // A server whose key was removed must let another one take over.
+        let is_useless = self
+            .protection
+            .as_ref()
+            .is_some_and(Protection::refuses_all);
+        if is_useless || !self.candidate.is_chosen().await? {
             serving.ends();
             return Ok(());
         }

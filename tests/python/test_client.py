@@ -225,6 +225,8 @@ def test_a_client_can_be_selected_pickled_and_closed(cluster, directory, monkeyp
             client.exists(directory)
         with pytest.raises(OSError):
             file.write(b"x")
+    with pytest.raises(TypeError, match="key of its own"):
+        penstock.Client(key="00" * 32)
     monkeypatch.delenv("PENSTOCK_CLUSTER")
     monkeypatch.delenv("PENSTOCK_DATA")
     monkeypatch.chdir(tmp_path)

@@ -74,7 +74,16 @@ impl FileSystem {
             _ => SHOWN_WAIT,
         };
         let written = self.env().timeout(limit, self.write_back(file)).await;
-        let inode = self.reported(identity, file).await?;
+        let inode = match self.reported(identity, file).await {
+            // The grant does not allow the write any more. That must not hide the file from other users.
+            Err(status)
+                if matches!(status.code, StatusCode::AccessDenied | StatusCode::ReadOnly) =>
+            {
+                let _exchange = self.lock_exchange(file).await?;
+                self.fetch(identity, file).await?
+            }
+            reported => reported?,
+        };
         match written {
             Ok(Ok(())) => Ok(inode),
             // The time will change once more when the data is written.

@@ -25,6 +25,8 @@ use net::{Bulk, EncodedRequest, Endpoint};
 use types::{
     access::{PublicKey, has_key, split_address},
     id::{ClientId, ClusterId, RequestId},
+    node::{Node, NodeStatus},
+    routing::RoutingInfo,
     rpc::{Caller, Rpc, mgmtd::HeartbeatReply},
     status::{Detail, Status, StatusCode},
     user::Identity,
@@ -91,6 +93,20 @@ impl MgmtdClient {
     /// Notes which cluster this process belongs to. It does not connect to servers of other clusters from now on.
     pub fn join_cluster(&self, cluster: ClusterId) {
         self.0.endpoint.join_cluster(cluster);
+    }
+
+    /// Closes the connections to servers that have failed or left between two maps. With RDMA or shared memory, a server
+    /// reaches the buffers of its clients for as long as it is connected, and its key may have been removed (protocol AU4).
+    pub(crate) fn disconnect_lost(&self, before: &RoutingInfo, after: &RoutingInfo) {
+        let is_alive = |node: &&Node| node.status == NodeStatus::Alive;
+        for node in before.nodes.values().filter(is_alive) {
+            let now = after.nodes.get(&node.id).filter(is_alive);
+            let is_kept =
+                |address: &&String| now.is_some_and(|now| now.addresses.contains(address));
+            for address in node.addresses.iter().filter(|address| !is_kept(address)) {
+                self.0.endpoint.disconnect(address);
+            }
+        }
     }
 
     /// Takes the secret for capabilities from the reply to a heartbeat (protocol AU13).

@@ -99,17 +99,17 @@ impl RoutingCache {
     }
 
     fn replace(&self, next: impl FnOnce(&RoutingInfo) -> Option<RoutingInfo>) {
-        let newer = self.0.map.send_if_modified(|current| {
-            let next = next(current);
-            if let Some(map) = next {
+        let mut replaced = None;
+        self.0.map.send_if_modified(|current| {
+            if let Some(map) = next(current) {
                 tracing::debug!(version = map.version.0, "routing map");
-                *current = Arc::new(map);
-                return true;
+                replaced = Some(std::mem::replace(current, Arc::new(map)));
             }
-            false
+            replaced.is_some()
         });
-        if newer && let Some(mgmtd) = &self.0.mgmtd {
+        if let (Some(before), Some(mgmtd)) = (replaced, &self.0.mgmtd) {
             let map = self.current();
+            mgmtd.disconnect_lost(&before, &map);
             mgmtd.learn_managers(managers(&map));
             if let Some(cluster) = map.cluster {
                 mgmtd.join_cluster(cluster);

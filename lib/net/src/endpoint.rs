@@ -136,6 +136,11 @@ impl Endpoint {
         }))
     }
 
+    /// Closes the connections to an address when their calls have ended. A later call connects again.
+    pub fn disconnect(&self, address: &str) {
+        self.0.pool.disconnect(address);
+    }
+
     /// The pool that buffers for bulk data come from.
     pub fn buffers(&self) -> &BufPool {
         &self.0.buffers

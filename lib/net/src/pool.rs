@@ -147,6 +147,12 @@ impl Pool {
         })
     }
 
+    /// Gives up the connections to an address. Each one closes when its calls have ended.
+    pub(crate) fn disconnect(&self, address: &str) {
+        let peer = self.peers.lock().remove(address);
+        drop(peer);
+    }
+
     /// The peer at an address.
     pub(crate) fn peer(&self, address: &str) -> Arc<Peer> {
         let mut peers = self.peers.lock();

@@ -453,6 +453,11 @@ impl Protection {
         })
     }
 
+    /// Whether this server refuses every client, because its key was removed or it has no list yet.
+    pub fn refuses_all(&self) -> bool {
+        !self.has_list() && self.own_key().is_some()
+    }
+
     /// Whether this server has a list yet.
     pub(crate) fn has_list(&self) -> bool {
         !self.0.known.borrow().principals.is_empty()

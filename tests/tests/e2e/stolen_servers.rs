@@ -422,3 +422,33 @@ fn no_manager_accepts_the_key_of_a_removed_one() {
         wait::pause(Duration::from_millis(200));
     }
 }
+
+/// With shared memory or RDMA, a connection gives a server access to all buffers of the client.
+#[test]
+fn clients_disconnect_from_a_removed_storage_node_that_keeps_its_connections() {
+    let cluster = Cluster::up(&["--storage", "2", "--replicas", "2"]);
+    for number in 0..16 {
+        let mut file =
+            std::fs::File::create(cluster.mount().join(number.to_string())).expect("a file");
+        std::io::Write::write_all(&mut file, b"x")
+            .and_then(|()| file.sync_all())
+            .expect("it can be written");
+    }
+    let descriptors = format!("/proc/{}/fd", cluster.serving_pid());
+    let open = || {
+        std::fs::read_dir(&descriptors)
+            .expect("the mount runs")
+            .count()
+    };
+    let (before, stolen) = (open(), cluster.pid("storage-2"));
+    tests::process::signal(stolen, rustix::process::Signal::STOP);
+    cluster
+        .command(&["admin", "access", "remove", "storage-2"])
+        .expect_ok("access remove");
+    wait::until("the mount to disconnect", Duration::from_secs(10), || {
+        (open() < before)
+            .then_some(())
+            .ok_or(format!("{before} descriptors"))
+    });
+    cluster.kill("storage-2");
+}

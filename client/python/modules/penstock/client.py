@@ -42,7 +42,7 @@ class Client:
     If another client renames or removes a directory, its old path can lead to it for one more second, as in a mount.
 
     A client connects at its first operation. Threads can share it. It also works in a process that was forked, which
-    connects by itself, and it can be pickled.
+    connects by itself, and it can be pickled. **The pickle contains the secret key.**
 
     If servers of the cluster are dead or restarting, operations wait for them, and fail after about 60 seconds.
     """
@@ -61,6 +61,8 @@ class Client:
         Without arguments, uses the file that `PENSTOCK_CLUSTER` names, or `penstock-data/cluster.toml`.
         """
         if managers is None:
+            if key:
+                raise TypeError("a cluster file has a key of its own; give `key` only with `managers`")
             managers, key = _cluster.load(cluster)
         elif cluster is not None:
             raise TypeError("give either a cluster file or managers")

@@ -34,11 +34,12 @@ class PenstockFileSystem(AbstractFileSystem):  # type: ignore[misc]
         cluster: str | None = None,
         managers: Sequence[str] | None = None,
         auto_mkdir: bool = False,
+        key: str = "",
         **storage_options: Any,
     ) -> None:
         """With `auto_mkdir`, missing directories are created when a file is opened for writing."""
         super().__init__(**storage_options)
-        self.client = Client(cluster, managers=managers)
+        self.client = Client(cluster, managers=managers, key=key)
         self.auto_mkdir = auto_mkdir
 
     @classmethod

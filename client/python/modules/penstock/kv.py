@@ -37,13 +37,14 @@ class BatchClient:
         cluster: str | os.PathLike[str] | None = None,
         *,
         managers: Sequence[str] | None = None,
+        key: str = "",
         overwrite: bool = True,
     ) -> None:
         """Uses a directory of a cluster, which is created if it does not exist. The cluster is selected as in `Client`.
 
         If the value of a key never changes, `overwrite=False` saves the work of storing it again.
         """
-        self._client = Client(cluster, managers=managers)
+        self._client = Client(cluster, managers=managers, key=key)
         self._core = _core.Batches(self._client._core, os.fsencode(directory), overwrite)
         self.name = directory
         _process.writers[id(self)] = self

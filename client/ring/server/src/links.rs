@@ -178,18 +178,20 @@ impl Links {
     pub async fn add(&self, owner: Program, name: &[u8], target: &[u8]) -> Result<Link, Status> {
         let id = id_in(name)?;
         let file = target.strip_prefix(SHARED_MEMORY);
-        let file = file.filter(|file| !file.is_empty()).ok_or_else(|| {
-            let message = "memory has to be a file in /dev/shm";
+        // A longer path would be resolved with the rights of this process.
+        let is_name = |file: &&[u8]| !file.is_empty() && !file.contains(&b'/') && *file != b"..";
+        let file = file.filter(is_name).ok_or_else(|| {
+            let message = "memory has to be a file directly in /dev/shm";
             Status::new(StatusCode::InvalidArgument, message)
         })?;
-        let file = [&SHARED_MEMORY[1..], file].concat();
+        let file = file.to_vec();
         let opened = async {
             let permit = self.opening.acquire(owner.user).await;
             let share = self.quotas.take(owner.user, Resource::Openings, 1)?;
             let open = move || -> Result<_, Errno> {
                 let _held = (permit, share);
                 let process = Process::of_thread(owner.thread).ok_or(Errno::SRCH)?;
-                let file = open_memory(&process, &file, owner.user)?;
+                let file = open_memory(owner, &file)?;
                 Ok((process, file))
             };
             self.env.blocking(open).await
@@ -340,19 +342,29 @@ fn id_in(name: &[u8]) -> Result<MemoryId, Status> {
     }
 }
 
-/// Opens a file that a program has made. The path is relative to the root directory of the program.
-fn open_memory(process: &Process, path: &[u8], user: u32) -> Result<OwnedFd, Errno> {
+/// Opens a file that a program has made in its own /dev/shm, which can be that of a container.
+fn open_memory(Program { user, thread, .. }: Program, name: &[u8]) -> Result<OwnedFd, Errno> {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let root = format!("/proc/{}/root", process.id);
-    let root = match open(root, flags, Mode::empty()) {
-        Ok(root) => root,
-        // Only root can open the directory of another user's process.
-        Err(_) => open("/", flags, Mode::empty())?,
-    };
+    // The thread waits for the reply, so it exists. The main thread of its process may have ended.
+    let root = match open(format!("/proc/{thread}/root"), flags, Mode::empty()) {
+        // Only root can open the directory of another user's process. Root must never use its own instead, because a
+        // program in a container would get the files of the host.
+        Err(Errno::ACCESS) if !rustix::process::geteuid().is_root() => {
+            open("/", flags, Mode::empty())
+        }
+        root => root,
+    }?;
+    let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
+    let directory = openat2(&root, SHARED_MEMORY, flags, Mode::empty(), resolve)?;
     // At first without access, because opening a device can have effects.
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
-    let found = openat2(&root, path, flags, Mode::empty(), resolve)?;
+    let found = openat2(
+        &directory,
+        name,
+        flags,
+        Mode::empty(),
+        ResolveFlags::BENEATH,
+    )?;
     if fstatfs(&found)?.f_type != TMPFS {
         return Err(Errno::INVAL);
     }
@@ -460,7 +472,9 @@ mod tests {
         };
         let refused = links.add(stranger, NAME, target).await.unwrap_err();
         assert_eq!(refused.code, StatusCode::AccessDenied);
-        let targets: [&[u8]; 5] = [
+        let targets: [&[u8]; 7] = [
+            b"/dev/shm/..",
+            b"/dev/shm/../../no-such-directory/file",
             b"/dev/null",
             b"/dev/shm/",
             b"/dev/shm/../null",
@@ -487,5 +501,20 @@ mod tests {
         while links.find(NAME).is_some() {
             links.env.sleep(Duration::from_millis(1)).await;
         }
+    }
+
+    /// A process without its main thread has no root directory either.
+    #[tokio::test]
+    async fn a_program_without_a_root_directory_does_not_get_ours() {
+        let (links, file) = (links(), shared(1));
+        let mut child = Command::new("true").spawn().unwrap();
+        while std::fs::read_link(format!("/proc/{}/root", child.id())).is_ok() {
+            links.env.sleep(Duration::from_millis(1)).await;
+        }
+        let target = file.path().as_os_str().as_encoded_bytes();
+        let added = links.add(program(child.id()), NAME, target).await;
+        child.wait().unwrap();
+        // For other users, the directory of an ended process is like that of another user.
+        assert!(added.is_err() || !rustix::process::geteuid().is_root());
     }
 }

@@ -7,7 +7,10 @@
 use std::{collections::BTreeMap, fs, sync::Arc};
 
 use common::sync::Mutex;
-use rustix::io::Errno;
+use rustix::{
+    io::Errno,
+    process::{Resource as Limit, getrlimit},
+};
 
 /// What is counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,6 +49,8 @@ const MEMORY_BYTES: u64 = 1 << 40;
 pub(crate) struct Quotas {
     /// The memory of this machine.
     memory_bytes: u64,
+    /// How many descriptors this process may have.
+    descriptors: u64,
     used: Mutex<Used>,
 }
 
@@ -60,6 +65,7 @@ impl Default for Quotas {
         let text = fs::read_to_string("/proc/meminfo").unwrap_or_default();
         Self {
             memory_bytes: total_memory(&text).unwrap_or(MEMORY_BYTES),
+            descriptors: getrlimit(Limit::Nofile).current.unwrap_or(u64::MAX),
             used: Mutex::default(),
         }
     }
@@ -83,11 +89,13 @@ pub(crate) struct Share {
 
 impl Quotas {
     /// The most that all users together can have. The usual limits of a process are 524,288 descriptors and 65,530
-    /// mappings.
+    /// mappings. Sessions and rings take one descriptor each, and memory up to three. So the mount keeps three eighths of a
+    /// lower limit for its connections.
     fn max(&self, resource: Resource) -> u64 {
         match resource {
-            Resource::Sessions => 8192,
-            Resource::Rings | Resource::Memories | Resource::Ios => 16_384,
+            Resource::Sessions => 8192.min(self.descriptors / 8),
+            Resource::Rings | Resource::Memories => 16_384.min(self.descriptors / 8),
+            Resource::Ios => 16_384,
             Resource::RingBytes => 2 << 30,
             // The first user can register as much as the machine has.
             Resource::MemoryBytes => self.memory_bytes.saturating_mul(2),

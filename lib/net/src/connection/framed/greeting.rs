@@ -240,9 +240,9 @@ pub(super) async fn greet_client(
         rdma: None,
         ends_encryption: prefers_plain && !encrypts_all,
     };
-    // RDMA cannot be encrypted.
-    let path = path.filter(|_| !encrypts_all);
     let key = begun.key();
+    // RDMA cannot be encrypted, and each local user of a machine can send on its connections.
+    let path = path.filter(|_| !encrypts_all && (prefers_plain || key.is_none()));
     let greeted = answer_client(context, memories, begun, path, (hello, answer)).await?;
     let depends = hello.rdma.is_some() || prefers_plain && greeted.memory.is_none();
     Ok(Greeted {
