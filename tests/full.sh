@@ -235,7 +235,7 @@ export PENSTOCK_DATA=$data PENSTOCK_CLUSTER=$data/cluster.toml
 penstock dev up --storage 3 --replicas 3 --mgmtd 3 >/dev/null
 start_prober
 begin=$(now)
-leader() { penstock status --json 2>/dev/null | python3 -c 'import json, sys; print(json.load(sys.stdin)["leader"] or 0)' 2>/dev/null || echo 0; }
+leader() { { penstock status --json 2>/dev/null || true; } | python3 -c 'import json, sys; print(json.load(sys.stdin)["leader"] or 0)' 2>/dev/null || echo 0; }
 old=$(leader)
 name=$(penstock dev status --json | python3 -c "
 import json, sys

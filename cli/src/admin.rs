@@ -9,6 +9,7 @@ pub(crate) mod dataset;
 mod disk;
 mod file;
 mod grant;
+mod job;
 mod manager;
 mod net;
 mod node;
@@ -19,12 +20,10 @@ mod trace;
 mod tree;
 
 use common::env::Env;
-use types::id::ChainId;
+use types::{id::ChainId, job::Goal};
 
 use crate::{
-    args::{
-        AdminArgs, ChainVerb, DiskVerb, ListVerb, ManagerVerb, NetVerb, Noun, TableVerb, TargetVerb,
-    },
+    args::{AdminArgs, ChainVerb, DiskVerb, ManagerVerb, NetVerb, Noun, TableVerb, TargetVerb},
     cluster::{self, Cluster},
 };
 
@@ -32,7 +31,22 @@ use crate::{
 pub(crate) async fn run(env: &Env, args: &AdminArgs) -> anyhow::Result<()> {
     let cluster = || Cluster::open(env, &cluster::file(&args.cluster)?);
     match &args.noun {
-        Noun::Node(ListVerb::List) => node::list(&cluster()?, args.json).await,
+        Noun::Node(verb) => node::run(&cluster()?, verb, args.json).await,
+        Noun::Job(verb) => job::run(&cluster()?, *verb, args.json).await,
+        Noun::Rebalance(rebalance) => job::rebalance(&cluster()?, *rebalance, args.json).await,
+        Noun::Disk(DiskVerb::List) => node::list_disks(&cluster()?, args.json).await,
+        Noun::Disk(DiskVerb::Drain(drain)) => {
+            job::start(
+                &cluster()?,
+                Goal::Drain(drain.disk),
+                drain.follow,
+                args.json,
+            )
+            .await
+        }
+        Noun::Disk(DiskVerb::Undrain { disk }) => {
+            node::undrain(&cluster()?, *disk, args.json).await
+        }
         Noun::Target(verb) => run_target(&cluster()?, verb, args.json).await,
         Noun::Chain(verb) => run_chain(&cluster()?, verb, args.json).await,
         Noun::Table(TableVerb::List) => chain_table::list(&cluster()?, args.json).await,

@@ -7,6 +7,7 @@ mod bench;
 mod dataset;
 mod file;
 mod grant;
+mod job;
 mod operator;
 mod units;
 
@@ -27,6 +28,7 @@ pub(crate) use self::bench::{
 pub(crate) use self::dataset::{DatasetAddArgs, DatasetVerb};
 pub(crate) use self::file::{FileVerb, SetLayoutArgs};
 pub(crate) use self::grant::{AccessChangeArgs, GrantArgs, TreeCreateArgs, TreeVerb};
+pub(crate) use self::job::{FollowArgs, JobVerb, NodeVerb, RebalanceArgs};
 pub(crate) use self::operator::{
     ChainCreateArgs, ChainOrderArgs, ChainRotateArgs, ChainVerb, ForceArgs, ManagerAddArgs,
     ManagerRemoveArgs, ManagerVerb, TableAppendArgs, TableVerb, TargetAddArgs, TargetRemoveArgs,
@@ -162,8 +164,8 @@ Terms:
 Examples:
   penstock admin chain list                 show the targets of each chain and their states
   penstock admin node list --json           print JSON for programs
-  penstock admin target add --chain 4 --node 7 --disk 0
-                                            add a replica to a chain
+  penstock admin node drain 3               move all replicas off node 3
+  penstock admin job list                   show what moves, and what it waits for
   penstock admin --cluster /etc/penstock/cluster.toml target list")]
 pub(crate) struct AdminArgs {
     #[command(flatten)]
@@ -177,9 +179,14 @@ pub(crate) struct AdminArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Noun {
-    /// The registered server processes: list.
+    /// Server processes: list, drain, remove, replace, check before a stop.
     #[command(subcommand)]
-    Node(ListVerb),
+    Node(NodeVerb),
+    /// What moves replicas: list, wait, cancel, pause, resume.
+    #[command(subcommand)]
+    Job(JobVerb),
+    /// Spread the replicas evenly over all disks.
+    Rebalance(RebalanceArgs),
     /// The replicas of chains on disks: list, add, remove.
     #[command(subcommand)]
     Target(TargetVerb),
@@ -198,7 +205,7 @@ pub(crate) enum Noun {
     /// Directories for teams, to which keys can be limited.
     #[command(subcommand)]
     Tree(TreeVerb),
-    /// The disks of storage nodes: prepare a new disk, check and repair a disk.
+    /// The disks of storage nodes: list, drain, prepare a new disk, check and repair a disk.
     #[command(subcommand)]
     Disk(DiskVerb),
     /// Files and directories: show and set the layout, remove a tree, find lost and orphaned files.
@@ -260,6 +267,16 @@ pub(crate) struct TraceArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum DiskVerb {
+    /// List the disks of the storage nodes that are alive.
+    List,
+    /// Move all replicas off a disk, and give it no new ones.
+    Drain(job::DiskDrainArgs),
+    /// Let a drained disk get replicas again.
+    Undrain {
+        /// The node and its disk.
+        #[arg(value_name = "NODE/DISK")]
+        disk: types::job::Scope,
+    },
     /// Prepare an empty directory as a disk for a storage node.
     Init(DiskInitArgs),
     /// Check the disk of a stopped storage node. Can also repair it.
@@ -319,12 +336,6 @@ pub(crate) struct DiskCheckArgs {
     /// DATA LOSS: also drop chunks that cannot be read. They are lost permanently if no other replica has them.
     #[arg(long, requires = "repair")]
     pub(crate) drop_damaged: bool,
-}
-
-#[derive(Debug, Clone, Copy, Subcommand)]
-pub(crate) enum ListVerb {
-    /// List all of them.
-    List,
 }
 
 #[derive(Debug, ClapArgs)]

@@ -20,7 +20,7 @@ impl fmt::Display for Usage {
 
 impl std::error::Error for Usage {}
 
-/// Another process of this command has failed and said why. Contains its exit code.
+/// The output of this command, or another process of it, has said what is wrong. Contains the exit code.
 #[derive(Debug)]
 pub(crate) struct SaidElsewhere(pub(crate) u8);
 

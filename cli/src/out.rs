@@ -3,6 +3,7 @@
 
 use std::io::Write as _;
 
+pub(crate) use common::text::{bytes, duration};
 use serde::Serialize;
 
 /// Prints one line of a result or of progress.
@@ -47,44 +48,5 @@ pub(crate) fn table(header: &[&str], rows: Vec<Vec<String>>) {
     }
     for line in table.lines() {
         say(line.trim_end());
-    }
-}
-
-/// Formats bytes in the largest binary unit that leaves at least one digit before the point.
-pub(crate) fn bytes(count: u64) -> String {
-    const UNITS: [&str; 6] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
-    let mut unit = 0;
-    let mut scale = 1_u64;
-    while unit + 1 < UNITS.len() && count / scale >= 1024 {
-        scale *= 1024;
-        unit += 1;
-    }
-    if unit == 0 {
-        return format!("{count} B");
-    }
-    let tenths = u128::from(count) * 10 / u128::from(scale);
-    format!("{}.{} {}", tenths / 10, tenths % 10, UNITS[unit])
-}
-
-/// Formats a duration. From one minute on, in whole minutes.
-pub(crate) fn duration(seconds: u64) -> String {
-    match (seconds / 3600, seconds / 60 % 60) {
-        (0, 0) => format!("{seconds} s"),
-        (0, minutes) => format!("{minutes} min"),
-        (hours, minutes) => format!("{hours} h {minutes} min"),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn bytes_are_printed_in_a_suitable_unit() {
-        assert_eq!(bytes(0), "0 B");
-        assert_eq!(bytes(1023), "1023 B");
-        assert_eq!(bytes(1536), "1.5 KiB");
-        assert_eq!(bytes(5 << 30), "5.0 GiB");
-        assert_eq!(bytes(u64::MAX), "16383.9 PiB");
     }
 }

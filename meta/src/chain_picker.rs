@@ -254,6 +254,7 @@ mod tests {
     /// Nodes with disks of 100 bytes; `free` has the free bytes of each.
     fn space(free: &[u64]) -> SpaceReply {
         let disks = (1..).zip(free).map(|(node, free)| DiskSpace {
+            times: types::rpc::mgmtd::DiskTimes::default(),
             node: NodeId(node),
             disk: DiskIndex(0),
             capacity_bytes: 100,

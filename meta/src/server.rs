@@ -153,6 +153,7 @@ async fn start(
         listen: &config.listen,
         advertise: &config.advertise,
         admin: &config.admin_listen,
+        pages: &[],
     };
     let routes = Arc::new(serves.guard(service::router(&namespace)));
     let state = (&readiness, shutdown);

@@ -333,6 +333,7 @@ async fn without_chains_only_directories_can_be_created() {
 async fn statfs_counts_usable_bytes_and_inodes() {
     let world = World::new().await;
     let disk = |node| types::rpc::mgmtd::DiskSpace {
+        times: types::rpc::mgmtd::DiskTimes::default(),
         node: types::id::NodeId(node),
         disk: types::id::DiskIndex(0),
         capacity_bytes: 1000,

@@ -127,6 +127,7 @@ fn manager(env: &Env, heartbeats: Arc<Mutex<Vec<Heartbeat>>>, recorded: Recorded
                 routing_version: RoutingVersion(1),
                 step_down: Vec::new(),
                 secret: None,
+                delete: Vec::new(),
             }))
         })
         .on::<RecordNamespace, _, _>(move |namespace, _| {
@@ -157,6 +158,7 @@ fn manager(env: &Env, heartbeats: Arc<Mutex<Vec<Heartbeat>>>, recorded: Recorded
                 used_bytes: 300,
                 replicas: 3,
                 disks: vec![DiskSpace {
+                    times: types::rpc::mgmtd::DiskTimes::default(),
                     node: NodeId(1),
                     disk: DiskIndex(0),
                     capacity_bytes: 900,

@@ -32,17 +32,20 @@ use types::{
 use crate::{
     cluster::{Cluster, NEVER_SERVED},
     command::{Acted, Action, Location, Outcome, refuse},
+    jobs::Leftover,
     placement::REPLICAS_MAX,
     transition,
 };
 
 mod access;
+mod jobs;
 mod policy;
 mod renewal;
 #[cfg(test)]
 pub(crate) mod tests;
 
 pub(crate) use access::begin;
+pub(crate) use jobs::take_step;
 pub(crate) use policy::{enroll, entry_to_enroll, keyless_servers, refusal};
 pub(crate) use renewal::finish_renewal;
 
@@ -65,7 +68,10 @@ pub(crate) enum Change {
 pub(crate) fn act(cluster: &mut Cluster, action: &Action) -> Result<(Change, Acted), Outcome> {
     match action {
         Action::AppendTable { table, chains } => append(cluster, *table, chains),
-        Action::AddTarget { chain, location } => add_target(cluster, *chain, *location),
+        Action::AddTarget { chain, location } => Ok((
+            Change::Made,
+            Acted::Added(add_target(cluster, *chain, *location)?),
+        )),
         Action::RemoveTarget { target, replicas } => remove_target(cluster, *target, *replicas),
         Action::SetPreferred { chain, order } => set_preferred(cluster, *chain, order),
         Action::Rotate { chain } => rotate(cluster, *chain),
@@ -86,6 +92,8 @@ pub(crate) fn act(cluster: &mut Cluster, action: &Action) -> Result<(Change, Act
         Action::Encrypt(encryption) => policy::encrypt(cluster, *encryption),
         Action::Renew { name } => renewal::begin(cluster, name),
         Action::Announce { old, new } => renewal::announce(cluster, *old, *new),
+        Action::StartJob(goal) => jobs::start(cluster, *goal),
+        Action::ChangeJobs(change) => jobs::change(cluster, *change),
         Action::StartList(admin) => policy::start_list(cluster, *admin),
         Action::SetAdmission { admission, force } => {
             policy::set_admission(cluster, *admission, *force)
@@ -161,7 +169,7 @@ fn add_target(
     cluster: &mut Cluster,
     id: ChainId,
     location: Location,
-) -> Result<(Change, Acted), Outcome> {
+) -> Result<AddTargetReply, Outcome> {
     let mut chain = find_chain(cluster, id)?.clone();
     let node = cluster.routing.nodes.get(&location.node);
     if node.is_none_or(|node| node.kind != NodeKind::Storage) {
@@ -206,7 +214,7 @@ fn add_target(
     replace(cluster, chain)?;
     cluster.next_target += 1;
     cluster.routing_mut().targets.insert(target.id, target);
-    Ok((Change::Made, Acted::Added(reply)))
+    Ok(reply)
 }
 
 fn remove_target(
@@ -219,7 +227,7 @@ fn remove_target(
             "there is no target {id}; `penstock admin target list` shows all"
         )));
     };
-    let mut chain = find_chain(cluster, target.chain)?.clone();
+    let chain = find_chain(cluster, target.chain)?.clone();
     let state = chain.state_of(id).unwrap_or(PublicState::Offline);
     if state != PublicState::Offline {
         return Err(conflict(format!(
@@ -242,16 +250,39 @@ fn remove_target(
             chain.id
         )));
     }
+    drop_target(cluster, id)?;
+    let left = u32::try_from(chain.targets.len() - 1).unwrap_or(u32::MAX);
+    cluster.replicas.insert(chain.id, wanted.min(left));
+    Ok((Change::Made, Acted::Removed))
+}
+
+/// Removes a target on which its chain does not rely. Its node deletes its data later (OP4).
+fn drop_target(cluster: &mut Cluster, id: TargetId) -> Result<(), Outcome> {
+    let is_needed = cluster
+        .state_of(id)
+        .is_some_and(PublicState::holds_everything);
+    let Some(target) = cluster.routing.targets.get(&id).filter(|_| !is_needed) else {
+        return Err(conflict(format!(
+            "target {id} does not exist, or its chain relies on it"
+        )));
+    };
+    let left = Leftover {
+        chain: target.chain,
+        location: Location::of(target),
+    };
+    let mut chain = find_chain(cluster, left.chain)?.clone();
     chain.version = chain.version.next();
     chain.targets.retain(|target| target.id != id);
     chain.preferred.retain(|target| *target != id);
-    let left = u32::try_from(chain.targets.len()).unwrap_or(u32::MAX);
-    let chain_id = chain.id;
     replace(cluster, chain)?;
-    cluster.replicas.insert(chain_id, wanted.min(left));
     cluster.left_at.remove(&id);
     cluster.routing_mut().targets.remove(&id);
-    Ok((Change::Made, Acted::Removed))
+    cluster.jobs.leftovers.insert(id, left);
+    cluster
+        .jobs
+        .moves
+        .retain(|_, moving| moving.new != id && moving.old != Some(id));
+    Ok(())
 }
 
 fn set_preferred(
@@ -294,11 +325,16 @@ fn next_to_move(serving: &[TargetId], preferred: &[TargetId]) -> Option<TargetId
     wanted.get(in_order).copied()
 }
 
+/// The target that the next rotation of a chain moves; `None` if the chain has its preferred order.
+pub(crate) fn next_rotation(chain: &Chain) -> Option<TargetId> {
+    next_to_move(&chain.serving().collect::<Vec<_>>(), &chain.preferred)
+}
+
 fn rotate(cluster: &mut Cluster, id: ChainId) -> Result<(Change, Acted), Outcome> {
     let chain = find_chain(cluster, id)?;
     let serving: Vec<TargetId> = chain.serving().collect();
     let version = chain.version;
-    let target = next_to_move(&serving, &chain.preferred);
+    let target = next_rotation(chain);
     let acted = Acted::Rotating(RotateChainReply { target, version });
     let Some(target) = target else {
         return Ok((Change::NotNeeded, acted));

@@ -14,9 +14,9 @@ use types::{
 };
 
 use crate::{
-    action::{Change, act, begin, enroll, finish_renewal},
-    cluster::{Cluster, NEVER_SERVED, id_conflict},
-    command::{Asked, Command, Location, Observation, Outcome, Registration, refuse},
+    action::{Change, act, begin, enroll, finish_renewal, take_step},
+    cluster::{Cluster, NEVER_SERVED, id_conflict, removed_conflict},
+    command::{Asked, Command, Location, Observation, Outcome, Registration, Step, refuse},
     transition,
 };
 
@@ -36,6 +36,7 @@ pub(crate) fn apply(cluster: &mut Cluster, command: &Command) -> Outcome {
         Command::FinishRenewal(key) => Ok(finish_renewal(cluster, *key)),
         Command::Enroll(node, key) => Ok(enroll(cluster, *node, *key)),
         Command::Protect(principals) => begin(cluster, principals),
+        Command::Schedule { version, steps } => Ok(schedule(cluster, *version, steps)),
         Command::CreateChains {
             table,
             chains,
@@ -64,7 +65,9 @@ pub(crate) fn apply(cluster: &mut Cluster, command: &Command) -> Outcome {
 }
 
 fn register(cluster: &mut Cluster, new: &Registration) -> Result<bool, Outcome> {
-    if let Some(conflict) = id_conflict(&cluster.routing, new.id, new.kind) {
+    if let Some(conflict) = id_conflict(&cluster.routing, new.id, new.kind)
+        .or_else(|| removed_conflict(cluster, new.id))
+    {
         return Err(refuse(conflict.code, conflict.message));
     }
     let old = cluster.routing.nodes.get(&new.id);
@@ -131,6 +134,22 @@ fn observe(cluster: &mut Cluster, seen: &Observation, next: RoutingVersion) -> b
         changed |= replace_chain(cluster, chain);
     }
     changed
+}
+
+fn schedule(cluster: &mut Cluster, version: RoutingVersion, steps: &[Step]) -> bool {
+    if version != cluster.routing.version {
+        return false;
+    }
+    for step in steps {
+        if let Err(refusal) = take_step(cluster, *step) {
+            tracing::warn!(
+                ?step,
+                ?refusal,
+                "a step of a job does not fit the state and is ignored"
+            );
+        }
+    }
+    true
 }
 
 fn replace_chain(cluster: &mut Cluster, new: &Chain) -> bool {

@@ -24,6 +24,7 @@ use types::{
 use crate::{
     access::Access,
     command::{Asked, Outcome},
+    jobs::Jobs,
     transition,
 };
 
@@ -53,6 +54,8 @@ pub(crate) struct Cluster {
     pub(crate) losses: Vec<Loss>,
     /// Who may connect, if the cluster is protected.
     pub(crate) access: Access,
+    /// The jobs that move replicas.
+    pub(crate) jobs: Jobs,
 }
 
 /// See `Cluster::left_at`. The versions of chains begin at 1.
@@ -63,11 +66,11 @@ impl Versioned for Cluster {
 
     fn from_older(version: u16, body: &[u8]) -> Option<Result<Self, DecodeError>> {
         // Version 4 ends before `access`, version 5 after its first three fields, and version 6 before its last one. Default values are encoded as zeros.
-        let empty = codec::encode_body(&Access::default());
+        let empty = codec::encode_body(&(Access::default(), Jobs::default()));
         let missing = match version {
             4 => &empty[..],
             5 => &empty[3..],
-            6 => &empty[empty.len() - 1..],
+            6 => &empty[7..],
             _ => return None,
         };
         Some(codec::decode_body(&[body, missing].concat()))
@@ -87,6 +90,7 @@ impl Default for Cluster {
             rotating: BTreeMap::new(),
             losses: Vec::new(),
             access: Access::default(),
+            jobs: Jobs::default(),
         }
     }
 }
@@ -154,6 +158,17 @@ impl Cluster {
         self.replicas[&chain.id]
     }
 
+    /// Returns whether as many targets serve as a chain should have.
+    pub(crate) fn is_complete(&self, chain: &Chain) -> bool {
+        chain.serving().count() >= self.replicas_of(chain) as usize
+    }
+
+    /// Returns the public state of a target.
+    pub(crate) fn state_of(&self, target: TargetId) -> Option<PublicState> {
+        let chain = self.routing.targets.get(&target)?.chain;
+        self.routing.chains.get(&chain)?.state_of(target)
+    }
+
     /// Returns the storage nodes that count as alive.
     pub(crate) fn alive_storage(&self) -> impl Iterator<Item = &Node> {
         self.routing
@@ -168,6 +183,7 @@ impl Cluster {
         self.check_chains(&mut wrong);
         self.check_tables(&mut wrong);
         self.access.check(&mut wrong);
+        self.jobs.check(&self.routing, &mut wrong);
         for (id, target) in &self.routing.targets {
             let is_member = self
                 .routing
@@ -262,6 +278,17 @@ impl Cluster {
     }
 }
 
+/// Returns the error for a node that was removed for good.
+pub(crate) fn removed_conflict(cluster: &Cluster, node: NodeId) -> Option<Status> {
+    let message = || {
+        format!(
+            "node {node} was removed from the cluster; to use its machine again, empty its disks and give it another `node_id`"
+        )
+    };
+    let is_removed = cluster.jobs.removed.contains(&node);
+    is_removed.then(|| Status::new(StatusCode::Conflict, message()))
+}
+
 /// Returns the error for a node whose id belongs to a node of another kind.
 pub(crate) fn id_conflict(routing: &RoutingInfo, new: NodeId, kind: NodeKind) -> Option<Status> {
     let old = routing.nodes.get(&new).filter(|old| old.kind != kind)?;
@@ -318,10 +345,10 @@ mod tests {
         let bytes = codec::encode(&cluster);
         assert_eq!(codec::decode::<Cluster>(&bytes).unwrap(), cluster);
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        let pinned = "0700030000010707000103613a31010172010101010702010109010101010101000101010301030101010202010703010405010101010101010000000000000000000000";
+        let pinned = "0700030000010707000103613a310101720101010107020101090101010101010001010103010301010102020107030104050101010101010100000000000000000000000000000000000000";
         assert_eq!(hex, pinned);
         // Older versions lack fields at the end.
-        for (version, missing) in [(4, 8), (5, 5), (6, 1)] {
+        for (version, missing) in [(4, 16), (5, 13), (6, 9)] {
             let older = [&[version, 0], &bytes[2..bytes.len() - missing]].concat();
             assert_eq!(codec::decode::<Cluster>(&older).unwrap(), cluster);
         }

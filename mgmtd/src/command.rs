@@ -12,12 +12,14 @@ use types::{
     chain::Chain,
     grant::Grant,
     id::{
-        ChainId, ChainTableId, ClientId, ClusterId, DiskId, DiskIndex, NamespaceId, NodeId,
+        ChainId, ChainTableId, ClientId, ClusterId, DiskId, DiskIndex, JobId, NamespaceId, NodeId,
         RequestId, TargetId,
     },
+    job::{Goal, JobChange},
     node::{NodeKind, NodeStatus},
     rpc::operator::{AddTargetReply, Loss, LossPolicy, ReplicasPolicy, RotateChainReply},
     status::{Status, StatusCode},
+    target::Target,
     version::{ChainTableVersion, RoutingVersion},
 };
 
@@ -58,6 +60,43 @@ pub(crate) enum Command {
     Enroll(NodeId, PublicKey),
     /// A server uses this new key, so its old one is removed.
     FinishRenewal(PublicKey),
+    /// Steps of the scheduler.
+    Schedule {
+        /// The state that they were planned for. In any other state they are ignored.
+        version: RoutingVersion,
+        /// At most one for each chain.
+        steps: Vec<Step>,
+    },
+}
+
+/// A step of the scheduler (see `schedule`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Step {
+    /// Starts a job of the manager itself.
+    Start(Goal),
+    /// Begins a move: adds the target that is to replace `old`.
+    Begin {
+        job: JobId,
+        old: TargetId,
+        to: Location,
+    },
+    /// Asks the node of a serving target to take it out of service.
+    HandOver(TargetId),
+    /// Ends the move of a chain.
+    Finish {
+        chain: ChainId,
+        /// The target that is removed: the old one, the new one if the move is undone, or another one that is lost.
+        leaves: Option<TargetId>,
+        /// The size of the copy.
+        bytes: u64,
+    },
+    /// Begins one step towards the preferred order.
+    Rotate(ChainId),
+    /// A job has reached its goal.
+    End(JobId),
+    /// The data of a removed target is gone.
+    Deleted(TargetId),
+    EndMaintenance(NodeId),
 }
 
 /// An operator's action (see `action`).
@@ -130,6 +169,8 @@ pub(crate) enum Action {
         old: PublicKey,
         new: PublicKey,
     },
+    StartJob(Goal),
+    ChangeJobs(JobChange),
 }
 
 /// The result of an action that was carried out.
@@ -148,6 +189,8 @@ pub(crate) enum Acted {
     Decided(RoutingVersion),
     /// The key that is to be replaced.
     Renewing(PublicKey),
+    Started(JobId),
+    JobsChanged,
 }
 
 /// What a node reports about itself when it registers.
@@ -184,10 +227,17 @@ pub(crate) struct Asked {
 }
 
 /// The disk on which a target lies.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Location {
     pub(crate) node: NodeId,
     pub(crate) disk: DiskIndex,
+}
+
+impl Location {
+    pub(crate) fn of(target: &Target) -> Self {
+        let (node, disk) = (target.node, target.disk);
+        Self { node, disk }
+    }
 }
 
 /// The result of applying a command.

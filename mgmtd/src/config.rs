@@ -49,6 +49,40 @@ pub struct MgmtdConfig {
     pub client_session_ms: u64,
     /// Timing of the manager group.
     pub raft: RaftTimes,
+    /// What the manager does by itself, and when.
+    pub jobs: JobSettings,
+}
+
+/// What the manager does by itself, and when (protocol section 16). The values of the leader count.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct JobSettings {
+    /// The replicas of a node are made elsewhere when it has been away for this long.
+    pub node_away_ms: u64,
+    /// The same for a disk that is broken or full.
+    pub disk_failed_ms: u64,
+    /// The same for a chain that has one replica left, and for a copy that is not complete.
+    pub last_replica_ms: u64,
+    /// A rebalance begins when no disk has come or gone, and no chain has changed, for this long.
+    pub rebalance_after_ms: u64,
+    /// The data of a removed target is deleted after this long.
+    pub delete_after_ms: u64,
+    /// The most copies at a time. Chains that lack replicas can exceed it.
+    pub moves_max: u32,
+}
+
+impl Default for JobSettings {
+    fn default() -> Self {
+        const MINUTE: u64 = 60_000;
+        Self {
+            node_away_ms: 15 * MINUTE,
+            disk_failed_ms: 5 * MINUTE,
+            last_replica_ms: MINUTE,
+            rebalance_after_ms: 10 * MINUTE,
+            delete_after_ms: 10 * MINUTE,
+            moves_max: 16,
+        }
+    }
 }
 
 /// A process or person that may connect to a new cluster.
@@ -98,6 +132,7 @@ impl Default for MgmtdConfig {
             margin_ms: 500,
             client_session_ms: 60_000,
             raft: RaftTimes::default(),
+            jobs: JobSettings::default(),
         }
     }
 }
@@ -146,6 +181,11 @@ impl MgmtdConfig {
             return Err(wrong(
                 "`lease_ms` and `margin_ms` must be above 0".to_owned(),
             ));
+        }
+        if self.jobs.moves_max == 0 {
+            let reason =
+                "`jobs.moves_max` must be above 0; `penstock admin job pause` stops all moves";
+            return Err(wrong(reason.to_owned()));
         }
         Ok(members)
     }
@@ -216,66 +256,92 @@ impl MgmtdConfig {
 
 impl Config for MgmtdConfig {
     fn docs() -> &'static [(&'static str, &'static str)] {
-        &[
-            (
-                "node_id",
-                "id of this node, distinct among all nodes of the cluster of any kind",
-            ),
-            ("listen", "address for other processes"),
-            (
-                "admin_listen",
-                "address of the admin port: /metrics, /healthz and /workers",
-            ),
-            (
-                "members",
-                "the manager group: node id = \"host:port\" of 3 or 5 members, the same table on each; empty for a single manager. `--bootstrap` creates the group from this table. Later the group's log contains the members (`penstock admin manager`), but the addresses given here are used",
-            ),
-            ("key", role::KEY_SETTING),
-            (
-                "access",
-                "who may connect to a new cluster, in addition to `members`: \"PUBLIC KEY\" = { name = \"ada\", role = \"admin\" }. Later the group's log contains the list (`penstock admin access`)",
-            ),
-            ("data", "directory of the log and the snapshot"),
-            (
-                "log",
-                "log filter, for example \"info\" or \"mgmtd=debug,info\"",
-            ),
-            ("log_format", "log lines as \"text\" or \"json\""),
-            (
-                "lease_ms",
-                "duration of the lease that a node gets with each heartbeat",
-            ),
-            (
-                "margin_ms",
-                "a node is declared failed when lease and margin have passed since its last heartbeat; the same on all members",
-            ),
-            (
-                "client_session_ms",
-                "the session of a client expires after this long without renewal",
-            ),
-            (
-                "raft.heartbeat_ms",
-                "the leader sends heartbeats at an interval of 3/2 of this",
-            ),
-            (
-                "raft.election_ms_min",
-                "shortest time without a heartbeat after which a member starts an election",
-            ),
-            (
-                "raft.election_ms_max",
-                "longest such time, and how long members reject other candidates after a heartbeat",
-            ),
-            (
-                "raft.snapshot_ms",
-                "timeout for sending a part of a snapshot",
-            ),
-            (
-                "raft.snapshot_entries",
-                "number of log entries after which a snapshot is taken and older entries are removed",
-            ),
-        ]
+        DOCS
     }
 }
+
+const DOCS: &[(&str, &str)] = &[
+    (
+        "node_id",
+        "id of this node, distinct among all nodes of the cluster of any kind",
+    ),
+    ("listen", "address for other processes"),
+    (
+        "admin_listen",
+        "address of the admin port: the page of the cluster, /metrics, /healthz and /workers",
+    ),
+    (
+        "members",
+        "the manager group: node id = \"host:port\" of 3 or 5 members, the same table on each; empty for a single manager. `--bootstrap` creates the group from this table. Later the group's log contains the members (`penstock admin manager`), but the addresses given here are used",
+    ),
+    ("key", role::KEY_SETTING),
+    (
+        "access",
+        "who may connect to a new cluster, in addition to `members`: \"PUBLIC KEY\" = { name = \"ada\", role = \"admin\" }. Later the group's log contains the list (`penstock admin access`)",
+    ),
+    ("data", "directory of the log and the snapshot"),
+    (
+        "log",
+        "log filter, for example \"info\" or \"mgmtd=debug,info\"",
+    ),
+    ("log_format", "log lines as \"text\" or \"json\""),
+    (
+        "lease_ms",
+        "duration of the lease that a node gets with each heartbeat",
+    ),
+    (
+        "margin_ms",
+        "a node is declared failed when lease and margin have passed since its last heartbeat; the same on all members",
+    ),
+    (
+        "client_session_ms",
+        "the session of a client expires after this long without renewal",
+    ),
+    (
+        "raft.heartbeat_ms",
+        "the leader sends heartbeats at an interval of 3/2 of this",
+    ),
+    (
+        "raft.election_ms_min",
+        "shortest time without a heartbeat after which a member starts an election",
+    ),
+    (
+        "raft.election_ms_max",
+        "longest such time, and how long members reject other candidates after a heartbeat",
+    ),
+    (
+        "raft.snapshot_ms",
+        "timeout for sending a part of a snapshot",
+    ),
+    (
+        "raft.snapshot_entries",
+        "number of log entries after which a snapshot is taken and older entries are removed",
+    ),
+    (
+        "jobs.node_away_ms",
+        "the replicas of a storage node are made elsewhere when it has been away for this long",
+    ),
+    (
+        "jobs.disk_failed_ms",
+        "the same for a disk that is broken or full",
+    ),
+    (
+        "jobs.last_replica_ms",
+        "the same for a chain that has one replica left, and for a copy that is not complete",
+    ),
+    (
+        "jobs.rebalance_after_ms",
+        "a rebalance begins when no disk has come or gone, and no chain has changed, for this long",
+    ),
+    (
+        "jobs.delete_after_ms",
+        "the data of a removed target is deleted after this long, if its chain has all replicas",
+    ),
+    (
+        "jobs.moves_max",
+        "the most copies at a time; chains that lack replicas can exceed it",
+    ),
+];
 
 #[cfg(test)]
 mod tests {

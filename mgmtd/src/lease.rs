@@ -9,7 +9,7 @@
 //!   (protocol M6).
 //! - A reported state is valid only for the start of the node that reported it, and for the chain version that it was
 //!   reported with.
-//! - A target that leaves service for a rotation is taken out only when another serving target has been heard from
+//! - A serving target that its node reports as Offline is taken out only when another serving target has been heard from
 //!   since. Until then it holds all acknowledged writes, and if all others turn out to be dead, it belongs to the last
 //!   serving set.
 //! - A target that does not serve counts as Offline if the last serving target reports that it cannot reach it: it
@@ -35,6 +35,7 @@ use types::{
 
 use crate::{cluster::Cluster, command::Observation, transition};
 
+mod reports;
 #[cfg(test)]
 mod tests;
 
@@ -43,9 +44,6 @@ const CHAINS_PER_ENTRY: usize = 1000;
 /// The number of earlier starts that are remembered for each node. Heartbeats of older ones cannot still be in the
 /// network.
 const BOOTS_REMEMBERED: usize = 8;
-
-/// The interval for checking a chain whose rotation waits for another target.
-const ROTATION_PAUSE: Duration = Duration::from_millis(50);
 
 /// The duration of leases.
 #[derive(Clone, Copy, Debug)]
@@ -72,6 +70,8 @@ pub(crate) struct LeaseTable {
     nodes: BTreeMap<NodeId, NodeLease>,
     /// The nodes that a plan has declared failed, until it is certain that the plan was applied.
     deciding: BTreeSet<NodeId>,
+    /// In the last plan, a chain has waited for a heartbeat. So each one is news.
+    awaits_heartbeat: bool,
 }
 
 /// The result of a heartbeat.
@@ -98,6 +98,10 @@ struct NodeLease {
     targets: BTreeMap<TargetId, Seen>,
     /// The targets that the node reports as Offline, and since when.
     down: BTreeMap<TargetId, Instant>,
+    /// The space that each target uses.
+    bytes: Vec<(TargetId, u64)>,
+    /// The removed targets that it has deleted.
+    deleted: Vec<TargetId>,
     resyncs: Vec<ResyncReport>,
     /// The successors that the node's targets cannot reach.
     cut_off: BTreeSet<TargetId>,
@@ -128,6 +132,7 @@ impl LeaseTable {
             began: now,
             nodes: BTreeMap::new(),
             deciding: BTreeSet::new(),
+            awaits_heartbeat: false,
         }
     }
 
@@ -153,7 +158,7 @@ impl LeaseTable {
         cluster: &Cluster,
     ) -> Result<Accepted, Status> {
         let deciding = self.deciding.contains(&heartbeat.node);
-        let mut news = !self.nodes.contains_key(&heartbeat.node);
+        let mut news = self.awaits_heartbeat || !self.nodes.contains_key(&heartbeat.node);
         let node = self
             .nodes
             .entry(heartbeat.node)
@@ -366,16 +371,17 @@ impl LeaseTable {
     }
 
     fn changed_chains(
-        &self,
+        &mut self,
         now: Instant,
         cluster: &Cluster,
         timers: &mut BTreeSet<Instant>,
     ) -> Vec<Chain> {
         let mut changed = Vec::new();
         let routing = &*cluster.routing;
+        self.awaits_heartbeat = false;
         for chain in routing.chains.values() {
-            if self.rotation_waits(now, cluster, chain) {
-                timers.insert(now + ROTATION_PAUSE);
+            if self.waits_for_others(now, routing, chain) {
+                self.awaits_heartbeat = true;
                 continue;
             }
             let mut states = BTreeMap::new();
@@ -401,26 +407,20 @@ impl LeaseTable {
         changed
     }
 
-    /// Returns whether a target has left service for a rotation, and none of the targets that would continue without it
-    /// has been heard from since. These may have just died. That is known when their leases are over.
-    fn rotation_waits(&self, now: Instant, cluster: &Cluster, chain: &Chain) -> bool {
-        let Some(step) = cluster.rotating.get(&chain.id) else {
-            return false;
-        };
-        let routing = &cluster.routing;
+    /// Returns whether a serving target was closed, and none of the targets that would continue without it has been heard
+    /// from since. These may have just died. That is known when their leases are over.
+    fn waits_for_others(&self, now: Instant, routing: &RoutingInfo, chain: &Chain) -> bool {
         let lease_of = |target| {
             let target = routing.targets.get(&target)?;
             self.live_lease(now, target.node)
         };
-        let Some(since) = lease_of(step.target).and_then(|lease| lease.down.get(&step.target))
-        else {
+        let closed = chain.serving().filter_map(|id| lease_of(id)?.down.get(&id));
+        let Some(since) = closed.max() else {
             return false;
         };
         let others = chain.targets.iter().filter(|member| {
             let alive = self.local_state(now, routing, (chain, member));
-            member.id != step.target
-                && member.state == PublicState::Serving
-                && alive.is_ok_and(LocalState::is_alive)
+            member.state == PublicState::Serving && alive.is_ok_and(LocalState::is_alive)
         });
         let heard: Vec<Instant> = others
             .filter_map(|member| Some(lease_of(member.id)?.renewed))
@@ -500,6 +500,8 @@ impl NodeLease {
             disks: Vec::new(),
             targets: BTreeMap::new(),
             down: BTreeMap::new(),
+            bytes: Vec::new(),
+            deleted: Vec::new(),
             resyncs: Vec::new(),
             cut_off: BTreeSet::new(),
         }
@@ -544,6 +546,12 @@ impl NodeLease {
             })
             .collect();
         self.resyncs.clone_from(&heartbeat.resyncs);
+        self.deleted.clone_from(&heartbeat.deleted);
+        self.bytes = heartbeat
+            .targets
+            .iter()
+            .map(|report| (report.target, report.used_bytes))
+            .collect();
         let cut_off = heartbeat.cut_off.iter().copied().collect();
         let cut_off_before = std::mem::replace(&mut self.cut_off, cut_off);
         let old = std::mem::take(&mut self.targets);

@@ -3,7 +3,8 @@
 //!
 //! Commands (`command`) in the log of a Raft group (`raft`) change the replicated state (`cluster`, `apply`). The
 //! leader also keeps some state in memory (`lease`, `client_sessions`). From it, the leader's loop (`keeper`) derives
-//! decisions by a pure function (`transition`). Reasons and the table of transitions: `docs/design/replication.md`.
+//! decisions by a pure function (`transition`). A second one (`schedule`) moves replicas, and `health` judges the
+//! cluster. Reasons and the table of transitions: `docs/design/replication.md`.
 //!
 //! Invariant: a decision is one log entry, made while it is certain that this manager leads (`leadership`). Versions
 //! never decrease and are never reused.
@@ -21,20 +22,26 @@ mod bootstrap;
 mod client_sessions;
 mod cluster;
 mod command;
+mod facts;
+mod health;
 mod heartbeat;
 mod history;
+mod jobs;
 mod keeper;
 mod leadership;
 mod lease;
 mod manager;
 mod membership;
 mod metrics;
+mod page;
 mod placement;
 mod raft;
 mod readiness;
+mod schedule;
 mod service;
+mod view;
 
-pub use config::{FirstPrincipal, MgmtdConfig};
+pub use config::{FirstPrincipal, JobSettings, MgmtdConfig};
 pub use membership::MembershipError;
 #[cfg(fuzzing)]
 pub use raft::fuzzing;

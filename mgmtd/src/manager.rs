@@ -19,12 +19,12 @@ use tokio::sync::Notify;
 use types::{
     access::PublicKey,
     capability::Secret,
-    id::{ClientId, DiskIndex, NamespaceId, NodeId},
-    node::{NodeKind, NodeStatus},
+    id::{ClientId, NamespaceId, NodeId},
+    node::NodeKind,
     routing::RoutingInfo,
     rpc::mgmtd::{
-        CreateChainsReply, CreateChainsRequest, DiskSpace, Heartbeat, HeartbeatReply, RoutingNews,
-        SpaceReply, StepDown, WatchRoutingRequest,
+        CreateChainsReply, CreateChainsRequest, Heartbeat, HeartbeatReply, RoutingNews, SpaceReply,
+        StepDown, WatchRoutingRequest,
     },
     session::ClientSession,
     status::{Status, StatusCode},
@@ -34,18 +34,22 @@ use types::{
 use crate::{
     bootstrap::Obstacle,
     client_sessions::ClientSessions,
-    cluster::{Cluster, id_conflict},
+    cluster::{Cluster, id_conflict, removed_conflict},
     command::{Asked, Command, Outcome, Registration},
+    config::JobSettings,
+    facts::Timers,
     leadership::Leadership,
     lease::{LeaseTable, LeaseTimes},
     membership::Membership,
-    placement::{self, Usage},
+    placement::Layout,
     raft::{Member, Peers, Term, not_leader},
+    view::View,
 };
 
 mod access;
 mod distrust;
 mod group;
+mod jobs;
 mod operate;
 mod policy;
 mod recover;
@@ -76,6 +80,7 @@ const NODES_MAX: usize = 16 << 10;
 pub(crate) struct ManagerTimes {
     pub(crate) leases: LeaseTimes,
     pub(crate) client_session: Duration,
+    pub(crate) jobs: JobSettings,
 }
 
 /// Answers the requests to one manager.
@@ -118,6 +123,8 @@ pub(crate) struct Memory {
     invitations: BTreeMap<PublicKey, Instant>,
     /// The secret for capabilities, and when it was made.
     secret: Option<(Secret, Instant)>,
+    timers: Timers,
+    view: Arc<View>,
 }
 
 impl Manager {
@@ -197,7 +204,7 @@ impl Manager {
     /// NotLeader.
     pub(crate) fn lead<T>(
         &self,
-        work: impl FnOnce(&mut Memory, &Cluster, Instant) -> T,
+        work: impl FnOnce(&mut Memory, &Arc<Cluster>, Instant) -> T,
     ) -> Result<T, Status> {
         let mut memory = self.memory.lock();
         let now = self.env.now();
@@ -217,6 +224,8 @@ impl Manager {
             confirmed: BTreeMap::new(),
             invitations: BTreeMap::new(),
             secret: None,
+            timers: Timers::default(),
+            view: Arc::default(),
         }));
         // Read while the memory is locked: a node that was declared failed gets a lease again only after
         // `LeaseTable::decided`, and then its fence is in this state.
@@ -261,6 +270,7 @@ impl Manager {
             }
             // Refused before the proposal, so that a wrong configuration does not fill the log.
             let conflict = id_conflict(&cluster.routing, heartbeat.node, heartbeat.kind);
+            let conflict = conflict.or_else(|| removed_conflict(cluster, heartbeat.node));
             conflict.map_or(Ok(()), Err)?;
             check_node_limit(&cluster.routing, heartbeat.node)?;
             Ok::<_, Status>(is_registered(heartbeat, &cluster.routing))
@@ -276,14 +286,16 @@ impl Manager {
                 .await?;
         }
         self.note_key(heartbeat, deadline).await;
-        let (accepted, routing_version, step_down) = self.lead(|memory, cluster, now| {
-            let accepted = access::check_confirmed(memory, cluster, heartbeat)
-                .and_then(|()| memory.leases.heartbeat(now, heartbeat, cluster));
-            let mut step_down = stepping_down(heartbeat.node, cluster);
-            let leases = &memory.leases;
-            step_down.extend(leases.out_of_reach(now, heartbeat.node, &cluster.routing));
-            (accepted, cluster.routing.version, step_down)
-        })?;
+        let (accepted, routing_version, step_down, delete) =
+            self.lead(|memory, cluster, now| {
+                let accepted = access::check_confirmed(memory, cluster, heartbeat)
+                    .and_then(|()| memory.leases.heartbeat(now, heartbeat, cluster));
+                let mut step_down = stepping_down(heartbeat.node, cluster);
+                let leases = &memory.leases;
+                step_down.extend(leases.out_of_reach(now, heartbeat.node, &cluster.routing));
+                let delete = memory.timers.to_delete(cluster, heartbeat.node);
+                (accepted, cluster.routing.version, step_down, delete)
+            })?;
         let accepted = accepted?;
         if accepted.news {
             self.news.notify_one();
@@ -293,6 +305,7 @@ impl Manager {
             routing_version,
             step_down,
             secret: None,
+            delete,
         })
     }
 
@@ -389,18 +402,14 @@ impl Manager {
         asked: Asked,
         deadline: Instant,
     ) -> Result<CreateChainsReply, Status> {
-        let (usage, unheard) = self.lead(|memory, cluster, _| {
-            let leases = &memory.leases;
-            let mut alive = cluster.alive_storage();
-            let unheard = alive.find(|node| leases.disks_of(node.id).is_empty());
-            (usage(leases, cluster), unheard.map(|node| node.id))
-        })?;
-        if let Some(node) = unheard {
-            // Only the previous leader knows its disks.
-            let message = format!("this manager has not heard from storage node {node} yet");
-            return Err(Status::new(StatusCode::NotReady, message));
-        }
-        let chains = placement::place(usage, request.count, request.replicas)?;
+        let (cluster, facts) = self.complete_facts()?;
+        let leaving = cluster.jobs.leaving();
+        let layout = Layout::new(&cluster.routing, &facts.usable(&cluster), &leaving);
+        let (count, replicas) = (request.count, request.replicas);
+        let chains = self
+            .env
+            .blocking(move || layout.place(count, replicas))
+            .await?;
         let command = Command::CreateChains {
             table: request.table,
             chains,
@@ -437,7 +446,7 @@ impl Manager {
 
     /// Reports the space of all alive storage nodes.
     pub(crate) fn space(&self) -> Result<SpaceReply, Status> {
-        self.lead(|memory, cluster, now| space(&memory.leases, cluster, now))
+        self.lead(|memory, cluster, now| memory.leases.space(now, cluster))
     }
 }
 
@@ -466,6 +475,7 @@ fn check_size(heartbeat: &Heartbeat) -> Result<(), Status> {
         heartbeat.targets.len(),
         heartbeat.resyncs.len(),
         heartbeat.cut_off.len(),
+        heartbeat.deleted.len(),
     ];
     if let Some(targets) = told.into_iter().find(|count| *count > TARGETS_MAX) {
         return invalid(format!(
@@ -500,58 +510,4 @@ fn stepping_down(node: NodeId, cluster: &Cluster) -> Vec<StepDown> {
     };
     let steps = cluster.rotating.values().filter(on_node);
     steps.copied().collect()
-}
-
-/// Returns the number of targets on each working disk of the alive storage nodes.
-fn usage(leases: &LeaseTable, cluster: &Cluster) -> Usage {
-    let mut usage: Usage = BTreeMap::new();
-    for node in cluster.alive_storage() {
-        let working = leases
-            .disks_of(node.id)
-            .iter()
-            .filter(|disk| disk.failure.is_none());
-        let disks: BTreeMap<DiskIndex, u32> = working.map(|disk| (disk.disk, 0)).collect();
-        usage.insert(node.id, disks);
-    }
-    for target in cluster.routing.targets.values() {
-        let disks = usage.get_mut(&target.node);
-        if let Some(targets) = disks.and_then(|disks| disks.get_mut(&target.disk)) {
-            *targets += 1;
-        }
-    }
-    usage
-}
-
-fn space(leases: &LeaseTable, cluster: &Cluster, now: Instant) -> SpaceReply {
-    let mut reply = SpaceReply::default();
-    // The number of targets is not used: a chain has one more while one of them is replaced.
-    let replicas = cluster.replicas.values().max();
-    reply.replicas = replicas.copied().unwrap_or(1).max(1);
-    let nodes = cluster.routing.nodes.values();
-    for node in nodes.filter(|node| node.status == NodeStatus::Alive) {
-        for disk in leases.disks_of(node.id) {
-            let space = DiskSpace {
-                node: node.id,
-                disk: disk.disk,
-                capacity_bytes: disk.capacity_bytes,
-                used_bytes: disk.used_bytes,
-                failure: disk.failure.clone(),
-            };
-            if node.kind != NodeKind::Storage {
-                reply.server_disks.push(space);
-                continue;
-            }
-            if disk.failure.is_none() {
-                // The numbers come from the network, so the sums must not overflow.
-                reply.capacity_bytes = reply.capacity_bytes.saturating_add(disk.capacity_bytes);
-                reply.used_bytes = reply.used_bytes.saturating_add(disk.used_bytes);
-            }
-            reply.disks.push(space);
-        }
-    }
-    reply.targets = leases.local_states(now, &cluster.routing);
-    reply.resyncs = leases.resyncs(now);
-    reply.cut_off = leases.unreachable_targets(now, &cluster.routing);
-    reply.late = leases.late(now, &cluster.routing);
-    reply
 }

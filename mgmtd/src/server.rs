@@ -4,7 +4,12 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use common::{env::Env, http::Readiness, logging::LogFormat, shutdown::Shutdown};
+use common::{
+    env::Env,
+    http::{Answer, Page, Readiness},
+    logging::LogFormat,
+    shutdown::Shutdown,
+};
 use futures::future::BoxFuture;
 use net::{
     Endpoint,
@@ -29,6 +34,7 @@ use crate::{
     leadership::{self, Leadership},
     manager::{Manager, ManagerTimes},
     membership::{Membership, MembershipError},
+    page,
     raft::{Member, Peers, RaftStartError},
     readiness,
     service::{self, NetPeers},
@@ -107,6 +113,7 @@ pub fn serve_on(
         let times = ManagerTimes {
             leases: config.lease_times(),
             client_session: Duration::from_millis(config.client_session_ms),
+            jobs: config.jobs,
         };
         let leadership = Leadership::new(config.leadership_time());
         let manager = Manager::new(
@@ -227,6 +234,7 @@ impl Parts {
             // `listen` can be an address that others cannot use, such as 0.0.0.0.
             advertise: members.get(&own).map_or(&[], std::slice::from_ref),
             admin: &config.admin_listen,
+            pages: &self.pages(),
         };
         if let Some(access) = &self.access {
             access.update(&self.member.cluster(), &Principals::new());
@@ -250,6 +258,21 @@ impl Parts {
         }
         self.start_tasks(&mut starting, state);
         Ok(starting)
+    }
+
+    /// The page and the metrics of the whole cluster. Only the leader has them.
+    fn pages(&self) -> [Page; 2] {
+        let (env, shown, counted) = (self.env.clone(), self.manager.clone(), self.manager.clone());
+        let page = move || Answer::html(page::page(shown.view().as_deref(), env.wall()));
+        let metrics = move || {
+            Answer::text(
+                counted
+                    .view()
+                    .map(|view| view.metrics())
+                    .unwrap_or_default(),
+            )
+        };
+        [Page::new("/", page), Page::new("/metrics", metrics)]
     }
 
     fn create_cluster(
@@ -298,6 +321,7 @@ impl Parts {
         starting.spawn("mgmtd-leadership", leading);
         let keeping = keeper::keep(env.clone(), manager.clone(), leadership.clone(), signal());
         starting.spawn("mgmtd-keeper", keeping);
+        starting.spawn("mgmtd-scheduler", manager.clone().schedule(signal()));
         let updating = readiness::update(
             env.clone(),
             manager,

@@ -13,13 +13,14 @@ use types::{
     rpc::{
         Caller, Rpc, Service, callers,
         mgmtd::{
-            AddManager, AddPrincipal, AddTarget, AnnounceKey, AppendTable, CreateChains,
-            EndClientSession, EnlistManager, EnlistManagerRequest, ExtendClientSession,
-            ForceLastServing, GetManagers, GetSpace, Heartbeat, HeartbeatReply, Join,
-            ListClientSessions, ListKeyless, ListLosses, ManagersReply, RecordNamespace,
-            RecoverAdmin, RemoveManager, RemovePrincipal, RemoveTarget, RenewKey, RotateChain,
-            SendHeartbeat, SetAdmission, SetEncryption, SetGrant, SetPreferred, StartList,
-            TakeVersion, WatchPrincipals, WatchRouting,
+            AddManager, AddPrincipal, AddTarget, AnnounceKey, AppendTable, ChangeJobs,
+            CreateChains, EndClientSession, EnlistManager, EnlistManagerRequest,
+            ExtendClientSession, ForceLastServing, GetManagers, GetOverview, GetSpace, Heartbeat,
+            HeartbeatReply, Join, ListClientSessions, ListKeyless, ListLosses, ManagersReply,
+            PlanRebalance, RecordNamespace, RecoverAdmin, RemoveManager, RemovePrincipal,
+            RemoveTarget, RenewKey, RotateChain, SendHeartbeat, SetAdmission, SetEncryption,
+            SetGrant, SetPreferred, StartJob, StartList, TakeVersion, WatchPrincipals,
+            WatchRouting,
         },
     },
     status::Status,
@@ -91,8 +92,10 @@ pub(crate) fn routes(
 fn state_routes(manager: &Arc<Manager>) -> Router {
     let (beats, watches, creates) = (manager.clone(), manager.clone(), manager.clone());
     let (spaces, members, losses) = (manager.clone(), manager.clone(), manager.clone());
-    let versions = manager.clone();
+    let (versions, plans, overviews) = (manager.clone(), manager.clone(), manager.clone());
     Router::new()
+        .on::<PlanRebalance, _, _>(move |(), _| std::future::ready(plans.plan_rebalance()))
+        .on::<GetOverview, _, _>(move |(), _| std::future::ready(overviews.overview()))
         .on::<TakeVersion, _, _>(move |(), incoming| {
             let manager = versions.clone();
             async move {
@@ -185,6 +188,8 @@ operator_methods! {
     SetEncryption = set_encryption;
     StartList = start_list;
     RenewKey = renew_key;
+    StartJob = start_job;
+    ChangeJobs = change_jobs;
 }
 
 fn asked(incoming: &Incoming) -> Asked {

@@ -432,6 +432,7 @@ impl Heart {
             addresses: vec![format!("mem://storage-{}", self.id)],
             tags: Vec::new(),
             disks: vec![DiskReport {
+                times: types::rpc::mgmtd::DiskTimes::default(),
                 disk: DiskIndex(0),
                 id: Some(DiskId(u128::from(self.id.0))),
                 capacity_bytes: 1000,
@@ -444,6 +445,7 @@ impl Heart {
             cut_off: Vec::new(),
             cluster: None,
             principals: RoutingVersion(0),
+            deleted: Vec::new(),
         };
         let sent = self.env.now();
         let Ok(reply) = self.asker.ask::<SendHeartbeat>(&heartbeat).await else {
@@ -537,6 +539,7 @@ pub(crate) fn plain_heartbeat(id: u32, boot: u64, number: u64) -> Heartbeat {
         cut_off: Vec::new(),
         cluster: None,
         principals: RoutingVersion(0),
+        deleted: Vec::new(),
     }
 }
 

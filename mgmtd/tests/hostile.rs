@@ -45,6 +45,7 @@ fn heartbeat() -> Heartbeat {
         addresses: vec!["mem://stranger".to_owned()],
         tags: vec!["rack=1".to_owned()],
         disks: vec![DiskReport {
+            times: types::rpc::mgmtd::DiskTimes::default(),
             disk: DiskIndex(0),
             id: Some(DiskId(4)),
             capacity_bytes: 1000,
@@ -69,6 +70,7 @@ fn heartbeat() -> Heartbeat {
         cut_off: vec![TargetId(2)],
         cluster: None,
         principals: RoutingVersion(0),
+        deleted: Vec::new(),
     }
 }
 

@@ -143,6 +143,7 @@ async fn start(
         listen: &config.listen,
         advertise: &config.advertise,
         admin: &config.admin_listen,
+        pages: &[],
     };
     let routes = Arc::new(fetch::router(&fetches));
     let state = (&readiness, shutdown);

@@ -260,6 +260,7 @@ mod tests {
             map.targets.insert(target.id, target);
             map.chains.insert(chain.id, chain);
             reply.disks.push(DiskSpace {
+                times: types::rpc::mgmtd::DiskTimes::default(),
                 node: NodeId(id),
                 disk: DiskIndex(0),
                 capacity_bytes: 1000,

@@ -146,6 +146,7 @@ impl Disk {
             capacity_bytes: space.as_ref().map_or(0, |space| space.capacity_bytes),
             used_bytes: space.as_ref().map_or(0, |space| space.used_bytes),
             failure: self.failure(),
+            times: self.engine.as_ref().map(Engine::times).unwrap_or_default(),
         }
     }
 }

@@ -36,8 +36,8 @@ impl Node {
         }
     }
 
-    /// Ends the targets that an operator has removed. Target ids are never used again, so a target that is missing in
-    /// the map does not return. Its data stays on the disk and is not used any more.
+    /// Ends the targets that were removed. Target ids are never used again, so a target that is missing in
+    /// the map does not return. Its data stays until the manager asks for its deletion.
     fn retire(&self, map: &RoutingInfo) {
         if map.version.0 == 0 {
             return;
@@ -57,7 +57,7 @@ impl Node {
                 target = target.id.0,
                 chain = target.chain.0,
                 disk = target.disk.index.0,
-                "target removed from its chain; its data stays on the disk"
+                "target removed from its chain; its data stays until the manager asks for its deletion"
             );
         }
     }

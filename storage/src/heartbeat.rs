@@ -1,6 +1,6 @@
 //! The heartbeat of a storage node (protocol M3, M4): reports disks and targets, and renews the lease.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use common::env::Instant;
 use discovery::MgmtdClient;
@@ -13,7 +13,7 @@ use types::{
     version::RoutingVersion,
 };
 
-use crate::{metrics, node::Node, reach};
+use crate::{deletion, leaving, metrics, node::Node, reach};
 
 /// The timeout of one heartbeat: half of the lease, so that a second one can still renew it.
 const LIMIT: Duration = Duration::from_millis(1000);
@@ -26,6 +26,8 @@ pub(crate) struct Heartbeats {
     pub(crate) mgmtd: MgmtdClient,
     /// The version of the manager's map; 0 if the last heartbeat was not answered.
     pub(crate) newest: RoutingVersion,
+    /// The serving targets that the last answered heartbeat has reported as closed.
+    pub(crate) closed: BTreeSet<TargetId>,
 }
 
 impl Reporter for Heartbeats {
@@ -62,6 +64,7 @@ impl Reporter for Heartbeats {
         let disks = node.all_disks();
         heartbeat.disks = disks.values().map(|disk| disk.report()).collect();
         (heartbeat.resyncs, heartbeat.cut_off) = self.resyncs();
+        heartbeat.deleted = deletion::deleted(node);
     }
 
     async fn send(&mut self, heartbeat: &Heartbeat, sent: Instant) {
@@ -81,6 +84,17 @@ impl Reporter for Heartbeats {
                     node.step_down(step);
                 }
                 self.newest = reply.routing_version;
+                if !reply.delete.is_empty() || !node.unwanted.borrow().1.is_empty() {
+                    node.unwanted
+                        .send_replace((reply.routing_version, reply.delete));
+                }
+                let closed = leaving::closed(node, heartbeat);
+                let new: Vec<TargetId> = closed.difference(&self.closed).copied().collect();
+                if !new.is_empty() {
+                    let asking = leaving::ask_for_reports(self.node.clone(), new);
+                    drop(node.env.spawn("ask-for-reports", asking));
+                }
+                self.closed = closed;
             }
             Err(status) => self.failed(&status, sent),
         }

@@ -78,7 +78,7 @@ async fn apply(node: &Node, target: &Target, map: &RoutingInfo) -> Result<(), St
             local,
             routing: map.version,
         };
-        if target.disk.failure().is_some() {
+        if target.stays_offline() {
             if publish(node, target, view.local, next(LocalState::Offline)) {
                 return Ok(());
             }

@@ -17,7 +17,7 @@ use common::{
 };
 use discovery::RoutingCache;
 use net::Endpoint;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, mpsc, watch};
 use types::{
     chunk::ChunkId,
     id::{ChainId, ClientId, DiskIndex, NodeId, RequestId, TargetId},
@@ -25,7 +25,7 @@ use types::{
     status::{Detail, Status, StatusCode},
     target::PublicState,
     user::Identity,
-    version::ChainVersion,
+    version::{ChainVersion, RoutingVersion},
 };
 
 use crate::{
@@ -71,6 +71,8 @@ pub(crate) struct Node {
     pub(crate) forward_budget: ForwardBudget,
     /// Triggers a heartbeat at once.
     pub(crate) report: Notify,
+    /// The removed targets that the last reply to a heartbeat has named, and the version of the manager's map.
+    pub(crate) unwanted: watch::Sender<(RoutingVersion, Vec<(TargetId, DiskIndex)>)>,
     /// The id of this process in its own requests.
     client: ClientId,
     next_request: AtomicU64,
@@ -110,6 +112,7 @@ impl Node {
             readiness: Readiness::default(),
             forward_budget: ForwardBudget::default(),
             report: Notify::new(),
+            unwanted: watch::Sender::default(),
             client,
             next_request: AtomicU64::new(1),
             targets: RwLock::default(),

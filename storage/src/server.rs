@@ -4,7 +4,7 @@
 //! yet; the map arrives, which says what should be on the disks; the disks are opened, which checks and repairs them;
 //! then heartbeats begin, which tell the manager where this node listens. At the end the disks are closed last.
 
-use std::{fs, io, path::Path, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, fs, io, path::Path, sync::Arc, time::Duration};
 
 use common::{
     buf::BufPool,
@@ -27,9 +27,11 @@ use types::{
 
 use crate::{
     config::StorageConfig,
+    deletion,
     disk::{self, Disk, OpenedDisk, admission::Membership},
     forward_budget::SERVER_BYTES,
     heartbeat::Heartbeats,
+    leaving,
     node::{Node, Parts},
     scrub::Scrubber,
     service,
@@ -175,6 +177,7 @@ impl Diskless {
             listen: &config.listen,
             advertise: &config.advertise,
             admin: &config.admin_listen,
+            pages: &[],
         };
         let routes = Arc::new(service::router(&node));
         let state = (&node.readiness, shutdown);
@@ -220,22 +223,27 @@ impl Diskless {
         node.set_disks(disks.map(Arc::new).collect());
         let follow = node.clone().follow_maps(starting.shutdown().signal());
         starting.spawn("targets", follow);
+        let deleting = deletion::run(node.clone(), starting.shutdown().signal());
+        starting.spawn("deletion", deleting);
         start_scrubs(&config, &node, &mut starting);
         let heartbeats = Heartbeats {
             node: node.clone(),
             mgmtd: self.mgmtd,
             newest: RoutingVersion(0),
+            closed: BTreeSet::new(),
         };
         let identity = (node.id, NodeKind::Storage);
         let heartbeats = starting.heartbeats(identity, config.tags, heartbeats);
         starting.spawn("heartbeat", heartbeats);
-        starting.run(async move {
+        let leaving = node.clone();
+        let running = starting.run(async move {
             let disks = node.disks().iter();
             let engines = disks.filter_map(|disk| disk.engine().ok());
             // All at once: a disk that does not respond must not keep the others from closing.
             join_all(engines.map(Engine::close)).await;
             drop(data);
-        })
+        });
+        running.on_leave(move || Box::pin(leaving::leave(leaving)))
     }
 }
 

@@ -12,7 +12,8 @@ use types::{
         storage::{
             AdoptChannels, BATCH_LENGTH_MAX, ConfirmVersions, FinishSync, ForwardUpdate,
             ListChunks, ListFiles, MeasureFiles, QueryChunks, QueryLastChunk, ReadChunks, ReadDone,
-            ReadItem, ReadReply, ReadRequest, UpdateChunks, UpdateItem, UpdateReply, UpdateRequest,
+            ReadItem, ReadReply, ReadRequest, ReportNow, UpdateChunks, UpdateItem, UpdateReply,
+            UpdateRequest,
         },
     },
     status::{Status, StatusCode},
@@ -81,7 +82,12 @@ fn neighbour_routes(node: &Arc<Node>) -> Router {
     let with = || node.clone();
     let (forwards, versions) = (with(), with());
     let (lists, channels, ends) = (with(), with(), with());
+    let reports = with();
     Router::new()
+        .on::<ReportNow, _, _>(move |(), _| {
+            reports.report_soon();
+            std::future::ready(Ok(()))
+        })
         .on::<ForwardUpdate, _, _>(move |request, incoming| {
             let node = forwards.clone();
             async move {

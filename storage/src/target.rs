@@ -9,7 +9,14 @@ pub(crate) mod progress;
 pub(crate) mod reach;
 pub(crate) mod unconfirmed;
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use common::{
     env::{Env, Instant},
@@ -86,6 +93,8 @@ pub(crate) struct Target {
     pub(crate) doubted: Notify,
     /// See `FULL_PAUSE`.
     pub(crate) reopen_after: Mutex<Option<Instant>>,
+    /// It is not opened again, because its node is stopping.
+    closed: AtomicBool,
     /// Triggered when the target is removed from its chain.
     retired: Shutdown,
 }
@@ -113,6 +122,7 @@ impl Target {
             reach: Mutex::default(),
             doubted: Notify::new(),
             reopen_after: Mutex::default(),
+            closed: AtomicBool::new(false),
             retired: Shutdown::new(),
         }
     }
@@ -121,6 +131,17 @@ impl Target {
     pub(crate) fn retire(&self) {
         self.take_out();
         self.retired.trigger();
+    }
+
+    /// Takes the target out of its chain until the next start of its node.
+    pub(crate) fn close(&self) {
+        self.closed.store(true, Ordering::SeqCst);
+        self.take_out();
+    }
+
+    /// Whether the target stays Offline, whatever the map says.
+    pub(crate) fn stays_offline(&self) -> bool {
+        self.closed.load(Ordering::SeqCst) || self.disk.failure().is_some()
     }
 
     /// Fires when the target was removed.

@@ -16,6 +16,7 @@ mod garbage;
 mod grants;
 mod holes;
 mod idle;
+mod jobs;
 mod killed_mount;
 mod killed_programs;
 mod large_file;

@@ -2,7 +2,7 @@
 
 pub(super) mod show;
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::bail;
 use serde::Serialize;
@@ -11,7 +11,7 @@ use types::{
     routing::RoutingInfo,
     rpc::{
         mgmtd::{
-            CreateChains, CreateChainsRequest, ForceLastServing, ListLosses, RotateChain,
+            CreateChains, CreateChainsRequest, ForceLastServing, GetSpace, ListLosses, RotateChain,
             SetPreferred,
         },
         operator::{
@@ -32,6 +32,12 @@ use crate::{
 /// A node is notified with its next heartbeat and reports the change with the following one. More time than this means
 /// a fault.
 const STEP_LIMIT: Duration = Duration::from_secs(10);
+/// The search for the places of many new chains takes some seconds.
+const CREATE_LIMIT: Duration = Duration::from_secs(30);
+/// Without `--count`, each disk gets this many targets. Then it still has enough after the cluster has doubled.
+const TARGETS_PER_DISK: usize = 12;
+/// The most chains that one request creates.
+const DEFAULT_CHAINS_MAX: u32 = 4096;
 
 /// One chain. The JSON form is a stable interface.
 #[derive(Debug, Serialize)]
@@ -107,12 +113,26 @@ pub(super) async fn create(
     args: &ChainCreateArgs,
     json: bool,
 ) -> anyhow::Result<()> {
+    let count = match args.count {
+        Some(count) => count,
+        None => {
+            let disks = cluster.ask::<GetSpace>(&()).await?.disks;
+            let targets =
+                disks.iter().filter(|disk| disk.failure.is_none()).count() * TARGETS_PER_DISK;
+            let count = targets.div_ceil(args.replicas.max(1) as usize);
+            u32::try_from(count)
+                .unwrap_or(u32::MAX)
+                .clamp(1, DEFAULT_CHAINS_MAX)
+        }
+    };
     let request = CreateChainsRequest {
         table: ChainTableId(args.table),
-        count: args.count,
+        count,
         replicas: args.replicas,
     };
-    let reply = cluster.ask::<CreateChains>(&request).await?;
+    let reply = cluster
+        .change::<CreateChains>(&request, CREATE_LIMIT)
+        .await?;
     if json {
         return out::json(&Created {
             chains: reply.chains,
@@ -127,7 +147,46 @@ pub(super) async fn create(
         request.table,
         reply.version
     ));
+    out::say(&evenness(&cluster.routing().await?));
     Ok(())
+}
+
+/// Says how even the placement of all chains is (protocol OP15).
+fn evenness(routing: &RoutingInfo) -> String {
+    let (mut disks, mut heads, mut pairs) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+    for chain in routing.chains.values() {
+        let members: Vec<_> = chain
+            .preferred
+            .iter()
+            .filter_map(|id| routing.targets.get(id))
+            .collect();
+        for (position, member) in members.iter().enumerate() {
+            *disks.entry((member.node, member.disk)).or_insert(0) += 1;
+            *heads.entry(member.node).or_insert(0) += usize::from(position == 0);
+            for other in members.iter().filter(|other| other.node > member.node) {
+                *pairs.entry((member.node, other.node)).or_insert(0) += 1;
+            }
+        }
+    }
+    let range = |counts: Vec<usize>| {
+        let (least, most) = (
+            counts.iter().min().unwrap_or(&0),
+            counts.iter().max().unwrap_or(&0),
+        );
+        if least == most {
+            least.to_string()
+        } else {
+            format!("{least} to {most}")
+        }
+    };
+    let possible = (heads.len() * heads.len().saturating_sub(1) / 2).max(1);
+    let best = pairs.values().sum::<usize>().div_ceil(possible);
+    format!(
+        "targets of a disk: {}; heads of a node: {}; chains that two nodes share: at most {} (less than {best} is impossible)",
+        range(disks.into_values().collect()),
+        range(heads.into_values().collect()),
+        pairs.values().max().unwrap_or(&0),
+    )
 }
 
 /// A chain and its preferred order. The JSON form is a stable interface.

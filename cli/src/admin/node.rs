@@ -1,14 +1,20 @@
-//! `penstock admin node`: lists the registered processes.
+//! `penstock admin node`: lists the registered processes and their disks, and says what is to happen to them.
 
+use anyhow::bail;
 use serde::Serialize;
 use types::{
     access::without_key,
-    id::NodeId,
+    chain::Chain,
+    id::{DiskIndex, NodeId},
+    job::{Goal, JobChange, Scope},
     node::{NodeKind, NodeStatus},
+    routing::RoutingInfo,
+    rpc::mgmtd::GetSpace,
+    target::PublicState,
 };
 
-use super::word;
-use crate::{cluster::Cluster, out};
+use super::{job, word};
+use crate::{args::NodeVerb, cluster::Cluster, out};
 
 /// One node. The JSON form is a stable interface.
 #[derive(Debug, Serialize)]
@@ -20,8 +26,177 @@ struct NodeLine {
     tags: Vec<String>,
 }
 
+/// Runs one verb.
+pub(super) async fn run(cluster: &Cluster, verb: &NodeVerb, json: bool) -> anyhow::Result<()> {
+    let (goal, follow) = match *verb {
+        NodeVerb::List => return list(cluster, json).await,
+        NodeVerb::Undrain { node } => {
+            return undrain(cluster, Scope::node(NodeId(node)), json).await;
+        }
+        NodeVerb::OkToStop {
+            ref nodes,
+            complete,
+        } => {
+            let nodes: Vec<NodeId> = nodes.iter().copied().map(NodeId).collect();
+            let answer = check_stop(&cluster.routing().await?, &nodes, complete)?;
+            if json {
+                return out::json(&answer);
+            }
+            out::say(&answer);
+            return Ok(());
+        }
+        NodeVerb::Maintenance { node, seconds, .. } => {
+            return maintain(cluster, NodeId(node), seconds, json).await;
+        }
+        NodeVerb::Drain { node, follow } => (Goal::Drain(Scope::node(NodeId(node))), follow),
+        NodeVerb::Remove { node, follow } => (Goal::Remove(NodeId(node)), follow),
+        NodeVerb::Replace { old, new, follow } => {
+            let (old, new) = (NodeId(old), NodeId(new));
+            (Goal::Replace { old, new }, follow)
+        }
+    };
+    job::start(cluster, goal, follow, json).await
+}
+
+/// Lets a node or disk get targets again.
+pub(super) async fn undrain(cluster: &Cluster, scope: Scope, json: bool) -> anyhow::Result<()> {
+    let done = format!(
+        "{} {scope} gets replicas again, with the next rebalance",
+        scope.noun()
+    );
+    job::change(cluster, JobChange::Undrain(scope), &done, json).await
+}
+
+async fn maintain(
+    cluster: &Cluster,
+    node: NodeId,
+    seconds: Option<u64>,
+    json: bool,
+) -> anyhow::Result<()> {
+    let done = match seconds {
+        Some(seconds) => {
+            check_stop(&cluster.routing().await?, &[node], false)?;
+            format!(
+                "node {node} may be stopped now. Its replicas are not made elsewhere for {}",
+                out::duration(seconds)
+            )
+        }
+        None => format!("node {node} is not in maintenance any more"),
+    };
+    let seconds = seconds.unwrap_or(0);
+    job::change(cluster, JobChange::Maintain { node, seconds }, &done, json).await
+}
+
+/// Says what remains if these nodes stop (protocol OP19).
+///
+/// # Errors
+/// If something that works now would not work then.
+fn check_stop(routing: &RoutingInfo, nodes: &[NodeId], needs_all: bool) -> anyhow::Result<String> {
+    if let Some(unknown) = nodes.iter().find(|node| !routing.nodes.contains_key(node)) {
+        bail!("there is no node {unknown}; `penstock admin node list` shows all");
+    }
+    let of_kind = |kind| routing.nodes.values().filter(move |node| node.kind == kind);
+    let stops = |kind| of_kind(kind).any(|node| nodes.contains(&node.id));
+    let left = |kind| {
+        of_kind(kind)
+            .filter(|node| node.status == NodeStatus::Alive && !nodes.contains(&node.id))
+            .count()
+    };
+    if stops(NodeKind::Mgmtd) && 2 * left(NodeKind::Mgmtd) <= of_kind(NodeKind::Mgmtd).count() {
+        bail!("no: the managers would have no majority, and the whole cluster would stop");
+    }
+    if stops(NodeKind::Meta) && left(NodeKind::Meta) == 0 {
+        bail!("no: no metadata server would be left, and programs would wait until one is back");
+    }
+    let is_stopped = |target| {
+        routing
+            .node_of(target)
+            .is_some_and(|node| nodes.contains(&node.id))
+    };
+    let own = || {
+        routing
+            .chains
+            .values()
+            .filter(|chain| chain.targets.iter().any(|it| is_stopped(it.id)))
+    };
+    let remaining = |chain: &Chain| chain.serving().filter(|id| !is_stopped(*id)).count();
+    let named = |is_meant: &dyn Fn(&Chain) -> bool| {
+        let ids: Vec<String> = own()
+            .filter(|chain| is_meant(chain))
+            .map(|chain| chain.id.to_string())
+            .collect();
+        Some(ids.join(", ")).filter(|_| !ids.is_empty())
+    };
+    if let Some(chains) = named(&|chain| remaining(chain) == 0) {
+        bail!("no: these chains would have no serving target: {chains}");
+    }
+    let lacks = |chain: &Chain| {
+        chain
+            .targets
+            .iter()
+            .any(|it| it.state != PublicState::Serving && !is_stopped(it.id))
+    };
+    if let Some(chains) = named(&lacks).filter(|_| needs_all) {
+        bail!("no: another target of these chains does not serve: {chains}");
+    }
+    Ok(match own().map(remaining).min() {
+        Some(fewest) => {
+            format!("yes: each of their chains keeps at least {fewest} serving targets")
+        }
+        None => "yes: no chain has a target there".to_owned(),
+    })
+}
+
+/// One disk. The JSON form is a stable interface.
+#[derive(Debug, Serialize)]
+struct DiskLine {
+    node: NodeId,
+    disk: DiskIndex,
+    targets: usize,
+    used_bytes: u64,
+    capacity_bytes: u64,
+    failure: Option<String>,
+}
+
+/// Lists the disks of the storage nodes that are alive.
+pub(super) async fn list_disks(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
+    let (routing, space) = (
+        cluster.routing().await?,
+        cluster.ask::<GetSpace>(&()).await?,
+    );
+    let lines = space.disks.into_iter().map(|it| DiskLine {
+        node: it.node,
+        disk: it.disk,
+        targets: routing
+            .targets
+            .values()
+            .filter(|target| (target.node, target.disk) == (it.node, it.disk))
+            .count(),
+        used_bytes: it.used_bytes,
+        capacity_bytes: it.capacity_bytes,
+        failure: it.failure,
+    });
+    if json {
+        return out::json(&lines.collect::<Vec<_>>());
+    }
+    let rows = lines.map(|it| {
+        vec![
+            Scope::disk(it.node, it.disk).to_string(),
+            it.targets.to_string(),
+            out::bytes(it.used_bytes),
+            out::bytes(it.capacity_bytes),
+            it.failure.unwrap_or_else(|| "works".to_owned()),
+        ]
+    });
+    out::table(
+        &["DISK", "TARGETS", "USED", "SIZE", "STATE"],
+        rows.collect(),
+    );
+    Ok(())
+}
+
 /// Lists the registered processes.
-pub(super) async fn list(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
+async fn list(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
     let routing = cluster.routing().await?;
     let nodes: Vec<NodeLine> = routing
         .nodes

@@ -121,7 +121,7 @@ pub(crate) struct DatasetAddArgs {
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     pub(crate) limit: Option<u64>,
     /// List the bucket again after this time: 30min, 1h, 1d.
-    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    #[arg(long, value_name = "TIME", value_parser = units::parse_time)]
     pub(crate) refresh: Option<u64>,
     /// Remove the data from the disks only if ordinary files need the space.
     #[arg(long)]
@@ -136,10 +136,6 @@ fn parse_mode(text: &str) -> Result<u32, String> {
 
 fn parse_size(text: &str) -> Result<u64, String> {
     units::size(text).ok_or_else(|| "write a size like 500GiB or 2TiB".to_owned())
-}
-
-fn parse_time(text: &str) -> Result<u64, String> {
-    units::seconds(text).ok_or_else(|| "write a time like 30min, 1h or 1d".to_owned())
 }
 
 #[cfg(test)]

@@ -18,8 +18,7 @@ The new target is offline at first, at the end of the chain. Its chunks are copi
 (resync), and then it serves. `penstock admin chain list` shows the state `syncing`, then `serving`.
 Reads and writes continue in the meantime.
 
-To move the replicas of a lost disk to another node, add a target there, wait until it serves, and
-remove the old target. To replace the lost disk instead, use `penstock admin disk init --replace`.
+This is rarely needed: `penstock admin node drain`, `disk drain` and `rebalance` move replicas.
 
 Example:
   penstock admin target add --chain 4 --node 7 --disk 0")]
@@ -38,8 +37,7 @@ pub(crate) struct TargetAddArgs {
 #[derive(Debug, Clone, ClapArgs)]
 #[command(after_help = "\
 Only an offline target can be removed: its node must be stopped, or its disk out of service. The
-data of the target remain on the disk but are no longer used. Replacing the disk frees their space
-(`penstock admin disk init --help`).
+node DELETES the data of the target after 10 minutes, if the chain has all its replicas then.
 
 A chain remembers the number of replicas that it was created with. While fewer targets serve,
 removing a target is refused, because the chain could remain incomplete. With --fewer-replicas, the
@@ -79,15 +77,16 @@ pub(crate) enum ChainVerb {
 
 #[derive(Debug, Clone, ClapArgs)]
 #[command(after_help = "\
-The targets of each chain are on different nodes, and the chains are distributed evenly over the
-disks. New files use the new version of the table. Existing files keep their chains.
+The targets of each chain are on different nodes, and in different racks if there are enough (tag
+`rack=NAME` of a storage node). Each disk gets targets by its size.
+New files use the new version of the table. Existing files keep their chains.
 
 Example:
-  penstock admin chain create --count 12 --replicas 3")]
+  penstock admin chain create --replicas 3")]
 pub(crate) struct ChainCreateArgs {
-    /// The number of chains.
+    /// The number of chains [default: 12 targets for each disk, so that the cluster can double].
     #[arg(long, value_name = "N")]
-    pub(crate) count: u32,
+    pub(crate) count: Option<u32>,
     /// The number of replicas in each chain.
     #[arg(long, value_name = "N")]
     pub(crate) replicas: u32,
@@ -98,8 +97,8 @@ pub(crate) struct ChainCreateArgs {
 
 #[derive(Debug, Clone, ClapArgs)]
 #[command(after_help = "\
-This command only stores the order. `penstock admin chain rotate` changes the chain, one step at a
-time.
+This command only stores the order. The next rebalance changes the chain, and so does
+`penstock admin chain rotate`, one step at a time.
 
 Example:
   penstock admin chain order 4 12 10 11     target 12 should be the head, followed by 10 and 11")]

@@ -27,6 +27,11 @@ pub(crate) fn seconds(text: &str) -> Option<u64> {
     number.checked_mul(unit).filter(|seconds| *seconds > 0)
 }
 
+/// The same for clap.
+pub(super) fn parse_time(text: &str) -> Result<u64, String> {
+    seconds(text).ok_or_else(|| "write a time like 30min, 1h or 1d".to_owned())
+}
+
 fn split(text: &str) -> Option<(u64, &str)> {
     let digits = text.trim_end_matches(|letter: char| letter.is_ascii_alphabetic());
     Some((digits.parse().ok()?, &text[digits.len()..]))

@@ -89,6 +89,14 @@ impl Answer {
             text,
         }
     }
+
+    /// A page of HTML.
+    pub fn html(text: String) -> Self {
+        Self {
+            content_type: "text/html; charset=utf-8",
+            ..Self::text(text)
+        }
+    }
 }
 
 /// A page of the admin port.
@@ -114,7 +122,8 @@ impl Page {
     }
 }
 
-/// Serves the admin port until shutdown. Returns the address that it uses. `pages` are those of the role.
+/// Serves the admin port until shutdown. Returns the address that it uses. `pages` are those of the role. The text
+/// of one with the path `/metrics` is added to the metrics of the process.
 ///
 /// # Errors
 /// When the address cannot be bound.
@@ -129,8 +138,11 @@ pub async fn serve(
     let kept = recorder.clone();
     let listener = tokio::net::TcpListener::bind(listen).await?;
     let address = listener.local_addr()?;
+    let more = pages.iter().position(|page| page.path == "/metrics");
+    let more = more.map(|position| pages.remove(position));
     pages.push(Page::new("/metrics", move || {
-        Answer::text(recorder.render())
+        let more = more.as_ref().map(|page| (page.make)().text);
+        Answer::text(recorder.render() + &more.unwrap_or_default())
     }));
     pages.push(Page::new("/healthz", move || health(&readiness)));
     let clock = env.clone();

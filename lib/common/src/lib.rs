@@ -17,5 +17,6 @@ pub mod panics;
 pub mod private;
 pub mod shutdown;
 pub mod sync;
+pub mod text;
 pub mod trace;
 pub mod worker;

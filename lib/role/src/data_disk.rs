@@ -51,6 +51,7 @@ impl Worker for Watch {
         match self.env.blocking(move || data_dir::space(&path)).await {
             Ok(space) => {
                 *self.disk.0.lock() = Some(DiskReport {
+                    times: types::rpc::mgmtd::DiskTimes::default(),
                     disk: DiskIndex(0),
                     id: None,
                     capacity_bytes: space.capacity_bytes,

@@ -38,7 +38,7 @@ pub enum RunError {
 pub async fn run<R: Role>(env: &Env, config: R) -> Result<(), RunError> {
     let shutdown = Shutdown::new();
     let starting = config.serve(env.clone(), shutdown.clone());
-    let running = starting.await.map_err(|error| RunError::Start {
+    let mut running = starting.await.map_err(|error| RunError::Start {
         description: R::DESCRIPTION,
         source: Box::new(error),
     })?;
@@ -55,6 +55,7 @@ pub async fn run<R: Role>(env: &Env, config: R) -> Result<(), RunError> {
         signal = shutdown::termination() => {
             signal.map_err(RunError::Signal)?;
             tracing::info!(role, "asked to end");
+            running.leave().await;
             shutdown.trigger();
             running.join().await;
             Ok(())
@@ -90,6 +91,7 @@ mod tests {
             listen: "127.0.0.1:0",
             advertise: &[],
             admin: "127.0.0.1:0",
+            pages: &[],
         };
         let (endpoint, routes) = (tcp_endpoint(&env, None), Arc::new(net::Router::new()));
         let state = (&Readiness::default(), &shutdown);

@@ -1,8 +1,9 @@
 //! A server that listens.
 
-use std::net::SocketAddr;
+use std::{fmt, net::SocketAddr};
 
 use common::{env::Task, http::Readiness, worker::Workers};
+use futures::future::BoxFuture;
 
 /// A server that listens. It runs until its shutdown is triggered, also when this is dropped.
 #[derive(Debug)]
@@ -12,6 +13,16 @@ pub struct Running {
     pub(crate) readiness: Readiness,
     pub(crate) workers: Workers,
     pub(crate) done: Task<()>,
+    pub(crate) leaving: Option<Leaving>,
+}
+
+/// What a server does before its shutdown, when it is asked to end.
+pub(crate) struct Leaving(Box<dyn FnOnce() -> BoxFuture<'static, ()> + Send + Sync>);
+
+impl fmt::Debug for Leaving {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Leaving")
+    }
 }
 
 impl Running {
@@ -33,6 +44,23 @@ impl Running {
     /// The background workers.
     pub fn workers(&self) -> &Workers {
         &self.workers
+    }
+
+    /// Sets what `leave` does. It must end within a few seconds.
+    #[must_use]
+    pub fn on_leave(
+        mut self,
+        leave: impl FnOnce() -> BoxFuture<'static, ()> + Send + Sync + 'static,
+    ) -> Self {
+        self.leaving = Some(Leaving(Box::new(leave)));
+        self
+    }
+
+    /// Hands the work of this server over to others, so that its shutdown causes no long pause (protocol OP16).
+    pub async fn leave(&mut self) {
+        if let Some(Leaving(leave)) = self.leaving.take() {
+            leave().await;
+        }
     }
 
     /// Waits until the server has ended. Does not trigger its shutdown.

@@ -41,6 +41,8 @@ pub struct Addresses<'a> {
     pub advertise: &'a [String],
     /// The address of the admin port.
     pub admin: &'a str,
+    /// The pages of the role on that port.
+    pub pages: &'a [Page],
 }
 
 /// A server that listens and whose background tasks are being started.
@@ -108,7 +110,7 @@ impl Starting {
         (readiness, shutdown): (&Readiness, &Shutdown),
     ) -> Result<Self, StartError> {
         let workers = Workers::default();
-        let admin = serve_admin(env, addresses.admin, readiness, &workers, shutdown.signal());
+        let admin = serve_admin(env, addresses, readiness, &workers, shutdown.signal());
         let (admin_address, admin) = admin.await.map_err(|source| StartError::Admin {
             address: addresses.admin.to_owned(),
             source,
@@ -220,6 +222,7 @@ impl Starting {
             cut_off: Vec::new(),
             cluster: None,
             principals: RoutingVersion(0),
+            deleted: Vec::new(),
         };
         let reporter = Confirming {
             reporter,
@@ -245,6 +248,7 @@ impl Starting {
             readiness: self.readiness,
             workers: self.workers,
             done: env.spawn("server", done),
+            leaving: None,
         }
     }
 }
@@ -268,15 +272,17 @@ async fn end_tasks(env: &Env, tasks: Vec<Supervised>, limit: Option<Duration>) {
 
 async fn serve_admin(
     env: &Env,
-    listen: &str,
+    addresses: Addresses<'_>,
     readiness: &Readiness,
     workers: &Workers,
     shutdown: ShutdownSignal,
 ) -> io::Result<(SocketAddr, Task<()>)> {
-    let listen = listen
+    let listen = addresses
+        .admin
         .parse()
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
     let workers = workers.clone();
-    let pages = vec![Page::new("/workers", move || Answer::text(workers.page()))];
+    let mut pages = addresses.pages.to_vec();
+    pages.push(Page::new("/workers", move || Answer::text(workers.page())));
     http::serve(env, listen, readiness.clone(), pages, shutdown).await
 }

@@ -27,6 +27,8 @@ ids! {
     DiskIndex(u8);
     /// The membership of one disk in one chain. Never reused.
     TargetId(u64);
+    /// A job of the managers. Never reused.
+    JobId(u64);
     /// A replication chain.
     ChainId(u32);
     /// An ordered list of chains that layouts refer to.

@@ -43,6 +43,18 @@ pub struct Node {
     pub status: NodeStatus,
 }
 
+impl NodeKind {
+    /// Its name in JSON and in messages.
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Storage => "storage",
+            Self::Meta => "meta",
+            Self::Mgmtd => "mgmtd",
+            Self::Mover => "mover",
+        }
+    }
+}
+
 impl Node {
     /// The addresses as people read them: without keys.
     pub fn hosts(&self) -> String {

@@ -21,6 +21,17 @@ pub enum PublicState {
 }
 
 impl PublicState {
+    /// Its name in JSON and in messages.
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Serving => "serving",
+            Self::Syncing => "syncing",
+            Self::Waiting => "waiting",
+            Self::LastServing => "last_serving",
+            Self::Offline => "offline",
+        }
+    }
+
     /// All states, in the order in which the targets of a chain are sorted.
     pub const ALL: [PublicState; 5] = [
         Self::Serving,

@@ -519,6 +519,7 @@ fn manager_messages_and_status() {
             addresses: vec!["h:1".to_owned()],
             tags: vec![],
             disks: vec![mgmtd::DiskReport {
+                times: types::rpc::mgmtd::DiskTimes::default(),
                 disk: DiskIndex(0),
                 id: Some(DiskId(1)),
                 capacity_bytes: 1000,
@@ -547,8 +548,9 @@ fn manager_messages_and_status() {
             cut_off: vec![TargetId(13)],
             cluster: Some(ClusterId(300)),
             principals: RoutingVersion(0),
+            deleted: Vec::new(),
         },
-        "010002030103683a310001000101e8070a00010b01000a05010c01020304050607010809010d01ac0200",
+        "010002030103683a310001000101e8070a000000010b01000a05010c01020304050607010809010d01ac020000",
     );
     on_the_wire(
         &Caller {
@@ -660,8 +662,9 @@ fn manager_group_and_heartbeat_replies() {
                 chain_version: ChainVersion(3),
             }],
             secret: None,
+            delete: vec![(TargetId(9), DiskIndex(2))],
         },
-        "d00f05010b0300",
+        "d00f05010b0300010902",
     );
     on_the_wire(
         &mgmtd::ManagersReply {
@@ -937,4 +940,40 @@ fn uploads() {
         },
         "ac0202612f03612f62",
     );
+}
+
+/// The managers' log has goals, changes and jobs too.
+#[test]
+fn jobs() {
+    use types::{
+        id::JobId,
+        job::{Goal, Job, JobChange, JobState, Scope},
+    };
+    let (old, new) = (NodeId(3), NodeId(7));
+    let disk = Scope::disk(old, DiskIndex(2));
+    let goals = [
+        Goal::Drain(disk),
+        Goal::Remove(old),
+        Goal::Replace { old, new },
+        Goal::Heal,
+        Goal::Rebalance,
+    ];
+    on_the_wire(&goals, "0003010201030203070304");
+    let (id, node, seconds) = (JobId(5), old, 60);
+    let changes = [
+        JobChange::Cancel(id),
+        JobChange::Pause(None),
+        JobChange::Resume(Some(id)),
+        JobChange::Undrain(disk),
+        JobChange::Maintain { node, seconds },
+    ];
+    on_the_wire(&changes, "000501000201050303010204033c");
+    let job = Job {
+        id,
+        goal: Goal::Heal,
+        state: JobState::Cancelled,
+        moved: 8,
+        moved_bytes: 9,
+    };
+    on_the_wire(&job, "0503030809");
 }

@@ -13,7 +13,7 @@ use types::{
 use super::Change;
 use crate::{
     access::Access,
-    cluster::{Cluster, id_conflict},
+    cluster::{Cluster, id_conflict, removed_conflict},
     command::{Acted, Outcome, refuse},
 };
 
@@ -184,7 +184,7 @@ fn check_node(cluster: &Cluster, role: Role, node: Option<NodeId>) -> Result<(),
         );
         return Err(refuse(StatusCode::Conflict, message));
     }
-    match id_conflict(&cluster.routing, node, kind) {
+    match id_conflict(&cluster.routing, node, kind).or_else(|| removed_conflict(cluster, node)) {
         Some(conflict) => Err(refuse(conflict.code, conflict.message)),
         None => Ok(()),
     }

@@ -99,6 +99,7 @@ impl World {
             addresses: Vec::new(),
             tags: Vec::new(),
             disks: vec![DiskReport {
+                times: types::rpc::mgmtd::DiskTimes::default(),
                 disk: DiskIndex(0),
                 id: Some(DiskId(u128::from(node))),
                 capacity_bytes: 0,
@@ -111,6 +112,7 @@ impl World {
             cut_off: Vec::new(),
             cluster: None,
             principals: types::version::RoutingVersion(0),
+            deleted: Vec::new(),
         }
     }
 
@@ -139,6 +141,13 @@ impl World {
             used_bytes: 0,
         }];
         self.send(&heartbeat)
+    }
+
+    /// Node 1 sends a heartbeat a moment later, as it does when another node has closed a target (OP16).
+    fn confirm(&mut self) -> &mut Self {
+        self.now += Duration::from_millis(1);
+        self.report(1, LocalState::UpToDate).unwrap();
+        self
     }
 
     fn chain(&self) -> &Chain {
@@ -281,7 +290,8 @@ async fn a_restart_within_the_lease_is_seen_by_its_first_heartbeat() {
     let version = world.chain().version;
     let report = world.at(300).report_at(2, 77, LocalState::Offline, version);
     assert!(report.unwrap().news);
-    assert_eq!(world.decide(), 1);
+    assert_eq!(world.decide(), 0);
+    assert_eq!(world.confirm().decide(), 1);
     assert_eq!(world.states(), [Serving, Offline, Serving]);
     // Then the target is resynced.
     world
@@ -306,7 +316,7 @@ async fn a_restarted_node_whose_map_is_missing_still_counts_as_offline() {
         .at(300)
         .report_at(2, 77, LocalState::Offline, no_map)
         .unwrap();
-    world.decide();
+    world.confirm().decide();
     assert_eq!(world.states(), [Serving, Offline, Serving]);
 }
 
@@ -412,7 +422,7 @@ async fn a_first_report_about_an_older_chain_is_unknown_and_changes_nothing_for_
     let mut world = World::settled();
     // The chain changes, and then a new leader begins. Node 3 has not got the new map.
     world.report(2, LocalState::Offline).unwrap();
-    world.decide();
+    world.confirm().decide();
     world.at(10_000);
     world.table = LeaseTable::new(TIMES, world.now);
     world.report(1, LocalState::UpToDate).unwrap();
@@ -434,7 +444,7 @@ async fn a_first_report_about_an_older_chain_is_unknown_and_changes_nothing_for_
 async fn a_node_that_never_fetches_the_map_counts_as_offline_in_the_end() {
     let mut world = World::settled();
     world.report(2, LocalState::Offline).unwrap();
-    world.decide();
+    world.confirm().decide();
     world.at(10_000);
     world.table = LeaseTable::new(TIMES, world.now);
     for ms in [10_000, 11_000, 12_000, 12_500] {
@@ -495,7 +505,7 @@ async fn a_target_that_cannot_be_resynced_stays_out_while_its_predecessor_report
     let mut world = World::settled();
     for state in [LocalState::Offline, LocalState::Online] {
         world.report(3, state).unwrap();
-        world.decide();
+        world.confirm().decide();
     }
     assert_eq!(world.states(), [Serving, Serving, Syncing]);
     // Only the target that resyncs it can report that.
@@ -524,7 +534,7 @@ async fn a_target_that_cannot_be_reached_does_not_prevent_the_resync_of_another(
         for node in 2..=3 {
             world.report(node, state).unwrap();
         }
-        world.decide();
+        world.confirm().decide();
     }
     assert_eq!(world.states(), [Serving, Syncing, Waiting]);
     cut_off(&mut world, 1, &[2]);
@@ -574,7 +584,7 @@ async fn a_serving_target_steps_down_when_the_one_before_it_cannot_reach_it() {
     assert_eq!(asked(&world), [step]);
     // The target has stepped down. Earlier reports about it do not count any more.
     world.report(2, LocalState::Offline).unwrap();
-    world.decide();
+    world.confirm().decide();
     assert_eq!(world.states(), [Serving, Offline, Serving]);
     assert_eq!(asked(&world), []);
 }
@@ -599,7 +609,7 @@ async fn a_waiting_target_waits_until_the_resync_of_another_ends() {
     for node in 2..=3 {
         world.report(node, LocalState::Offline).unwrap();
     }
-    world.decide();
+    world.confirm().decide();
     for node in 2..=3 {
         world.report(node, LocalState::Online).unwrap();
     }
@@ -617,7 +627,7 @@ async fn a_target_that_is_out_comes_back_only_when_it_has_seen_that() {
     let mut world = World::settled();
     let before = world.chain().version;
     world.report(3, LocalState::Offline).unwrap();
-    let plan = world.plan();
+    let plan = world.confirm().plan();
     // The target is open again before the decision is applied.
     let early = world.report_at(3, 1, LocalState::Online, before).unwrap();
     assert!(early.news);

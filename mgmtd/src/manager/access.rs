@@ -308,6 +308,7 @@ fn unused_node(cluster: &Cluster) -> NodeId {
         .keys()
         .copied()
         .chain(invited)
+        .chain(cluster.jobs.removed.iter().copied())
         .collect();
     let free = (1..).map(NodeId).find(|id| !used.contains(id));
     free.unwrap_or_default()

@@ -38,6 +38,7 @@ use types::{
     chunk::{ChunkId, ChunkMeta, UpdateTag},
     id::InodeId,
     id::TargetId,
+    rpc::mgmtd::DiskTimes,
     version::{ChainVersion, ChunkVersion},
 };
 
@@ -48,6 +49,7 @@ use crate::{
     chunk_meta::{Record, RecordKey, RecordValue},
     committer::{Committer, Durability, Entry, Urgency},
     config::EngineConfig,
+    device::watched::WatchedDevice,
     device::{self, Device},
     error::{EngineError, OpenError},
     group::GroupId,
@@ -176,6 +178,7 @@ pub(crate) struct Inner {
     pub(crate) env: Env,
     pub(crate) buffers: BufPool,
     pub(crate) health: Arc<Health>,
+    pub(crate) watched: Arc<WatchedDevice>,
     pub(crate) committer: Committer,
     pub(crate) checkpointer: Arc<Checkpointer>,
     pub(crate) log: Log,
@@ -306,6 +309,7 @@ impl Engine {
             env: env.clone(),
             buffers,
             health: opened.health,
+            watched: opened.watched,
             committer,
             checkpointer: opened.checkpointer,
             log: opened.log,
@@ -414,6 +418,11 @@ impl Engine {
             capacity_bytes: self.inner.slots.capacity_bytes(),
             used_bytes: self.inner.slots.used_bytes(),
         }
+    }
+
+    /// How long operations of the disk have taken since the last call.
+    pub fn times(&self) -> DiskTimes {
+        self.inner.watched.times()
     }
 
     /// Bytes of the slots that a target uses; 0 for a target that is not on this disk.

@@ -51,6 +51,7 @@ pub(crate) enum Contradictions {
 /// The parts of an open disk.
 pub(crate) struct Opened {
     pub(crate) health: Arc<Health>,
+    pub(crate) watched: Arc<WatchedDevice>,
     pub(crate) log: Log,
     pub(crate) slots: SlotPool,
     pub(crate) state: State,
@@ -66,6 +67,7 @@ pub(crate) struct DiskFiles {
 
 /// The content of a disk. Reading it has changed nothing.
 pub(crate) struct DiskContents {
+    pub(crate) watched: Arc<WatchedDevice>,
     pub(crate) slots: SlotPool,
     limits: Limits,
     pub(crate) groups: Vec<(GroupId, u64)>,
@@ -92,6 +94,7 @@ pub(crate) async fn open(
     let DiskContents {
         slots,
         limits,
+        watched,
         health,
         log,
         rebuilt,
@@ -128,6 +131,7 @@ pub(crate) async fn open(
         })?;
     }
     Ok(Opened {
+        watched,
         health,
         log,
         slots,
@@ -148,7 +152,8 @@ pub(crate) async fn read(
     (buffers, wake): (&BufPool, &Arc<Notify>),
     start: LogStart,
 ) -> Result<DiskContents, OpenError> {
-    let device: Arc<dyn Device> = Arc::new(WatchedDevice::new(env, device, config.hang_limit()));
+    let watched = Arc::new(WatchedDevice::new(env, device, config.hang_limit()));
+    let device: Arc<dyn Device> = watched.clone();
     let files = device.list().await.map_err(failed("list the files"))?;
     let DiskFiles { groups, log: files } = DiskFiles::of(&files);
     let log_files = files.iter().map(|&(file, _)| file).collect();
@@ -175,6 +180,7 @@ pub(crate) async fn read(
         .await?
     };
     Ok(DiskContents {
+        watched,
         slots,
         limits,
         groups,

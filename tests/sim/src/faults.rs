@@ -175,6 +175,9 @@ impl Faults {
 
     /// Injects one more fault.
     async fn one(&mut self, world: &mut World) -> Result<(), String> {
+        if world.scenario.is_calm {
+            return Ok(());
+        }
         self.count += 1;
         let is_chosen =
             !world.metadata.is_empty() && (world.scenario.closes_early || pick(world, 4) == 0);
@@ -185,6 +188,13 @@ impl Faults {
         match world.context.env.random_below(16) {
             0..6 => {
                 let index = pick(world, world.hosts.len());
+                if pick(world, 4) == 0 {
+                    world
+                        .context
+                        .log
+                        .add(format_args!("storage {} leaves", index + 1));
+                    world.hosts[index].leave().await;
+                }
                 self.end_host(world, index);
             }
             6 => {
@@ -238,6 +248,10 @@ impl Faults {
     /// a delay. Therefore no other node may be away, disconnected or not ready: the managers may still believe that
     /// only this node has all data.
     async fn replace_disk(&mut self, world: &mut World) -> Result<(), String> {
+        if world.scenario.has_operator && world.scenario.replicas < 3 {
+            // Another target may just be stepping down.
+            return Ok(());
+        }
         let index = pick(world, world.hosts.len());
         let Some(map) = world.fresh_map(CERTAIN_LIMIT).await else {
             return Ok(());

@@ -42,6 +42,8 @@ pub(crate) struct Host {
     disk_latency_max: Duration,
     capacity_bytes: u64,
     running: Option<Running>,
+    /// It has ended for good.
+    pub(crate) is_gone: bool,
 }
 
 struct Running {
@@ -65,6 +67,7 @@ impl Host {
             disk_latency_max: scenario.disk_latency_max,
             capacity_bytes: scenario.disk_bytes,
             running: None,
+            is_gone: false,
             context,
         }
     }
@@ -163,6 +166,13 @@ impl Host {
             node,
         });
         Ok(())
+    }
+
+    /// Does what a node does after SIGTERM, before it ends.
+    pub(crate) async fn leave(&mut self) {
+        if let Some(running) = &mut self.running {
+            running.node.leave().await;
+        }
     }
 
     /// Ends the process. Its operations in progress have no effect any more.

@@ -19,7 +19,8 @@ pub mod event_log;
 pub mod history;
 pub mod load;
 pub mod notes;
-pub mod run;
+pub mod operator;
+mod run;
 pub mod scenario;
 
 mod context;

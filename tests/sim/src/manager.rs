@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, path::PathBuf};
 
 use common::shutdown::Shutdown;
-use mgmtd::{MgmtdConfig, Running};
+use mgmtd::{JobSettings, MgmtdConfig, Running};
 use net::Gone;
 
 use crate::context::Context;
@@ -15,6 +15,7 @@ pub(crate) struct Manager {
     context: Context,
     index: u32,
     data: PathBuf,
+    jobs: JobSettings,
     /// The first manager creates the cluster at its first start.
     bootstraps: bool,
     running: Option<(Running, Shutdown)>,
@@ -33,11 +34,12 @@ pub(crate) fn addresses(group: u32) -> Vec<String> {
 }
 
 impl Manager {
-    pub(crate) fn new(context: &Context, index: u32, data: PathBuf) -> Self {
+    pub(crate) fn new(context: &Context, index: u32, data: PathBuf, jobs: JobSettings) -> Self {
         Self {
             context: context.clone(),
             index,
             data,
+            jobs,
             bootstraps: index == 0,
             running: None,
         }
@@ -63,6 +65,7 @@ impl Manager {
             data: self.data.clone(),
             access: self.context.first_list.clone().unwrap_or_default(),
             bootstrap: std::mem::take(&mut self.bootstraps),
+            jobs: self.jobs,
             ..MgmtdConfig::default()
         };
         let (env, endpoint) = (self.context.env.clone(), self.context.endpoint(&name));

@@ -16,6 +16,7 @@ use crate::{
     context::Context,
     faults::Faults,
     history::{Action, CELLS},
+    operator,
     scenario::{Load, Scenario},
     world::World,
 };
@@ -38,6 +39,7 @@ const MAPS_MAX: u32 = 2000;
 /// - `forget-channels`: a retry runs again (W2).
 /// - `forget-floors`: the version number of a removed chunk is forgotten, so a late message about the chunk is accepted
 ///   (W12).
+/// - `hand-over-early`: a move takes the old target out of service before the new one serves (OP3).
 ///
 /// With files also:
 /// - `skip-recall`: a file is used although another client has its write lease (LE10).
@@ -48,12 +50,13 @@ const MAPS_MAX: u32 = 2000;
 /// - `skip-confirmation`: the removal of a key returns before the servers have confirmed it (AU4).
 ///
 /// The crash tests of the engine use one more, `reuse-early` (E5).
-pub const MISTAKES: [&str; 5] = [
+pub const MISTAKES: [&str; 6] = [
     "skip-lease",
     "acknowledge-early",
     "serve-pending",
     "forget-channels",
     "forget-floors",
+    "hand-over-early",
 ];
 
 /// The same for clients that use files.
@@ -156,9 +159,10 @@ async fn judge(seed: u64, env: &Env, scenario: Scenario) -> Report {
     context.log.add(format_args!("{:?}", world.scenario));
     let mut faults = Faults::new();
     let (routing, seen) = (world.routing.clone(), context.clone());
+    let scenario = world.scenario.clone();
     let lived = tokio::select! {
         lived = live(&mut world, &mut faults) => lived,
-        broken = look_at_maps(&routing, &seen) => Err(broken),
+        broken = look_at_maps(&routing, &seen, &scenario) => Err(broken),
         () = env.sleep(RUN_LIMIT) => Err(format!("the run did not end within {RUN_LIMIT:?}")),
     };
     match lived {
@@ -194,12 +198,15 @@ async fn live(world: &mut World, faults: &mut Faults) -> Result<(), String> {
         let attacks = async move { intruder.run().await };
         world.context.env.spawn("sim-intruder", attacks)
     });
+    let operating = operator::start(world);
     faults.run(world).await?;
+    operating.abort();
     if let Some(intruder) = intruder {
         intruder.abort();
     }
     faults.heal(world).await?;
     world.wait_until_recovered().await?;
+    operator::finish(world).await?;
     stop.trigger();
     let finished = async {
         for client in clients {
@@ -230,7 +237,7 @@ async fn prove(world: &World) -> Result<(), String> {
 
 /// Checks every published map. Ends if a chain keeps changing forever, because then the simulated time would never
 /// advance.
-async fn look_at_maps(routing: &RoutingCache, context: &Context) -> String {
+async fn look_at_maps(routing: &RoutingCache, context: &Context, scenario: &Scenario) -> String {
     let mut maps = routing.subscribe();
     let mut before: Arc<RoutingInfo> = maps.borrow_and_update().clone();
     for _ in 0..MAPS_MAX {
@@ -239,6 +246,7 @@ async fn look_at_maps(routing: &RoutingCache, context: &Context) -> String {
         }
         let after = maps.borrow_and_update().clone();
         context.violated(chain_invariants::check(&before, &after));
+        context.violated(operator::check_replicas(scenario, &before, &after));
         before = after;
     }
     format!("{MAPS_MAX} maps and no end: {:?}", before.chains)

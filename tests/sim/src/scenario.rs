@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use common::env::Env;
+use mgmtd::JobSettings;
 use net::LinkFaults;
 
 /// What the clients use.
@@ -53,6 +54,10 @@ pub struct Scenario {
     pub closes_early: bool,
     /// All processes have keys. Clients of files have grants, and there is an attacker.
     pub protected: bool,
+    /// An operator starts and cancels jobs, and the manager heals and rebalances within seconds.
+    pub has_operator: bool,
+    /// There is an operator, and there are no faults. So no chain may lose a replica while it moves one.
+    pub is_calm: bool,
 }
 
 impl Scenario {
@@ -96,8 +101,35 @@ impl Scenario {
             metadata_servers: 1,
             closes_early: false,
             protected: env.random_below(2) == 0,
+            has_operator: false,
+            is_calm: false,
         }
         .with_files(env)
+        .with_operator(env)
+    }
+
+    fn with_operator(mut self, env: &Env) -> Self {
+        self.has_operator = !self.closes_early && env.random_below(2) == 0;
+        self.is_calm = self.has_operator && env.random_below(8) == 0;
+        if self.is_calm {
+            (self.links, self.disk_bytes) = (LinkFaults::default(), 1 << 40);
+        }
+        self
+    }
+
+    /// The settings of the managers.
+    pub(crate) fn job_settings(&self) -> JobSettings {
+        match self.has_operator {
+            true => JobSettings {
+                node_away_ms: 3000,
+                disk_failed_ms: 2000,
+                last_replica_ms: 1000,
+                rebalance_after_ms: 3000,
+                delete_after_ms: 1000,
+                moves_max: 2,
+            },
+            false => JobSettings::default(),
+        }
     }
 
     fn with_files(mut self, env: &Env) -> Self {

@@ -47,7 +47,7 @@ pub(crate) struct World {
     pub(crate) intruder: Option<Arc<Intruder>>,
     /// The cluster as an operator sees it.
     pub(crate) routing: RoutingCache,
-    mgmtd: MgmtdClient,
+    pub(crate) mgmtd: MgmtdClient,
     _shutdown: Shutdown,
     /// The directories of the managers. They are in memory if the system supports this.
     _dir: TempDir,
@@ -66,7 +66,7 @@ impl World {
         drop(routing.start(shutdown.signal()));
         let managers = (0..scenario.managers).map(|index| {
             let data = dir.path().join(index.to_string());
-            Manager::new(&context, index, data)
+            Manager::new(&context, index, data, scenario.job_settings())
         });
         let hosts = (1..=scenario.storage).map(|id| {
             // The clock of each node is faster or slower than those of the managers.
@@ -182,7 +182,12 @@ impl World {
     /// What does not work yet. The managers are asked after the nodes: if a node was away and is ready again, the
     /// managers have noticed its failure. The map that is known here may not show this yet.
     async fn missing(&self, deadline: Instant) -> Result<Vec<String>, String> {
-        let mut missing: Vec<String> = self.hosts.iter().filter_map(Host::obstacle).collect();
+        let mut missing: Vec<String> = self
+            .hosts
+            .iter()
+            .filter(|host| !host.is_gone)
+            .filter_map(Host::obstacle)
+            .collect();
         missing.extend(self.metadata.iter().filter_map(Metadata::obstacle));
         if missing.is_empty() {
             let asked = self.ask_for_map(deadline).await;

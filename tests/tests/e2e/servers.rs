@@ -60,7 +60,8 @@ pub(super) fn leader(cluster: &Cluster) -> Result<u32, String> {
         leader: Option<u32>,
     }
     let ended = cluster.command(&["status", "--json"]);
-    if ended.code != Some(0) {
+    // The exit code is 1 also if the cluster is only not healthy.
+    if ended.stdout.is_empty() {
         return Err(ended.stderr);
     }
     let report: Report = serde_json::from_str(&ended.stdout).map_err(|error| error.to_string())?;

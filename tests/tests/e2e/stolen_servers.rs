@@ -71,6 +71,7 @@ impl Thief {
             cut_off: Vec::new(),
             cluster: map.cluster,
             principals: map.version,
+            deleted: Vec::new(),
         };
         (thief, heartbeat)
     }
@@ -115,6 +116,7 @@ fn invitation(token: &str) -> SecretKey {
 
 fn disk(index: u8, used_bytes: u64, failure: Option<String>) -> DiskReport {
     DiskReport {
+        times: types::rpc::mgmtd::DiskTimes::default(),
         disk: DiskIndex(index),
         id: None,
         capacity_bytes: 1000,

@@ -6,10 +6,12 @@ use crate::{
     access::{Encryption, Principal, PublicKey},
     capability::Secret,
     grant::Grant,
+    health::Overview,
     id::{
-        BootId, ChainId, ChainTableId, ClientId, ClusterId, DiskId, DiskIndex, NamespaceId, NodeId,
-        TargetId,
+        BootId, ChainId, ChainTableId, ClientId, ClusterId, DiskId, DiskIndex, JobId, NamespaceId,
+        NodeId, TargetId,
     },
+    job::{Goal, JobChange, PlannedMove},
     node::NodeKind,
     routing::RoutingInfo,
     routing_delta::RoutingDelta,
@@ -95,6 +97,14 @@ methods! { Mgmtd:
     RenewKey = 34, "mgmtd.renew_key", String => PublicKey, by ADMINS;
     /// Lists the next key of the calling server beside its present one. Returns when the other servers accept both.
     AnnounceKey = 35, "mgmtd.announce_key", PublicKey => (), by SERVERS;
+    /// Starts a job. If an active one has the same goal, returns that one.
+    StartJob = 36, "mgmtd.start_job", Goal => JobId, by ADMINS;
+    /// Cancels, pauses or resumes jobs, or changes what applies to a node.
+    ChangeJobs = 37, "mgmtd.change_jobs", JobChange => (), by ADMINS;
+    /// The moves that a rebalance would make now.
+    PlanRebalance = 38, "mgmtd.plan_rebalance", () => Vec<PlannedMove>, by VIEWERS;
+    /// The health of the cluster, and its jobs.
+    GetOverview = 39, "mgmtd.get_overview", () => Overview, by VIEWERS;
 }
 
 /// The heartbeat of a node, sent every 500 ms (protocol M3).
@@ -127,6 +137,8 @@ pub struct Heartbeat {
     pub cluster: Option<ClusterId>,
     /// The version of the list of those who may connect that it uses; 0 in an open cluster.
     pub principals: RoutingVersion,
+    /// Those targets in `HeartbeatReply::delete` that are not on their disks any more.
+    pub deleted: Vec<TargetId>,
 }
 
 /// The space of one disk.
@@ -142,6 +154,17 @@ pub struct DiskReport {
     pub used_bytes: u64,
     /// Why the disk is out of service, if it is.
     pub failure: Option<String>,
+    /// How long its operations take.
+    pub times: DiskTimes,
+}
+
+/// How long the operations of a disk take (protocol OP24).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiskTimes {
+    /// The median of a sample of recent operations, in microseconds; `None` if there were none.
+    pub median_micros: Option<u64>,
+    /// The oldest running operation has taken at least this many microseconds.
+    pub oldest_micros: u64,
 }
 
 /// The state of a target according to its node.
@@ -195,6 +218,8 @@ pub struct HeartbeatReply {
     pub step_down: Vec<StepDown>,
     /// The newest secret for capabilities (protocol AU13). Only for servers that have shown a key.
     pub secret: Option<Secret>,
+    /// Targets that were removed from their chains, and whose data the node is to delete from these disks (protocol OP4).
+    pub delete: Vec<(TargetId, DiskIndex)>,
 }
 
 /// Asks a node to take a target out of service and to report it Offline. Then no client reads from the target any more
@@ -307,6 +332,8 @@ pub struct DiskSpace {
     pub used_bytes: u64,
     /// Why the disk is out of service, if it is.
     pub failure: Option<String>,
+    /// How long its operations take.
+    pub times: DiskTimes,
 }
 
 /// The members of the manager group.

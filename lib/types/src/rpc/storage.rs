@@ -41,6 +41,8 @@ methods! { Storage:
     ListFiles = 11, "storage.list_files", ListFilesRequest => ListFilesReply, by META.and(ADMINS);
     /// Client to head: a page of how much a chain holds of each file.
     MeasureFiles = 12, "storage.measure_files", ListFilesRequest => MeasureFilesReply, by META.and(ADMINS);
+    /// Asks a node to send a heartbeat now, because the manager waits for one before it changes a chain (OP16).
+    ReportNow = 13, "storage.report_now", () => (), by STORAGE;
 }
 
 /// Ranges, updates or pages in one request at most.

@@ -3,7 +3,8 @@
 //! The operation itself cannot be cancelled. It keeps its buffer, and the engine stops using the disk.
 //!
 //! One task checks all operations at regular intervals. A timer for each operation cost more than its checksums,
-//! because it reads the clock and changes the runtime's timers twice.
+//! because it reads the clock and changes the runtime's timers twice. For the same reason, only a sample of the operations
+//! is timed (OP24).
 
 use std::{
     future::poll_fn,
@@ -17,19 +18,23 @@ use std::{
 use async_trait::async_trait;
 use common::{
     buf::{ForeignBuf, RegisteredBuf, SharedBuf},
-    env::{Env, Task},
+    env::{Env, Instant, Task},
     sync::Mutex,
 };
 use slab::Slab;
+use types::rpc::mgmtd::DiskTimes;
 
 use super::{Device, FileId};
 
 /// The number of checks within the time limit. An operation that exceeds the limit ends at most one interval later.
 const CHECKS: u32 = 4;
+/// How many operations are timed between two reports.
+const SAMPLES_MAX: usize = 15;
 
 /// A device whose operations end within a time limit.
 #[derive(Debug)]
 pub struct WatchedDevice {
+    env: Env,
     inner: Arc<dyn Device>,
     limit: Duration,
     operations: Arc<Mutex<Operations>>,
@@ -42,12 +47,19 @@ struct Operations {
     /// The number of checks so far.
     checks: u64,
     waiting: Slab<Waiting>,
+    /// How many operations have begun since the last report.
+    begun: usize,
+    /// How long the timed operations took that have ended since then.
+    samples: Vec<Duration>,
 }
 
 #[derive(Debug)]
 struct Waiting {
     /// The number of checks when the operation started.
     since: u64,
+    /// When it began, if it is timed. Otherwise when a report has first seen it.
+    seen: Option<Instant>,
+    is_timed: bool,
     waker: Waker,
 }
 
@@ -71,17 +83,30 @@ impl Operations {
 
 /// The entry of a running operation. Dropping it removes the entry.
 struct Registration<'a> {
+    env: &'a Env,
     operations: &'a Mutex<Operations>,
     key: usize,
 }
 
 impl<'a> Registration<'a> {
-    fn take(operations: &'a Mutex<Operations>, context: &Context<'_>) -> Self {
+    fn take(env: &'a Env, operations: &'a Mutex<Operations>, context: &Context<'_>) -> Self {
         let mut under_way = operations.lock();
         let since = under_way.checks;
         let waker = context.waker().clone();
-        let key = under_way.waiting.insert(Waiting { since, waker });
-        Self { operations, key }
+        let is_timed = under_way.begun < SAMPLES_MAX;
+        under_way.begun += usize::from(is_timed);
+        let seen = is_timed.then(|| env.now());
+        let key = under_way.waiting.insert(Waiting {
+            since,
+            seen,
+            is_timed,
+            waker,
+        });
+        Self {
+            env,
+            operations,
+            key,
+        }
     }
 
     /// Whether the operation has exceeded the limit. If not, the watchdog will wake `context`.
@@ -97,7 +122,13 @@ impl<'a> Registration<'a> {
 
 impl Drop for Registration<'_> {
     fn drop(&mut self) {
-        self.operations.lock().waiting.remove(self.key);
+        let mut operations = self.operations.lock();
+        let ended = operations.waiting.remove(self.key);
+        if let Some(began) = ended.seen.filter(|_| ended.is_timed) {
+            operations
+                .samples
+                .push(self.env.now().saturating_duration_since(began));
+        }
     }
 }
 
@@ -113,10 +144,28 @@ impl WatchedDevice {
             }
         });
         Self {
+            env: env.clone(),
             inner,
             limit,
             operations,
             watchdog,
+        }
+    }
+
+    /// How long operations have taken since the last call.
+    pub(crate) fn times(&self) -> DiskTimes {
+        let (mut operations, now) = (self.operations.lock(), self.env.now());
+        operations.begun = 0;
+        let mut samples = std::mem::take(&mut operations.samples);
+        samples.sort_unstable();
+        let running = operations.waiting.iter_mut();
+        let oldest = running
+            .map(|(_, operation)| *operation.seen.get_or_insert(now))
+            .min();
+        let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
+        DiskTimes {
+            median_micros: samples.get(samples.len() / 2).copied().map(micros),
+            oldest_micros: oldest.map_or(0, |oldest| micros(now.saturating_duration_since(oldest))),
         }
     }
 
@@ -128,7 +177,9 @@ impl WatchedDevice {
                 return Poll::Ready(result);
             }
             match &registration {
-                None => registration = Some(Registration::take(&self.operations, context)),
+                None => {
+                    registration = Some(Registration::take(&self.env, &self.operations, context))
+                }
                 Some(registration) if registration.is_late(context) => {
                     return Poll::Ready(Err(self.late()));
                 }

@@ -1,6 +1,6 @@
 //! Checks C3 and M1.
 //!
-//! C3: the set of targets of a chain does not change. At most one target is Syncing, directly after the last Serving
+//! C3: a target joins a chain as Offline, and leaves it only while the chain does not rely on it. At most one target is Syncing, directly after the last Serving
 //! one. A target is LastServing only while none is Serving. If no target serves, the chain can return only through a
 //! LastServing target. M1: versions only rise.
 
@@ -65,8 +65,17 @@ fn broken_steps(old: &Chain, new: &Chain, next: bool) -> Vec<&'static str> {
     if new.version == old.version && new != old {
         broken.push("a chain changed without a new version");
     }
-    if ids(old) != ids(new) {
-        broken.push("the targets of a chain changed");
+    let (before, after) = (ids(old), ids(new));
+    let is_relied_on = |chain: &Chain, id| {
+        chain
+            .state_of(id)
+            .is_some_and(|state| state.holds_everything())
+    };
+    if next && before.difference(&after).any(|id| is_relied_on(old, *id)) {
+        broken.push("a target was removed on which its chain relied");
+    }
+    if next && after.difference(&before).any(|id| is_relied_on(new, *id)) {
+        broken.push("a new target counts as complete");
     }
     let served = old.serving().next().is_some();
     if next && !served && new.serving().next().is_some() {

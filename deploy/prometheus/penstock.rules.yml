@@ -1,0 +1,117 @@
+# Alert rules for Prometheus. Scrape /metrics of the admin ports of all managers: only the leader has these metrics.
+# The label `instance` is dropped, so that an alert continues when another manager becomes the leader.
+# Test: promtool test rules penstock.rules.test.yml
+groups:
+  - name: penstock
+    rules:
+      - alert: PenstockNoLeader
+        expr: absent(penstock_cluster_chains)
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: No leading manager answers. Without one, the cluster stops.
+      - alert: PenstockChainUnavailable
+        expr: max without (instance) (penstock_cluster_check{check="chain-unavailable"}) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: Some files cannot be read or written, because no target of their chain serves.
+          remedy: Run `penstock status`.
+      - alert: PenstockChainsNone
+        expr: max without (instance) (penstock_cluster_check{check="chains-none"}) > 0
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: The cluster has no chains, so nothing can be stored.
+          remedy: Run `penstock status`.
+      - alert: PenstockChainIncomplete
+        expr: max without (instance) (penstock_cluster_check{check="chain-incomplete"}) > 0
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: Chains have fewer replicas than they should have.
+          remedy: Run `penstock status`.
+      - alert: PenstockNodeAway
+        expr: max without (instance) (penstock_cluster_check{check="node-away"}) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: A server sends no heartbeats.
+          remedy: Run `penstock status`.
+      - alert: PenstockNodeLate
+        expr: max without (instance) (penstock_cluster_check{check="node-late"}) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The heartbeats of a server are late.
+          remedy: Run `penstock status`.
+      - alert: PenstockDiskFailed
+        expr: max without (instance) (penstock_cluster_check{check="disk-failed"}) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: A disk is out of service.
+          remedy: Run `penstock status`.
+      - alert: PenstockDiskSlow
+        expr: max without (instance) (penstock_cluster_check{check="disk-slow"}) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: A disk is much slower than the others.
+          remedy: Run `penstock status`.
+      - alert: PenstockDiskNearlyFull
+        expr: max without (instance) (penstock_cluster_check{check="disk-nearly-full"}) > 0
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: A disk is more than 85 % full.
+          remedy: Run `penstock status`.
+      - alert: PenstockDiskFull
+        expr: max without (instance) (penstock_cluster_check{check="disk-full"}) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: A disk is more than 95 % full. Writes fail when it is full.
+          remedy: Run `penstock status`.
+      - alert: PenstockServerDiskFull
+        expr: max without (instance) (penstock_cluster_check{check="server-disk-full"}) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: The disk with the data directory of a manager or metadata server is nearly full.
+          remedy: Run `penstock status`.
+      - alert: PenstockLinkCut
+        expr: max without (instance) (penstock_cluster_check{check="link-cut"}) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: A storage node cannot reach another one.
+          remedy: Run `penstock status`.
+      - alert: PenstockJobWaits
+        expr: max without (instance) (penstock_cluster_check{check="job-waits"}) > 0
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: A job waits for an operator.
+          remedy: Run `penstock status`.
+      - alert: PenstockRacksShared
+        expr: max without (instance) (penstock_cluster_check{check="racks-shared"}) > 0
+        for: 6h
+        labels:
+          severity: warning
+        annotations:
+          summary: Chains have two replicas in one rack, although there are enough racks.
+          remedy: Run `penstock status`.

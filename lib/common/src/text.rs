@@ -1,0 +1,63 @@
+//! Sizes, durations and progress as people read them, for commands and pages.
+
+use types::job::JobProgress;
+
+/// Formats bytes in the largest binary unit that leaves at least one digit before the point.
+pub fn bytes(count: u64) -> String {
+    const UNITS: [&str; 6] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
+    let mut unit = 0;
+    let mut scale = 1_u64;
+    while unit + 1 < UNITS.len() && count / scale >= 1024 {
+        scale *= 1024;
+        unit += 1;
+    }
+    if unit == 0 {
+        return format!("{count} B");
+    }
+    let tenths = u128::from(count) * 10 / u128::from(scale);
+    format!("{}.{} {}", tenths / 10, tenths % 10, UNITS[unit])
+}
+
+/// Formats a duration. From one minute on, in whole minutes.
+pub fn duration(seconds: u64) -> String {
+    match (seconds / 3600, seconds / 60 % 60) {
+        (0, 0) => format!("{seconds} s"),
+        (0, minutes) => format!("{minutes} min"),
+        (hours, minutes) => format!("{hours} h {minutes} min"),
+    }
+}
+
+/// The progress of a job in one line.
+pub fn job_progress(progress: &JobProgress) -> String {
+    let (job, (done, all)) = (progress.job, progress.bytes());
+    let count = job.moved.saturating_add(progress.left);
+    let moved = format!(
+        "{} of {count} moved, {} of {}",
+        job.moved,
+        bytes(done),
+        bytes(all)
+    );
+    match (&progress.waits, progress.bytes_per_second) {
+        (Some(wait), _) => format!("{moved}; waits: {}", wait.reason),
+        (None, 0) => moved,
+        (None, rate) => format!(
+            "{moved}, {}/s, {} left",
+            bytes(rate),
+            duration(progress.left_bytes / rate)
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bytes_are_printed_in_a_suitable_unit() {
+        assert_eq!(bytes(0), "0 B");
+        assert_eq!(bytes(1023), "1023 B");
+        assert_eq!(bytes(1536), "1.5 KiB");
+        assert_eq!(bytes(5 << 30), "5.0 GiB");
+        assert_eq!(bytes(u64::MAX), "16383.9 PiB");
+    }
+}

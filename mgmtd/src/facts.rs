@@ -1,0 +1,269 @@
+//! What the leader knows besides the replicated state: the reports of nodes, and for how long things have been as they are.
+//! The scheduler and the checks of health are pure functions of the state and these facts.
+//!
+//! The log has no times. So a new leader counts all periods from the beginning of its term.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    time::Duration,
+};
+
+use common::env::Instant;
+use types::{
+    id::{DiskIndex, NodeId, TargetId},
+    job::Goal,
+    node::NodeStatus,
+    rpc::mgmtd::{DiskSpace, SpaceReply},
+    target::{PublicState, Target},
+    version::RoutingVersion,
+};
+
+use crate::{
+    cluster::Cluster, command::Location, config::JobSettings, lease::LeaseTable, placement::Space,
+};
+
+/// A disk is full from this percentage on.
+pub(crate) const FULL_PERCENT: u64 = 95;
+/// A disk is slow if its operations take this many times as long as those of the other disks,
+const SLOW_FACTOR: u64 = 5;
+/// and longer than this,
+const SLOW_MICROS: u64 = 20_000;
+/// or if one of them takes longer than this.
+const STUCK_MICROS: u64 = 2_000_000;
+/// The comparison must hold in this many of the last looks, which are a second apart.
+const SLOW_LOOKS: (usize, usize) = (3, 5);
+
+/// See the module documentation.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Facts {
+    pub(crate) settings: JobSettings,
+    /// Whether this leader has heard from all storage nodes that are alive. Until then, nothing is scheduled.
+    pub(crate) is_complete: bool,
+    /// What nodes have reported, without the disks of storage nodes.
+    pub(crate) space: SpaceReply,
+    /// The disks of the storage nodes that are alive.
+    pub(crate) disks: BTreeMap<Location, DiskSpace>,
+    /// The space that each target uses, in bytes.
+    pub(crate) bytes: BTreeMap<TargetId, u64>,
+    /// For how long each failed node has been away.
+    pub(crate) away: BTreeMap<NodeId, Duration>,
+    /// For how long a target has not served because its node is away, or its disk is broken or full.
+    pub(crate) troubled: BTreeMap<TargetId, Duration>,
+    /// The rest of each period of maintenance.
+    pub(crate) maintenance: BTreeMap<NodeId, Duration>,
+    /// The removed targets that their nodes have deleted.
+    pub(crate) deleted: Vec<TargetId>,
+    /// The slow disks, each with the time of its operations and that of the other disks, in microseconds.
+    pub(crate) slow: BTreeMap<Location, (u64, u64)>,
+    /// No disk has come or gone, no chain has changed and no job has run for so long that a rebalance is considered.
+    pub(crate) is_quiet: bool,
+    /// The planted mistake `hand-over-early` of the simulation.
+    pub(crate) hands_over_early: bool,
+}
+
+/// The fill level of a disk.
+pub(crate) fn used_percent(disk: &DiskSpace) -> u64 {
+    let percent = u128::from(disk.used_bytes) * 100 / u128::from(disk.capacity_bytes.max(1));
+    u64::try_from(percent).unwrap_or(u64::MAX)
+}
+
+impl Facts {
+    /// The disks that can get targets.
+    pub(crate) fn usable(&self, cluster: &Cluster) -> BTreeMap<Location, Space> {
+        let disks = self.disks.iter();
+        let usable =
+            disks.filter(|(at, disk)| disk.failure.is_none() && !cluster.jobs.is_drained(**at));
+        let space = |disk: &DiskSpace| Space {
+            capacity: disk.capacity_bytes,
+            used: disk.used_bytes,
+        };
+        usable.map(|(at, disk)| (*at, space(disk))).collect()
+    }
+
+    /// Whether the node of a target is alive, and its disk is broken or full.
+    pub(crate) fn has_bad_disk(&self, target: &Target) -> bool {
+        let disk = self.disks.get(&Location::of(target));
+        disk.is_some_and(|disk| disk.failure.is_some() || used_percent(disk) >= FULL_PERCENT)
+    }
+}
+
+/// Since when each of some things has been true without a break.
+#[derive(Debug)]
+struct Since<K>(BTreeMap<K, Instant>);
+
+impl<K> Default for Since<K> {
+    fn default() -> Self {
+        Self(BTreeMap::new())
+    }
+}
+
+impl<K: Ord + Copy> Since<K> {
+    /// Takes those that are true now. Returns for how long they have been.
+    fn update(&mut self, now: Instant, keys: impl Iterator<Item = K>) -> BTreeMap<K, Duration> {
+        let since = |key| (key, self.0.get(&key).copied().unwrap_or(now));
+        self.0 = keys.map(since).collect();
+        let ages = self.0.iter();
+        ages.map(|(key, since)| (*key, now.saturating_duration_since(*since)))
+            .collect()
+    }
+}
+
+/// The part of the leader's memory from which the facts come.
+#[derive(Debug, Default)]
+pub(crate) struct Timers {
+    away: Since<NodeId>,
+    troubled: Since<TargetId>,
+    maintenance: Since<(NodeId, RoutingVersion)>,
+    leftovers: Since<TargetId>,
+    /// The removed targets whose grace period is over.
+    expired: BTreeSet<TargetId>,
+    /// The usable disks and the sum of the versions of all chains, and since when they have been the same.
+    quiet: Option<((Vec<Location>, u64), Instant)>,
+    /// The disks that were slow at each of the last looks.
+    slow: VecDeque<(Instant, BTreeMap<Location, (u64, u64)>)>,
+}
+
+impl Timers {
+    /// Advances the timers, and returns the facts.
+    pub(crate) fn facts(
+        &mut self,
+        now: Instant,
+        (leases, cluster): (&LeaseTable, &Cluster),
+        settings: JobSettings,
+    ) -> Facts {
+        let (routing, jobs) = (&*cluster.routing, &cluster.jobs);
+        let mut space = leases.space(now, cluster);
+        let located = |disk: DiskSpace| {
+            let (node, index) = (disk.node, disk.disk);
+            (Location { node, disk: index }, disk)
+        };
+        let failed = routing
+            .nodes
+            .values()
+            .filter(|node| node.status == NodeStatus::Failed);
+        let mut storage = cluster.alive_storage();
+        let mut facts = Facts {
+            settings,
+            is_complete: storage.all(|node| leases.has_heard(node.id)),
+            disks: std::mem::take(&mut space.disks)
+                .into_iter()
+                .map(located)
+                .collect(),
+            space,
+            bytes: leases.target_bytes(routing),
+            away: self.away.update(now, failed.map(|node| node.id)),
+            deleted: leases.deleted(cluster),
+            ..Facts::default()
+        };
+        let troubled = routing.targets.values().filter(|target| {
+            cluster.state_of(target.id) != Some(PublicState::Serving)
+                && (facts.away.contains_key(&target.node) || facts.has_bad_disk(target))
+        });
+        facts.troubled = self.troubled.update(now, troubled.map(|target| target.id));
+        let periods = jobs.maintenance.iter();
+        let ages = self
+            .maintenance
+            .update(now, periods.map(|(node, period)| (*node, period.after)));
+        for (((node, _), age), period) in ages.into_iter().zip(jobs.maintenance.values()) {
+            let rest = Duration::from_secs(period.seconds).saturating_sub(age);
+            facts.maintenance.insert(node, rest);
+        }
+        let ages = self.leftovers.update(now, jobs.leftovers.keys().copied());
+        let grace = Duration::from_millis(settings.delete_after_ms);
+        self.expired = ages
+            .into_iter()
+            .filter(|(_, age)| *age >= grace)
+            .map(|(id, _)| id)
+            .collect();
+        facts.is_quiet = self.is_quiet(now, cluster, &facts);
+        facts.slow = self.slow(now, &facts.disks);
+        facts
+    }
+
+    fn is_quiet(&mut self, now: Instant, cluster: &Cluster, facts: &Facts) -> bool {
+        let versions = cluster
+            .routing
+            .chains
+            .values()
+            .map(|chain| u64::from(chain.version.0));
+        let present = (facts.usable(cluster).into_keys().collect(), versions.sum());
+        let jobs = &cluster.jobs;
+        let is_busy = !jobs.moves.is_empty()
+            || !jobs.maintenance.is_empty()
+            || jobs.with_goal(Goal::Rebalance).is_some();
+        let same = self
+            .quiet
+            .take()
+            .filter(|(before, _)| *before == present && !is_busy);
+        let since = same.map_or(now, |(_, since)| since);
+        self.quiet = Some((present, since));
+        let period = Duration::from_millis(facts.settings.rebalance_after_ms);
+        !is_busy && now.saturating_duration_since(since) >= period
+    }
+
+    /// Notes that a rebalance was considered. The next one is after another quiet period.
+    pub(crate) fn restart_quiet(&mut self) {
+        self.quiet = None;
+    }
+
+    /// Compares the disks with each other (protocol OP24).
+    fn slow(
+        &mut self,
+        now: Instant,
+        disks: &BTreeMap<Location, DiskSpace>,
+    ) -> BTreeMap<Location, (u64, u64)> {
+        let working = || disks.iter().filter(|(_, disk)| disk.failure.is_none());
+        let busy = working().filter_map(|(_, disk)| disk.times.median_micros);
+        let mut medians: Vec<u64> = busy.collect();
+        medians.sort_unstable();
+        // The lower median, so that the slow one of two disks is found.
+        let usual = medians
+            .get(medians.len().saturating_sub(1) / 2)
+            .copied()
+            .unwrap_or(0);
+        if self
+            .slow
+            .back()
+            .is_none_or(|(last, _)| now >= *last + Duration::from_millis(900))
+        {
+            let slower = working().filter_map(|(at, disk)| {
+                let own = disk.times.median_micros?;
+                (own > SLOW_MICROS.max(usual.saturating_mul(SLOW_FACTOR)))
+                    .then_some((*at, (own, usual)))
+            });
+            self.slow.push_back((now, slower.collect()));
+            if self.slow.len() > SLOW_LOOKS.1 {
+                self.slow.pop_front();
+            }
+        }
+        let slow = working().filter_map(|(at, disk)| {
+            let seen: Vec<_> = self
+                .slow
+                .iter()
+                .filter_map(|(_, slow)| slow.get(at))
+                .collect();
+            let stuck =
+                Some((disk.times.oldest_micros, usual)).filter(|(own, _)| *own > STUCK_MICROS);
+            let often = seen.last().filter(|_| seen.len() >= SLOW_LOOKS.0);
+            Some((*at, stuck.or(often.map(|times| **times))?))
+        });
+        slow.collect()
+    }
+
+    /// The removed targets that a node is to delete now (protocol OP4).
+    pub(crate) fn to_delete(&self, cluster: &Cluster, node: NodeId) -> Vec<(TargetId, DiskIndex)> {
+        let expired = self.expired.iter();
+        let own = expired.filter_map(|id| {
+            let left = cluster
+                .jobs
+                .leftovers
+                .get(id)
+                .filter(|left| left.location.node == node)?;
+            let chain = cluster.routing.chains.get(&left.chain)?;
+            cluster
+                .is_complete(chain)
+                .then_some((*id, left.location.disk))
+        });
+        own.collect()
+    }
+}

@@ -1,0 +1,159 @@
+//! Answers the requests about jobs and health, and runs the scheduler for the leader (protocol section 16).
+
+use std::{sync::Arc, time::Duration};
+
+use common::{env::Instant, shutdown::ShutdownSignal};
+use types::{
+    health::Overview,
+    id::JobId,
+    job::{Goal, JobChange, PlannedMove},
+    status::{Status, StatusCode},
+};
+
+use super::{Manager, operate::unexpected};
+use crate::{
+    cluster::Cluster,
+    command::{Acted, Action, Asked, Command},
+    facts::Facts,
+    health, schedule,
+    view::View,
+};
+
+/// The scheduler runs after each change of the state, and at this interval for timers and reports.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// It pauses at least this long, so that many changes in a row do not keep a processor busy.
+const PAUSE: Duration = Duration::from_millis(10);
+/// How long its entry may take. Then it plans again.
+const PROPOSAL_MAX: Duration = Duration::from_secs(2);
+
+impl Manager {
+    /// The state, and what this leader knows besides.
+    pub(super) fn facts(&self) -> Result<(Arc<Cluster>, Facts), Status> {
+        self.lead(|memory, cluster, now| {
+            let known = (&memory.leases, &**cluster);
+            let mut facts = memory.timers.facts(now, known, self.times.jobs);
+            facts.hands_over_early = self.env.makes_mistake("hand-over-early");
+            (cluster.clone(), facts)
+        })
+    }
+
+    /// The same, for a decision that needs the disks of all nodes.
+    pub(super) fn complete_facts(&self) -> Result<(Arc<Cluster>, Facts), Status> {
+        let message = "this manager has not heard from all storage nodes yet";
+        let known = Some(self.facts()?).filter(|(_, facts)| facts.is_complete);
+        known.ok_or_else(|| Status::new(StatusCode::NotReady, message))
+    }
+
+    /// Starts a job, or returns the active one with this goal.
+    pub(crate) async fn start_job(
+        &self,
+        goal: Goal,
+        asked: Asked,
+        deadline: Instant,
+    ) -> Result<JobId, Status> {
+        if let Goal::Drain(scope) = goal {
+            let (cluster, facts) = self.complete_facts()?;
+            let reported = facts.disks.keys().map(|at| (at.node, at.disk));
+            let used = cluster
+                .routing
+                .targets
+                .values()
+                .map(|it| (it.node, it.disk));
+            if scope.disk.is_some()
+                && !reported
+                    .chain(used)
+                    .any(|(node, disk)| scope.has(node, disk))
+            {
+                let message =
+                    format!("there is no disk {scope}; `penstock admin disk list` shows all");
+                return Err(Status::new(StatusCode::UnknownEntity, message));
+            }
+        }
+        match self.act(Action::StartJob(goal), asked, deadline).await? {
+            Acted::Started(job) => Ok(job),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Cancels, pauses or resumes jobs, or changes what applies to a node.
+    pub(crate) async fn change_jobs(
+        &self,
+        change: JobChange,
+        asked: Asked,
+        deadline: Instant,
+    ) -> Result<(), Status> {
+        self.act(Action::ChangeJobs(change), asked, deadline)
+            .await
+            .map(drop)
+    }
+
+    /// The moves that a rebalance would make now.
+    pub(crate) fn plan_rebalance(&self) -> Result<Vec<PlannedMove>, Status> {
+        let (cluster, facts) = self.complete_facts()?;
+        Ok(schedule::plan_rebalance(&cluster, &facts))
+    }
+
+    /// The health and the jobs, as they are now.
+    pub(crate) fn overview(&self) -> Result<Overview, Status> {
+        let (cluster, mut facts) = self.facts()?;
+        // Only the scheduler considers a rebalance.
+        facts.is_quiet = false;
+        let jobs = schedule::schedule(&cluster, &facts).jobs;
+        Ok(health::overview(&cluster, &facts, jobs))
+    }
+
+    /// What the scheduler has seen last.
+    ///
+    /// # Errors
+    /// NotLeader.
+    pub(crate) fn view(&self) -> Result<Arc<View>, Status> {
+        self.lead(|memory, _, _| memory.view.clone())
+    }
+
+    /// Runs the scheduler while this member leads, until shutdown.
+    pub(crate) async fn schedule(self: Arc<Self>, mut shutdown: ShutdownSignal) {
+        let mut states = self.member.subscribe();
+        let rounds = async {
+            loop {
+                states.mark_unchanged();
+                if let Err(status) = self.schedule_once().await {
+                    tracing::trace!(%status, "nothing is scheduled");
+                }
+                self.env.sleep(PAUSE).await;
+                tokio::select! {
+                    Ok(()) = states.changed() => {}
+                    () = self.env.sleep(INTERVAL) => {}
+                }
+            }
+        };
+        tokio::select! {
+            () = rounds => {}
+            () = shutdown.wait() => {}
+        }
+    }
+
+    async fn schedule_once(&self) -> Result<(), Status> {
+        let (cluster, facts) = self.facts()?;
+        let schedule::Schedule { steps, jobs } = schedule::schedule(&cluster, &facts);
+        let (version, is_quiet) = (cluster.routing.version, facts.is_quiet);
+        let overview = health::overview(&cluster, &facts, jobs);
+        let view =
+            self.view()?
+                .followed_by(self.env.wall(), (cluster.routing.clone(), facts), overview);
+        self.lead(|memory, _, _| {
+            memory.view = Arc::new(view);
+            if is_quiet {
+                memory.timers.restart_quiet();
+            }
+        })?;
+        if !steps.is_empty() {
+            for step in &steps {
+                tracing::info!(?step, "a step of a job");
+            }
+            let command = Command::Schedule { version, steps };
+            self.propose(command, self.env.now() + PROPOSAL_MAX).await?;
+            self.news.notify_one();
+        }
+        Ok(())
+    }
+}

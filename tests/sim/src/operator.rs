@@ -1,0 +1,180 @@
+//! An operator who starts, pauses and cancels jobs at random while the faults last (protocol section 16). Afterwards, one
+//! node is emptied or lost for good, and that must come to an end.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use common::env::Task;
+use net::Gone;
+use types::{
+    id::{DiskIndex, JobId, NodeId, TargetId},
+    job::{Goal, JobChange, Scope},
+    routing::RoutingInfo,
+    rpc::{
+        Rpc,
+        mgmtd::{ChangeJobs, GetOverview, StartJob},
+    },
+};
+
+use crate::{host::End, scenario::Scenario, world::World};
+
+/// The longest pause between two commands.
+const PAUSE_MAX: Duration = Duration::from_secs(4);
+/// How long a command may take.
+const COMMAND_LIMIT: Duration = Duration::from_secs(20);
+/// How long a job may take when there are no faults.
+const JOB_LIMIT: Duration = Duration::from_secs(120);
+/// The pause between two looks at a job.
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+
+/// Starts the commands. Many of them make no sense at their time, and are refused.
+pub(crate) fn start(world: &World) -> Task<()> {
+    let (context, mgmtd, scenario) = (
+        world.context.clone(),
+        world.mgmtd.clone(),
+        world.scenario.clone(),
+    );
+    world.context.env.spawn("sim-operator", async move {
+        let (env, mut last) = (&context.env, JobId(0));
+        if !scenario.has_operator {
+            return;
+        }
+        loop {
+            env.sleep(Duration::from_millis(
+                env.random_below(PAUSE_MAX.as_millis() as u64),
+            ))
+            .await;
+            let node =
+                NodeId(1 + u32::try_from(env.random_below(scenario.storage.into())).unwrap_or(0));
+            let scope = [Scope::node(node), Scope::disk(node, DiskIndex(0))]
+                [usize::from(env.random_below(4) == 0)];
+            let command = match env.random_below(14) {
+                0..4 => Ok(Goal::Drain(scope)),
+                4 => Ok(Goal::Rebalance),
+                5..9 => Err(JobChange::Undrain(scope)),
+                9 => Err(JobChange::Cancel(last)),
+                10 => Err(JobChange::Pause(
+                    Some(last).filter(|_| env.random_below(2) == 0),
+                )),
+                11 | 12 => Err(JobChange::Resume(None)),
+                _ => Err(JobChange::Maintain { node, seconds: 5 }),
+            };
+            let deadline = env.now() + COMMAND_LIMIT;
+            let result = match command {
+                Ok(goal) => mgmtd
+                    .call::<StartJob>(&goal, deadline)
+                    .await
+                    .map(|job| last = job),
+                Err(change) => mgmtd.call::<ChangeJobs>(&change, deadline).await,
+            };
+            context
+                .log
+                .add(format_args!("operator: {command:?}: {result:?}"));
+        }
+    })
+}
+
+async fn ask<M: Rpc>(world: &World, request: &M::Request) -> Result<M::Response, String> {
+    let answer = world
+        .mgmtd
+        .call::<M>(request, world.context.env.now() + COMMAND_LIMIT)
+        .await;
+    answer.map_err(|status| format!("{} failed after the faults: {status}", M::NAME))
+}
+
+/// Waits until no job is active, every target serves, and the disks have no other targets than the map.
+async fn until_idle(world: &World) -> Result<(), String> {
+    let env = &world.context.env;
+    let end = env.now() + JOB_LIMIT;
+    loop {
+        let mut jobs = ask::<GetOverview>(world, &()).await?.jobs;
+        jobs.retain(|it| it.job.state.is_active() || it.left > 0);
+        let map = world.fresh_map(COMMAND_LIMIT).await.unwrap_or_default();
+        let listed = world
+            .hosts
+            .iter()
+            .filter(|host| map.nodes.contains_key(&NodeId(host.id())));
+        let stored = listed.filter_map(|host| Some(host.engine()?.targets()));
+        let stored: BTreeSet<TargetId> = stored.flatten().collect();
+        let serving: BTreeSet<TargetId> = map
+            .chains
+            .values()
+            .flat_map(|chain| chain.serving())
+            .collect();
+        let wanted = (world.scenario.chains * world.scenario.replicas) as usize;
+        if jobs.is_empty()
+            && stored == serving
+            && (serving.len(), map.targets.len()) == (wanted, wanted)
+        {
+            return Ok(());
+        }
+        if env.now() > end {
+            return Err(format!(
+                "not idle after {JOB_LIMIT:?}: {jobs:?}; on the disks: {stored:?}; {:?}",
+                map.chains
+            ));
+        }
+        env.sleep(LOOK_EVERY).await;
+    }
+}
+
+/// Ends what the operator has begun. Then takes a node away, if the others are enough.
+///
+/// # Errors
+/// What has not come to an end.
+pub(crate) async fn finish(world: &mut World) -> Result<(), String> {
+    let (scenario, env) = (world.scenario.clone(), world.context.env.clone());
+    if !scenario.has_operator {
+        return Ok(());
+    }
+    // The last command may still be on its way.
+    env.sleep(scenario.links.again_max + LOOK_EVERY).await;
+    for node in (1..=scenario.storage).map(NodeId) {
+        for scope in [Scope::node(node), Scope::disk(node, DiskIndex(0))] {
+            ask::<ChangeJobs>(world, &JobChange::Undrain(scope)).await?;
+        }
+    }
+    ask::<ChangeJobs>(world, &JobChange::Resume(None)).await?;
+    until_idle(world).await?;
+    if scenario.storage > scenario.replicas {
+        let index = usize::try_from(env.random_below(scenario.storage.into())).unwrap_or(0);
+        let node = NodeId(world.hosts[index].id());
+        // With two replicas, the other one may just be rotating.
+        if scenario.replicas > 2 && !scenario.is_calm && env.random_below(2) == 0 {
+            world
+                .context
+                .log
+                .add(format_args!("storage {node} ends for good"));
+            world.hosts[index].end(End::DiskLost, Gone::Silent);
+            until_idle(world).await?;
+        }
+        ask::<StartJob>(world, &Goal::Remove(node)).await?;
+        until_idle(world).await?;
+        world.hosts[index].end(End::DiskLost, Gone::Silent);
+        world.hosts[index].is_gone = true;
+    }
+    Ok(())
+}
+
+/// Checks OP1 and OP3: a chain has at most one target more than it should, never fewer, and loses no replica for a move.
+pub(crate) fn check_replicas(
+    scenario: &Scenario,
+    before: &RoutingInfo,
+    after: &RoutingInfo,
+) -> Vec<String> {
+    let wanted = scenario.replicas as usize;
+    let broken = after.chains.values().filter_map(|chain| {
+        let (count, serving) = (chain.targets.len(), chain.serving().count());
+        let served = before
+            .chains
+            .get(&chain.id)
+            .map_or(0, |old| old.serving().count());
+        if count != wanted && count != wanted + 1 {
+            return Some(format!(
+                "a chain of {wanted} replicas has {count} targets: {chain:?}"
+            ));
+        }
+        let has_lost = scenario.is_calm && count > wanted && serving < served.min(wanted);
+        has_lost.then(|| format!("a move has taken a replica away: {chain:?}"))
+    });
+    broken.collect()
+}

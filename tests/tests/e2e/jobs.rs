@@ -1,0 +1,210 @@
+//! Each job of an operator is one command, or none, and programs see only short pauses (protocol section 16).
+
+use std::{fs, io::Write as _, time::Duration};
+
+use rustix::process::Signal;
+use serde_json::Value;
+use tests::{cluster::Cluster, joined, metrics, prober::Prober, process, quiet::Quiet, run, wait};
+
+use super::servers;
+
+const LIMIT: Duration = Duration::from_secs(90);
+/// Shorter than the time after which the manager would notice a dead node. The goal is 0.2 s, but tests share their machine.
+const PAUSE_LIMIT: Duration = Duration::from_secs(2);
+
+fn admin(cluster: &Cluster, line: &str) -> run::Ended {
+    cluster.command(
+        &["admin"]
+            .into_iter()
+            .chain(line.split(' '))
+            .collect::<Vec<_>>(),
+    )
+}
+
+fn json(cluster: &Cluster, line: &str) -> Vec<Value> {
+    let listed = admin(cluster, &format!("{line} --json")).expect_ok(line);
+    serde_json::from_str(&listed.stdout).expect("an array")
+}
+
+fn targets_on(cluster: &Cluster, node: u32) -> usize {
+    json(cluster, "target list")
+        .iter()
+        .filter(|target| target["node"] == node)
+        .count()
+}
+
+/// Starts a cluster whose managers have these settings for jobs, and writes a file that reaches all chains.
+fn start(shape: &str, settings: &[(&str, &str)]) -> (Cluster, Vec<u8>) {
+    let cluster = Cluster::up(&shape.split(' ').collect::<Vec<_>>());
+    if !settings.is_empty() {
+        for manager in cluster.services().iter().filter(|it| it.kind == "mgmtd") {
+            for (key, value) in settings {
+                cluster.configure(&manager.name, key, value);
+            }
+            cluster.kill(&manager.name);
+            cluster.start(&manager.name);
+        }
+    }
+    let content: Vec<u8> = (0..24_u32 << 18).flat_map(u32::to_le_bytes).collect();
+    let mut file = fs::File::create(cluster.mount().join("data")).expect("a file can be created");
+    file.write_all(&content)
+        .and_then(|()| file.sync_all())
+        .expect("it can be written");
+    (cluster, content)
+}
+
+/// Checks that the cluster becomes healthy, and that a new mount reads the file.
+fn expect_intact(cluster: &Cluster, content: &[u8]) {
+    wait::until("the cluster to be healthy", LIMIT, || {
+        let status = cluster.command(&["status"]);
+        (status.code == Some(0)).then_some(()).ok_or(status.stdout)
+    });
+    cluster.remount();
+    assert!(fs::read(cluster.mount().join("data")).expect("it can be read") == content);
+}
+
+/// Does something while a program writes and syncs, which must see no error.
+fn under_load(cluster: &Cluster, (name, limit): (&str, Duration), job: impl FnOnce()) {
+    let _quiet = Quiet::new();
+    let (prober, begin) = (Prober::start(&cluster.mount().join("probe")), wait::now());
+    job();
+    let took = wait::now() - begin;
+    let longest = prober.expect_no_error(limit);
+    run::note(&format!("{name}: {took:.1?}, longest round {longest:.0?}"));
+}
+
+#[test]
+fn a_node_is_drained_emptied_and_filled_again() {
+    let (cluster, content) = start(
+        "--storage 4 --replicas 3",
+        &[("jobs.delete_after_ms", "1000")],
+    );
+    let before = targets_on(&cluster, 2);
+    under_load(&cluster, ("drain", PAUSE_LIMIT), || {
+        admin(&cluster, "node drain 2").expect_ok("node drain");
+    });
+    assert_eq!(targets_on(&cluster, 2), 0);
+    wait::until("the node to delete its data", LIMIT, || {
+        let disks = json(&cluster, "disk list");
+        (disks[1]["used_bytes"] == 0)
+            .then_some(())
+            .ok_or(format!("{disks:?}"))
+    });
+    admin(&cluster, "node drain 3 --no-wait").expect_ok("a second drain");
+    let status = cluster.command(&["status"]);
+    assert!(
+        status.code == Some(1) && status.stdout.contains("add a storage node"),
+        "{status:?}"
+    );
+    admin(&cluster, "job cancel 2").expect_ok("job cancel");
+    admin(&cluster, "node undrain 2").expect_ok("node undrain");
+    assert_eq!(json(&cluster, "rebalance --dry-run").len(), before);
+    under_load(&cluster, ("rebalance", PAUSE_LIMIT), || {
+        admin(&cluster, "rebalance").expect_ok("rebalance");
+    });
+    assert_eq!(targets_on(&cluster, 2), before);
+    expect_intact(&cluster, &content);
+}
+
+#[test]
+fn a_node_that_stays_dead_is_healed_without_a_command_and_removed_with_one() {
+    let (cluster, content) = start("--storage 4 --replicas 3", &[("jobs.node_away_ms", "2000")]);
+    under_load(&cluster, ("self-healing", LIMIT), || {
+        cluster.kill("storage-3");
+        wait::until(
+            "its replicas to be made elsewhere",
+            LIMIT,
+            || match targets_on(&cluster, 3) {
+                0 => Ok(()),
+                left => Err(format!("{left} are left")),
+            },
+        );
+    });
+    let status = cluster.command(&["status"]).stdout;
+    assert!(
+        status.contains("0 degraded") && status.contains("node remove 3"),
+        "{status}"
+    );
+    admin(&cluster, "node remove 3").expect_ok("node remove");
+    assert!(
+        json(&cluster, "access list")
+            .iter()
+            .all(|entry| entry["name"] != "storage-3")
+    );
+    expect_intact(&cluster, &content);
+}
+
+#[test]
+fn a_new_node_is_filled_without_a_command() {
+    let (cluster, content) = start(
+        "--storage 3 --replicas 3",
+        &[("jobs.rebalance_after_ms", "2000")],
+    );
+    let token = joined::invite(&cluster, "new", &["--node", "7"]);
+    let (wanted, mut node) = (cluster.chains().len() * 3 / 4, None);
+    under_load(&cluster, ("new node", PAUSE_LIMIT), || {
+        node = Some(joined::Node::spawn(&cluster.local("new"), &token, &[]));
+        wait::until("the rebalance to end", LIMIT, || {
+            let jobs = json(&cluster, "job list");
+            let is_done = jobs.last().is_some_and(|job| job["state"] == "done")
+                && targets_on(&cluster, 7) >= wanted;
+            is_done.then_some(()).ok_or(format!("{jobs:?}"))
+        });
+    });
+    expect_intact(&cluster, &content);
+}
+
+#[test]
+fn a_replacement_continues_under_a_new_leader() {
+    let (cluster, content) = start("--storage 3 --replicas 3 --mgmtd 3", &[]);
+    let token = joined::invite(&cluster, "new", &["--node", "7"]);
+    let _node = joined::Node::spawn(&cluster.local("new"), &token, &[]);
+    let leader = servers::name_of(
+        &cluster,
+        servers::leader(&cluster).expect("there is a leader"),
+    );
+    under_load(&cluster, ("replace, with a new leader", LIMIT), || {
+        wait::until("the node to join", LIMIT, || {
+            let started = admin(&cluster, "node replace 1 7 --no-wait");
+            (started.code == Some(0))
+                .then_some(())
+                .ok_or(started.stderr)
+        });
+        cluster.kill(&leader);
+        admin(&cluster, "job wait 1").expect_ok("job wait");
+    });
+    assert_eq!(targets_on(&cluster, 7), cluster.chains().len());
+    cluster.start(&leader);
+    expect_intact(&cluster, &content);
+}
+
+#[test]
+fn storage_nodes_are_restarted_one_after_the_other() {
+    let (cluster, content) = start("--storage 3 --replicas 3", &[]);
+    admin(&cluster, "node ok-to-stop 1 2 3").expect_error(1, &["no serving target"]);
+    admin(&cluster, "node ok-to-stop 201").expect_error(1, &["no majority"]);
+    under_load(&cluster, ("rolling restart", PAUSE_LIMIT), || {
+        for node in 1..=3 {
+            admin(&cluster, &format!("node ok-to-stop {node} --complete")).expect_ok("ok-to-stop");
+            let name = format!("storage-{node}");
+            let pid = cluster.pid(&name);
+            process::signal(pid, Signal::TERM);
+            wait::until("the node to end", LIMIT, || {
+                (!process::is_alive(pid))
+                    .then_some(())
+                    .ok_or_else(String::new)
+            });
+            let other = format!("node ok-to-stop {} --complete", node % 3 + 1);
+            admin(&cluster, &other).expect_error(1, &["does not serve"]);
+            cluster.start(&name);
+            cluster.wait_all_serving();
+        }
+    });
+    admin(&cluster, "node maintenance 1 --for 1h").expect_ok("node maintenance");
+    let page = metrics::page(&cluster.service("mgmtd-1").admin_address);
+    assert!(
+        page.contains(r#"penstock_cluster_chains{state="unavailable"} 0"#),
+        "{page}"
+    );
+    expect_intact(&cluster, &content);
+}
