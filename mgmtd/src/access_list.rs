@@ -192,7 +192,12 @@ impl AccessList {
             let Ok(group) = self.peers.managers(&peer, until).await else {
                 continue;
             };
-            for (key, manager) in group.members.iter().filter_map(entry) {
+            for (key, manager) in group
+                .members
+                .iter()
+                .filter_map(entry)
+                .filter(|(key, _)| !was_removed(*key))
+            {
                 // A manager that was replaced has a new key.
                 known.retain(|_, known| known.node != manager.node);
                 known.insert(key, manager);

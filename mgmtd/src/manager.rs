@@ -17,7 +17,7 @@ use common::{
 use net::protection::Principals;
 use tokio::sync::Notify;
 use types::{
-    access::PublicKey,
+    access::{PublicKey, split_address},
     capability::Secret,
     id::{ClientId, NamespaceId, NodeId},
     node::NodeKind,
@@ -267,6 +267,12 @@ impl Manager {
             memory.leases.check_order(heartbeat)?;
             if heartbeat.kind == NodeKind::Mgmtd {
                 self.check_manager(heartbeat.node)?;
+            }
+            // In an open cluster it could connect, and would serve without the secrets for capabilities.
+            if let Some(Ok((_, Some(key)))) =
+                heartbeat.addresses.first().map(|it| split_address(it))
+            {
+                access::check_not_removed(cluster, key)?;
             }
             // Refused before the proposal, so that a wrong configuration does not fill the log.
             let conflict = id_conflict(&cluster.routing, heartbeat.node, heartbeat.kind);

@@ -111,8 +111,8 @@ fn state_routes(manager: &Arc<Manager>) -> Router {
                 let (client, kind) = (incoming.identified.as_deref(), heartbeat.kind);
                 let answer = manager.heartbeat_of(client, heartbeat, incoming.deadline);
                 let mut reply = answer.await?;
-                if client.is_some() && kind != NodeKind::Mgmtd {
-                    reply.secret = Some(manager.secret()?);
+                if let Some(server) = client.filter(|_| kind != NodeKind::Mgmtd) {
+                    reply.secret = Some(manager.secret(server.key)?);
                 }
                 Ok(reply)
             }

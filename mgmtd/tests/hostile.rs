@@ -7,17 +7,18 @@ use net::Bulk;
 use test_peers::{Case, Hostile, Victim, assault, peak_memory};
 use types::{
     id::{BootId, ChainId, ChainTableId, ClientId, DiskId, DiskIndex, NodeId, RequestId, TargetId},
+    job::{Goal, JobChange},
     node::NodeKind,
     routing::RoutingInfo,
     rpc::{
         Caller, Service,
         mgmtd::{
-            AddManager, AddManagerRequest, AddTarget, AppendTable, CreateChains,
+            AddManager, AddManagerRequest, AddTarget, AppendTable, ChangeJobs, CreateChains,
             CreateChainsRequest, DiskReport, EndClientSession, ExtendClientSession,
-            ForceLastServing, GetManagers, GetSpace, Heartbeat, ListClientSessions, ListLosses,
-            RemoveManager, RemoveManagerRequest, RemoveTarget, ResyncReport, RotateChain,
-            SendHeartbeat, SetPreferred, TakeVersion, TargetReport, WatchRouting,
-            WatchRoutingRequest,
+            ForceLastServing, GetManagers, GetOverview, GetSpace, Heartbeat, ListClientSessions,
+            ListLosses, PlanRebalance, RemoveManager, RemoveManagerRequest, RemoveTarget,
+            ResyncReport, RotateChain, SendHeartbeat, SetPreferred, StartJob, TakeVersion,
+            TargetReport, WatchRouting, WatchRoutingRequest,
         },
         operator::{
             AddTargetRequest, AppendTableRequest, ForceLastServingRequest, LossPolicy,
@@ -126,6 +127,16 @@ fn operators_cases() -> Vec<Case> {
             loss: LossPolicy::Accept,
         }),
         Case::of::<ListLosses>(()),
+        Case::of::<StartJob>(Goal::Replace {
+            old: NodeId(1),
+            new: NodeId(2),
+        }),
+        Case::of::<ChangeJobs>(JobChange::Maintain {
+            node: NodeId(1),
+            seconds: u64::MAX,
+        }),
+        Case::of::<PlanRebalance>(()),
+        Case::of::<GetOverview>(()),
         Case::of::<AddManager>(AddManagerRequest {
             id: NodeId(202),
             address: "mem://nobody".to_owned(),

@@ -113,12 +113,14 @@ pub(super) async fn remove(
     let reply = cluster
         .change::<RemoveManager>(&request, CHANGE_LIMIT)
         .await?;
-    if let Some(behind) = reply.unconfirmed.first().filter(|_| !args.force) {
-        anyhow::bail!(
+    if let Some(behind) = reply.unconfirmed.first() {
+        let warning = format!(
             "manager {} was removed, but manager {behind} has not confirmed it, and accepts its key until it reaches the leader. \
              If that key was stolen, remove manager {behind} too, and empty its data directory",
             args.id
         );
+        anyhow::ensure!(args.force, warning);
+        out::warn(&warning);
     }
     list(cluster, json).await
 }

@@ -205,7 +205,7 @@ impl MgmtdClient {
             grant: None,
         };
         let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(200));
-        let started = shared.env.now();
+        let (started, mut refusal) = (shared.env.now(), None);
         loop {
             let address = shared.address()?;
             let until = (shared.env.now() + attempt).min(deadline);
@@ -230,7 +230,15 @@ impl MgmtdClient {
                 _ => deadline,
             };
             let named = shared.learn(&address, &status);
+            match status.code {
+                StatusCode::NotListed => refusal = Some(status.clone()),
+                // This manager accepts the key, so the other one may have an old list.
+                StatusCode::NotLeader | StatusCode::NotReady => refusal = None,
+                _ => {}
+            }
             if shared.env.now() + pause >= deadline {
+                // A manager that does not answer must not hide that the others refuse the key.
+                let status = refusal.unwrap_or(status);
                 let message = format!("no manager answered in time: {}", status.message);
                 return Err(Status { message, ..status });
             }
@@ -245,6 +253,17 @@ impl MgmtdClient {
 }
 
 impl Choice {
+    /// Whether this is a manager that was in an earlier map, and is not in the present one.
+    fn has_left(&self, address: &str) -> bool {
+        let key_of = |address: &str| split_address(address).ok()?.1;
+        let is_present = |key| {
+            self.members
+                .iter()
+                .any(|member| key_of(member) == Some(key))
+        };
+        key_of(address).is_some_and(|key| self.seen.contains(&key) && !is_present(key))
+    }
+
     /// A process that knows the keys of the managers ignores addresses without one. They are from the time before the
     /// managers had keys.
     fn is_usable(&self, address: &str) -> bool {
@@ -282,6 +301,7 @@ impl ManagerChoice {
         if let Detail::Leader(leader) = &status.detail
             && leader != address
             && choice.is_usable(leader)
+            && !choice.has_left(leader)
         {
             choice.leader = Some(leader.clone());
             return true;

@@ -26,7 +26,7 @@ const POLL: Duration = Duration::from_millis(1000);
 /// A manager that takes this much longer to answer does not respond.
 const POLL_MARGIN: Duration = Duration::from_millis(300);
 
-/// After this many refusals in a row, a server believes that its key was removed. One manager with an old list could cause fewer.
+/// After this many refusals without an answer in between, a server believes that its key was removed. One manager with an old list could cause fewer.
 const REFUSALS_MAX: u32 = 4;
 
 /// Starts to follow the list of those who may connect to this server, until shutdown. An open cluster may get a list later.
@@ -61,7 +61,8 @@ async fn watch(env: &Env, mgmtd: &MgmtdClient, protection: &Protection) {
         let answer = trace::untraced(pin!(asked)).await;
         refusals = match &answer {
             Err(status) if status.code == StatusCode::NotListed => (refusals + 1).min(REFUSALS_MAX),
-            _ => 0,
+            Err(_) => refusals,
+            Ok(_) => 0,
         };
         if refusals == REFUSALS_MAX && known > RoutingVersion(0) {
             // It would never learn of later removals.

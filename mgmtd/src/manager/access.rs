@@ -56,7 +56,7 @@ impl Manager {
         }
         self.watch(request.wait_ms, deadline, |state| {
             let access = &state.access;
-            (access.version > request.known).then(|| access.list())
+            (access.version > believable(state, request.known)).then(|| access.list())
         })
         .await
     }
@@ -202,8 +202,10 @@ impl Manager {
     }
 
     /// The secret for capabilities. It is new in each term, after each `SECRET_PERIOD`, and after rights were taken away (protocol AU13).
-    pub(crate) fn secret(&self) -> Result<Secret, Status> {
+    pub(crate) fn secret(&self, server: PublicKey) -> Result<Secret, Status> {
         self.lead(|memory, cluster, now| {
+            // Its connection is closed only a moment after its removal.
+            check_not_removed(cluster, server)?;
             let generation = cluster.access.removed;
             let period = |secret: &Secret| match secret.generation == generation {
                 true => SECRET_PERIOD,
@@ -343,6 +345,15 @@ pub(crate) fn check_sender(
             Err(Status::new(StatusCode::Unauthorized, message))
         }
         None => Ok(()),
+    }
+}
+
+/// Refuses the key of a server that was removed.
+pub(super) fn check_not_removed(cluster: &Cluster, key: PublicKey) -> Result<(), Status> {
+    let message = "the key of this server was removed; it needs a new invitation";
+    match cluster.access.was_removed(key) {
+        true => Err(Status::new(StatusCode::Unauthorized, message)),
+        false => Ok(()),
     }
 }
 

@@ -26,7 +26,7 @@ use crate::{
     bootstrap::Obstacle,
     cluster::{Cluster, id_conflict},
     command::{Asked, Command},
-    raft::{Members, Peer, Peers},
+    raft::{Members, Peer, Peers, not_leader},
 };
 
 /// How long a new manager may take to answer whether it belongs to a cluster.
@@ -152,10 +152,13 @@ impl Manager {
         }
         // A member first learns that it has no vote any more, and is removed from the group afterwards. Otherwise it
         // would start elections.
-        if id != self.member.id() && (votes || members.learners.contains_key(&id)) {
+        if id == self.member.id() {
+            // The caller asks the next leader, which can wait for the confirmations.
+            return Err(not_leader(None));
+        }
+        if votes || members.learners.contains_key(&id) {
             self.member.remove_learner(id, deadline).await?;
         }
-        // A leader that has removed itself cannot do this. The caller asks the next leader, which does it.
         self.propose(Command::ForgetManager(id), deadline).await?;
         let version = self.cluster().access.removed;
         let unconfirmed = self.until_confirmed(version, managers, deadline).await?;

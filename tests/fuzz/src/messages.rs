@@ -61,7 +61,8 @@ messages! {
     manager::ListClientSessions, manager::CreateChains, manager::GetSpace, manager::GetManagers,
     manager::EndClientSession, manager::AppendTable, manager::AddTarget, manager::RemoveTarget,
     manager::SetPreferred, manager::RotateChain, manager::ForceLastServing, manager::ListLosses,
-    manager::AddManager, manager::RemoveManager, manager::TakeVersion;
+    manager::AddManager, manager::RemoveManager, manager::TakeVersion,
+    manager::StartJob, manager::ChangeJobs, manager::PlanRebalance, manager::GetOverview;
     Caller, Status,
 }
 

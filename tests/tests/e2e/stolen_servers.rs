@@ -323,7 +323,7 @@ fn pose_as_predecessor(attacker: &Attacker, whole: &Chain, chunk: ChunkId) {
 /// It gets no new list, so it would accept the keys that are removed later.
 #[test]
 fn a_removed_metadata_server_that_still_runs_stops_serving() {
-    let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);
+    let cluster = Cluster::up(&["--storage", "1", "--replicas", "1", "--mgmtd", "3"]);
     let attacker = Attacker::of_mount(&cluster, "key", &[], Transports::tcp());
     let mut nodes = attacker.map.nodes.values();
     let server = nodes
@@ -336,6 +336,14 @@ fn a_removed_metadata_server_that_still_runs_stops_serving() {
         attacker.runtime.block_on(connected)
     };
     ask().expect("the server serves");
+    // A manager that hangs must not hide the refusals of the others.
+    let leader = servers::leader(&cluster).expect("the cluster has a leader");
+    let silent = if servers::name_of(&cluster, leader) == "mgmtd-3" {
+        "mgmtd-2"
+    } else {
+        "mgmtd-3"
+    };
+    tests::process::signal(cluster.pid(silent), rustix::process::Signal::STOP);
     cluster
         .command(&["admin", "access", "remove", "meta-1"])
         .expect_ok("access remove");
@@ -343,6 +351,7 @@ fn a_removed_metadata_server_that_still_runs_stops_serving() {
         Err(status) if status.message.contains("it was removed") => Ok(()),
         other => Err(format!("{other:?}")),
     });
+    cluster.kill(silent);
 }
 
 #[test]
@@ -453,4 +462,34 @@ fn clients_disconnect_from_a_removed_storage_node_that_keeps_its_connections() {
             .ok_or(format!("{before} descriptors"))
     });
     cluster.kill("storage-2");
+}
+
+#[test]
+fn the_leading_manager_is_removed_with_its_key() {
+    let cluster = Cluster::up(&["--storage", "1", "--replicas", "1", "--mgmtd", "3"]);
+    let leader = servers::leader(&cluster).expect("the cluster has a leader");
+    let name = servers::name_of(&cluster, leader);
+    cluster
+        .command(&["admin", "manager", "remove", &leader.to_string()])
+        .expect_ok("manager remove");
+    cluster.kill(&name);
+    let listed = cluster
+        .command(&["admin", "access", "list"])
+        .expect_ok("access list")
+        .stdout;
+    assert!(!listed.contains(&format!("mgmtd-{leader}")), "{listed}");
+}
+
+#[test]
+fn a_removed_storage_node_stays_out_of_an_open_cluster() {
+    let cluster = Cluster::up(&["--storage", "2", "--replicas", "2"]);
+    let (_, mut heartbeat) = Thief::replace(&cluster, "storage-2", NodeKind::Storage);
+    for verb in [&["remove", "storage-2"][..], &["open"]] {
+        cluster
+            .command(&[&["admin", "access"], verb].concat())
+            .expect_ok("access");
+    }
+    let thief = Thief::new(&cluster, key_of(&cluster, "storage-2"));
+    heartbeat.principals = thief.map().version;
+    assert_eq!(thief.report(&mut heartbeat), Err(StatusCode::Unauthorized));
 }

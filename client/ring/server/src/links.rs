@@ -354,7 +354,7 @@ fn open_memory(Program { user, thread, .. }: Program, name: &[u8]) -> Result<Own
         }
         root => root,
     }?;
-    let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
+    let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS;
     let directory = openat2(&root, SHARED_MEMORY, flags, Mode::empty(), resolve)?;
     // At first without access, because opening a device can have effects.
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
