@@ -182,12 +182,7 @@ async fn start(
     });
     match serving {
         Some(serving) => {
-            let succession = Succession::new(
-                &namespace,
-                kv.clone(),
-                serving,
-                endpoint.protection().cloned(),
-            );
+            let succession = Succession::new(&namespace, kv.clone(), serving, &endpoint);
             starting.start(settled.then(succession));
         }
         None => starting.start(settled.then(LeaseForgetter::new(&namespace, leased))),

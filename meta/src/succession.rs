@@ -17,7 +17,7 @@ use common::{
     worker::{Next, Worker},
 };
 use kv::{Kv, transact};
-use net::protection::Protection;
+use net::{Endpoint, protection::Protection};
 use types::id::ClientId;
 
 use crate::{
@@ -46,12 +46,12 @@ impl Succession {
         namespace: &Arc<Namespace>,
         kv: Arc<dyn Kv>,
         serving: Arc<Serving>,
-        protection: Option<Protection>,
+        endpoint: &Endpoint,
     ) -> Self {
         let env = namespace.env.clone();
         Self {
             namespace: namespace.clone(),
-            protection,
+            protection: endpoint.protection().cloned(),
             candidate: Candidate {
                 env,
                 kv,

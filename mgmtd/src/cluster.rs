@@ -10,7 +10,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use types::{
-    chain::{Chain, ChainTable},
+    chain::{Chain, ChainTable, ChainTarget},
     codec::{self, DecodeError, Versioned},
     id::{ChainId, ChainTableId, DiskId, NodeId, TargetId},
     node::{Node, NodeKind, NodeStatus},
@@ -161,6 +161,19 @@ impl Cluster {
     /// Returns whether as many targets serve as a chain should have.
     pub(crate) fn is_complete(&self, chain: &Chain) -> bool {
         chain.serving().count() >= self.replicas_of(chain) as usize
+    }
+
+    /// Returns whether a target has left service for a move, and only waits for its removal. It must not be resynced: it
+    /// could serve again before it is removed, and would then be asked to leave again and again (protocol OP3).
+    pub(crate) fn has_handed_over(&self, chain: &Chain, target: &ChainTarget) -> bool {
+        let is_old = self
+            .jobs
+            .moves
+            .get(&chain.id)
+            .is_some_and(|moving| moving.old == Some(target.id));
+        is_old
+            && target.state == PublicState::Offline
+            && chain.serving().count() + 1 == chain.targets.len()
     }
 
     /// Returns the public state of a target.

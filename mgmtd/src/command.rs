@@ -97,6 +97,8 @@ pub(crate) enum Step {
     /// The data of a removed target is gone.
     Deleted(TargetId),
     EndMaintenance(NodeId),
+    /// Removes a target that does not serve, from a chain that has all its replicas.
+    Remove(TargetId),
 }
 
 /// An operator's action (see `action`).

@@ -33,6 +33,9 @@ const STUCK_MICROS: u64 = 2_000_000;
 /// The comparison must hold in this many of the last looks, which are a second apart.
 const SLOW_LOOKS: (usize, usize) = (3, 5);
 
+/// Disks, each with the time of its operations and that of the typical disk, in microseconds.
+type SlowDisks = BTreeMap<Location, (u64, u64)>;
+
 /// See the module documentation.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Facts {
@@ -53,8 +56,7 @@ pub(crate) struct Facts {
     pub(crate) maintenance: BTreeMap<NodeId, Duration>,
     /// The removed targets that their nodes have deleted.
     pub(crate) deleted: Vec<TargetId>,
-    /// The slow disks, each with the time of its operations and that of the other disks, in microseconds.
-    pub(crate) slow: BTreeMap<Location, (u64, u64)>,
+    pub(crate) slow: SlowDisks,
     /// No disk has come or gone, no chain has changed and no job has run for so long that a rebalance is considered.
     pub(crate) is_quiet: bool,
     /// The planted mistake `hand-over-early` of the simulation.
@@ -117,10 +119,12 @@ pub(crate) struct Timers {
     leftovers: Since<TargetId>,
     /// The removed targets whose grace period is over.
     expired: BTreeSet<TargetId>,
+    /// A chain that lacks replicas finds no room. Its own removed targets may be in the way.
+    pub(crate) lacks_space: bool,
     /// The usable disks and the sum of the versions of all chains, and since when they have been the same.
     quiet: Option<((Vec<Location>, u64), Instant)>,
     /// The disks that were slow at each of the last looks.
-    slow: VecDeque<(Instant, BTreeMap<Location, (u64, u64)>)>,
+    slow: VecDeque<(Instant, SlowDisks)>,
 }
 
 impl Timers {
@@ -207,11 +211,7 @@ impl Timers {
     }
 
     /// Compares the disks with each other (protocol OP24).
-    fn slow(
-        &mut self,
-        now: Instant,
-        disks: &BTreeMap<Location, DiskSpace>,
-    ) -> BTreeMap<Location, (u64, u64)> {
+    fn slow(&mut self, now: Instant, disks: &BTreeMap<Location, DiskSpace>) -> SlowDisks {
         let working = || disks.iter().filter(|(_, disk)| disk.failure.is_none());
         let busy = working().filter_map(|(_, disk)| disk.times.median_micros);
         let mut medians: Vec<u64> = busy.collect();
@@ -260,8 +260,7 @@ impl Timers {
                 .get(id)
                 .filter(|left| left.location.node == node)?;
             let chain = cluster.routing.chains.get(&left.chain)?;
-            cluster
-                .is_complete(chain)
+            (cluster.is_complete(chain) || (self.lacks_space && chain.head().is_some()))
                 .then_some((*id, left.location.disk))
         });
         own.collect()

@@ -386,7 +386,9 @@ impl LeaseTable {
             }
             let mut states = BTreeMap::new();
             for target in &chain.targets {
-                if self.is_unreachable(now, routing, chain, target) {
+                if self.is_unreachable(now, routing, chain, target)
+                    || cluster.has_handed_over(chain, target)
+                {
                     states.insert(target.id, LocalState::Offline);
                     continue;
                 }

@@ -58,6 +58,8 @@ enum Class {
 pub(crate) struct Schedule {
     pub(crate) steps: Vec<Step>,
     pub(crate) jobs: Vec<JobProgress>,
+    /// A chain that lacks replicas finds no disk with room.
+    pub(crate) lacks_space: bool,
 }
 
 /// One run of the scheduler.
@@ -75,6 +77,8 @@ struct Planner<'a> {
     jobs: BTreeMap<JobId, JobProgress>,
     /// The jobs for which something happens now.
     advancing: BTreeSet<JobId>,
+    /// See `Schedule`.
+    lacks_space: bool,
 }
 
 /// Computes the next steps, and the progress of each job.
@@ -90,6 +94,7 @@ pub(crate) fn schedule(cluster: &Cluster, facts: &Facts) -> Schedule {
     let progress = jobs.all.values().map(|job| (job.id, unstarted(*job)));
     let mut progress: BTreeMap<JobId, JobProgress> = progress.collect();
     let has_work = jobs.active().next().is_some() || !jobs.moves.is_empty() || facts.is_quiet;
+    let mut lacks_space = false;
     if has_work {
         let mut planner = Planner::new(cluster, facts, lost, progress);
         planner.continue_moves();
@@ -97,11 +102,15 @@ pub(crate) fn schedule(cluster: &Cluster, facts: &Facts) -> Schedule {
         planner.rebalance();
         planner.end_jobs();
         steps.append(&mut planner.steps);
-        progress = planner.jobs;
+        (progress, lacks_space) = (planner.jobs, planner.lacks_space);
     }
     steps.truncate(if facts.is_complete { STEPS_MAX } else { 0 });
     let jobs = progress.into_values().collect();
-    Schedule { steps, jobs }
+    Schedule {
+        steps,
+        jobs,
+        lacks_space,
+    }
 }
 
 /// The moves that a rebalance would make now.
@@ -193,6 +202,25 @@ fn unavailable(chain: ChainId) -> Wait {
     wait(reason, Some("start the nodes that `penstock status` names"))
 }
 
+/// Why a target of a chain finds no disk. `only` is the node that it has to go to.
+fn explain(obstacle: Obstacle, chain: ChainId, only: Option<NodeId>, percent: u64) -> Wait {
+    let (reason, remedy) = match (obstacle, only) {
+        (Obstacle::NoNode, Some(new)) => (
+            format!("node {new} has no working disk, is away or is drained"),
+            "start that node, or cancel the job",
+        ),
+        (Obstacle::NoNode, None) => (
+            format!("chain {chain} has a target on every node that could take one"),
+            "add a storage node, or start one that is away",
+        ),
+        (Obstacle::NoRoom, _) => (
+            format!("no disk that chain {chain} could use stays below {percent} % with it"),
+            "remove files, or add a disk",
+        ),
+    };
+    wait(reason, Some(remedy))
+}
+
 impl<'a> Planner<'a> {
     fn new(
         cluster: &'a Cluster,
@@ -210,7 +238,10 @@ impl<'a> Planner<'a> {
                 &routing.chains[chain],
                 Location::of(&routing.targets[&moving.new]),
             );
-            copies.push((source_of(cluster, chain), to));
+            // A copy that stands still must not keep other chains waiting.
+            if chain.head().is_some() && moves::missing(cluster, facts, moving.new).is_none() {
+                copies.push((source_of(cluster, chain), to));
+            }
             if let Some(space) = usable.get_mut(&to) {
                 let copied = facts.bytes.get(&moving.new).copied().unwrap_or(0);
                 let rest = chain_bytes(facts, chain).saturating_sub(copied);
@@ -228,6 +259,7 @@ impl<'a> Planner<'a> {
             steps: Vec::new(),
             jobs,
             advancing: BTreeSet::new(),
+            lacks_space: false,
         }
     }
 
@@ -280,6 +312,12 @@ impl<'a> Planner<'a> {
         wanted.sort_by_key(|(class, is_heal, ..)| (*class, *is_heal));
         for (class, _, job, target) in wanted {
             self.count(job.id, self.bytes_of(target.chain));
+            // After `target add`, a chain can have enough replicas without this one.
+            let is_spare = class == Class::Drain && self.facts.troubled.contains_key(&target.id);
+            if is_spare && cluster.jobs.may_run(job) && self.taken.insert(target.chain) {
+                self.steps.push(Step::Remove(target.id));
+                continue;
+            }
             let begun = self.find_disk(job, target, class);
             if let Err(wait) = begun.and_then(|shift| self.begin(job, shift, class)) {
                 self.note(job.id, wait);
@@ -321,33 +359,22 @@ impl<'a> Planner<'a> {
             _ => None,
         };
         let only = only.filter(|new| !self.layout.uses(id, *new));
-        // A node has at most one target of a chain. So the old one has to leave first, and must be of no use.
+        // A node has at most one target of a chain. To stay on its node, the old one has to leave first, so that is the last choice.
         let may_stay = chain.state_of(target.id) == Some(PublicState::Offline)
             && self.facts.has_bad_disk(target);
-        let is_allowed =
-            |node| only.is_none_or(|only| only == node) && (may_stay || node != target.node);
-        let from = (id, Location::of(target));
-        let found = self
-            .layout
-            .destination(from, Need { bytes, percent }, is_allowed);
-        let shift = found.map_err(|obstacle| match (obstacle, only) {
-            (Obstacle::NoNode, Some(new)) => {
-                let reason = format!("node {new} has no working disk, is away or is drained");
-                wait(reason, Some("start that node, or cancel the job"))
-            }
-            (Obstacle::NoNode, None) => {
-                let reason = format!("chain {id} has a target on every node that could take one");
-                wait(
-                    reason,
-                    Some("add a storage node, or start one that is away"),
-                )
-            }
-            (Obstacle::NoRoom, _) => {
-                let reason =
-                    format!("no disk that chain {id} could use stays below {percent} % with it");
-                wait(reason, Some("remove files, or add a disk"))
-            }
-        })?;
+        let find = |may_stay: bool| {
+            let is_allowed =
+                |node| only.is_none_or(|only| only == node) && (may_stay || node != target.node);
+            self.layout.destination(
+                (id, Location::of(target)),
+                Need { bytes, percent },
+                is_allowed,
+            )
+        };
+        let found =
+            find(false).or_else(|obstacle| if may_stay { find(true) } else { Err(obstacle) });
+        self.lacks_space |= class < Class::Drain && found == Err(Obstacle::NoRoom);
+        let shift = found.map_err(|obstacle| explain(obstacle, id, only, percent))?;
         self.layout.apply(shift, bytes);
         self.taken.insert(id);
         Ok(shift)

@@ -5,6 +5,7 @@ use std::time::Duration;
 use common::env::Env;
 use serde::Serialize;
 use types::{
+    data_set::{DataSet, DataSetUse},
     health::{ChainCount, Check, Overview, Severity},
     id::NodeId,
     node::{Node, NodeKind, NodeStatus},
@@ -13,6 +14,7 @@ use types::{
         meta::{LastBackup, ListDataSets},
         mgmtd::{GetManagers, GetOverview, GetSpace, ManagersReply, SpaceReply},
     },
+    status::Status,
 };
 
 use super::word;
@@ -91,53 +93,9 @@ pub(crate) async fn run(env: &Env, args: &StatusArgs) -> anyhow::Result<()> {
             taken_ns,
             age_seconds: env.wall().0.saturating_sub(taken_ns) / 1_000_000_000,
         });
-    // The managers do not know what the metadata servers store.
-    let mut warn = |id: &str, subject: &str, text: String, remedy: &str| {
-        let [id, subject, remedy] = [id, subject, remedy].map(str::to_owned);
-        let severity = Severity::Warning;
-        overview.checks.push(Check {
-            id,
-            severity,
-            subject,
-            text,
-            remedy,
-        });
-    };
-    for (set, _) in &sets {
-        if let Some(failure) = &set.failure {
-            let subject = format!("data set {}", set.path);
-            warn(
-                "dataset-failing",
-                &subject,
-                format!("{subject}: {failure}"),
-                "penstock admin dataset show PATH",
-            );
-        }
-    }
-    if let Some(last) = last_backup
-        .as_ref()
-        .filter(|last| last.age_seconds > BACKUP_AGE_MAX)
-    {
-        let text = format!(
-            "the last backup of the namespace is {} old",
-            out::duration(last.age_seconds)
-        );
-        warn(
-            "backup-old",
-            "backup",
-            text,
-            "penstock admin backup create --help",
-        );
-    }
-    if let Err(status) = &backup {
-        let text = format!("no metadata server answers: {}", status.message);
-        warn(
-            "meta-unreachable",
-            "meta",
-            text,
-            "start a metadata server, or read its log",
-        );
-    }
+    overview
+        .checks
+        .extend(check_namespace(&backup, last_backup.as_ref(), &sets));
     let jobs = std::mem::take(&mut overview.jobs);
     let report = Report {
         last_backup,
@@ -164,6 +122,59 @@ pub(crate) async fn run(env: &Env, args: &StatusArgs) -> anyhow::Result<()> {
         true => Ok(()),
         false => Err(SaidElsewhere(FAILED).into()),
     }
+}
+
+/// Checks what the metadata servers store. The managers do not know it.
+fn check_namespace(
+    backup: &Result<Option<u64>, Status>,
+    last_backup: Option<&LastBackupView>,
+    sets: &[(DataSet, DataSetUse)],
+) -> Vec<Check> {
+    let mut checks = Vec::new();
+    let mut warn = |id: &str, subject: &str, text: String, remedy: &str| {
+        let [id, subject, remedy] = [id, subject, remedy].map(str::to_owned);
+        let severity = Severity::Warning;
+        checks.push(Check {
+            id,
+            severity,
+            subject,
+            text,
+            remedy,
+        });
+    };
+    for (set, _) in sets {
+        if let Some(failure) = &set.failure {
+            let subject = format!("data set {}", set.path);
+            warn(
+                "dataset-failing",
+                &subject,
+                format!("{subject}: {failure}"),
+                "penstock admin dataset show PATH",
+            );
+        }
+    }
+    if let Some(last) = last_backup.filter(|last| last.age_seconds > BACKUP_AGE_MAX) {
+        let text = format!(
+            "the last backup of the namespace is {} old",
+            out::duration(last.age_seconds)
+        );
+        warn(
+            "backup-old",
+            "backup",
+            text,
+            "penstock admin backup create --help",
+        );
+    }
+    if let Err(status) = backup {
+        let text = format!("no metadata server answers: {}", status.message);
+        warn(
+            "meta-unreachable",
+            "meta",
+            text,
+            "start a metadata server, or read its log",
+        );
+    }
+    checks
 }
 
 /// Combines the data of the managers.

@@ -130,7 +130,9 @@ pub(super) async fn remove(
     }
     let stays = match place {
         Some((node, disk)) => {
-            format!("; its data remains on disk {disk} of node {node}, but are no longer used")
+            format!(
+                "; node {node} deletes its data from disk {disk} later, when the chain has all its replicas"
+            )
         }
         None => String::new(),
     };

@@ -15,6 +15,7 @@ use common::{
 };
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use rustix::process::Signal;
+use types::id::NodeId;
 
 use super::{
     paths::Paths,
@@ -22,7 +23,7 @@ use super::{
     process::{self, Lifetime},
     state::{Service, ServiceKind, Shape, State},
 };
-use crate::out;
+use crate::{cluster::Cluster, out};
 
 /// The interval of health checks while a service starts.
 const POLL: Duration = Duration::from_millis(25);
@@ -179,17 +180,35 @@ pub(crate) async fn start_servers(
     let mut waits: FuturesUnordered<_> = servers
         .filter(|(service, _)| service.kind != ServiceKind::Mount)
         .map(async |(service, started)| {
-            let ready = wait_ready(env, service, started.as_ref(), deadline, &report).await;
-            (service, ready)
+            tokio::select! {
+                ready = wait_ready(env, service, started.as_ref(), deadline, &report) => (service, Some(ready)),
+                () = until_removed(env, paths, service) => (service, None),
+            }
         })
         .collect();
+    let mut removed = Vec::new();
     while let Some((service, ready)) = waits.next().await {
+        let Some(ready) = ready else {
+            report(&format!(
+                "  {:<12} was removed from the cluster",
+                service.name
+            ));
+            removed.push(service.name.clone());
+            continue;
+        };
         ready?;
         let seconds = env.now().duration_since(begin).as_secs_f64();
         report(&format!("  {:<12} ready ({seconds:.1} s)", service.name));
     }
     drop(waits);
-    if !state.bootstrapped {
+    for mut service in state
+        .services
+        .extract_if(.., |service| removed.contains(&service.name))
+        .collect::<Vec<_>>()
+    {
+        end(env, &mut service, SERVER_LIMIT).await?;
+    }
+    if !state.bootstrapped || !removed.is_empty() {
         state.bootstrapped = true;
         state.save(paths)?;
     }
@@ -232,6 +251,24 @@ pub(crate) async fn wait_ready(
     }
 }
 
+/// Returns if this is a storage node that an operator has removed. It would never become ready.
+async fn until_removed(env: &Env, paths: &Paths, service: &Service) {
+    let node = service
+        .node
+        .filter(|_| service.kind == ServiceKind::Storage);
+    loop {
+        env.sleep(REPORT_AFTER).await;
+        let (Some(node), Ok(cluster)) = (node, Cluster::open(env, &paths.cluster())) else {
+            continue;
+        };
+        // Chains are made only when all storage nodes are in the map.
+        let map = cluster.routing().await.unwrap_or_default();
+        if !map.chains.is_empty() && !map.nodes.contains_key(&NodeId(node)) {
+            return;
+        }
+    }
+}
+
 /// Stops all servers at the same time.
 ///
 /// # Errors
@@ -249,6 +286,10 @@ pub(crate) async fn end(env: &Env, service: &mut Service, limit: Duration) -> an
     let Some(process) = &service.process else {
         return Ok(());
     };
+    if service.kind == ServiceKind::Storage {
+        // No other node remains to take its chains over. A process that is still starting may ignore this signal.
+        process.signal(Signal::INT)?;
+    }
     process.signal(Signal::TERM)?;
     // A suspended process (dev kill --signal STOP) handles SIGTERM only after it has been resumed.
     process.signal(Signal::CONT)?;

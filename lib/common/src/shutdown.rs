@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures::TryFutureExt as _;
 use tokio::sync::watch;
 
 /// Requests the shutdown. Clones request the same one.
@@ -54,16 +55,33 @@ impl ShutdownSignal {
 /// # Errors
 /// When the handlers cannot be installed.
 pub fn termination() -> impl Future<Output = std::io::Result<()>> {
+    termination_signal().map_ok(drop)
+}
+
+/// The signal that asks a process to end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Termination {
+    /// SIGINT, which Ctrl-C sends.
+    Interrupt,
+    /// SIGTERM.
+    Terminate,
+}
+
+/// Like `termination`, and says which signal has come. If both have, that is SIGINT.
+///
+/// # Errors
+/// When the handlers cannot be installed.
+pub fn termination_signal() -> impl Future<Output = std::io::Result<Termination>> {
     use tokio::signal::unix::{SignalKind, signal};
     let handlers = signal(SignalKind::interrupt())
         .and_then(|interrupt| Ok((interrupt, signal(SignalKind::terminate())?)));
     async {
         let (mut interrupt, mut terminate) = handlers?;
         tokio::select! {
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
+            biased;
+            _ = interrupt.recv() => Ok(Termination::Interrupt),
+            _ = terminate.recv() => Ok(Termination::Terminate),
         }
-        Ok(())
     }
 }
 

@@ -4,7 +4,7 @@ use std::{error::Error, io, time::Duration};
 
 use common::{
     env::Env,
-    shutdown::{self, Shutdown},
+    shutdown::{self, Shutdown, Termination},
 };
 
 use crate::{role::Role, running::Running};
@@ -31,7 +31,7 @@ pub enum RunError {
     Failed(&'static str),
 }
 
-/// Serves until the process gets SIGTERM or SIGINT.
+/// Serves until the process gets SIGTERM or SIGINT. Only after SIGTERM does the server hand its work over first.
 ///
 /// # Errors
 /// See `RunError`.
@@ -52,10 +52,12 @@ pub async fn run<R: Role>(env: &Env, config: R) -> Result<(), RunError> {
     );
     let mut stopped = shutdown.signal();
     tokio::select! {
-        signal = shutdown::termination() => {
-            signal.map_err(RunError::Signal)?;
+        signal = shutdown::termination_signal() => {
+            let signal = signal.map_err(RunError::Signal)?;
             tracing::info!(role, "asked to end");
-            running.leave().await;
+            if signal == Termination::Terminate {
+                running.leave().await;
+            }
             shutdown.trigger();
             running.join().await;
             Ok(())

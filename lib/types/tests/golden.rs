@@ -509,7 +509,7 @@ fn messages_about_leases() {
 }
 
 #[test]
-fn manager_messages_and_status() {
+fn heartbeats() {
     on_the_wire(
         &mgmtd::Heartbeat {
             node: NodeId(1),
@@ -552,6 +552,10 @@ fn manager_messages_and_status() {
         },
         "010002030103683a310001000101e8070a000000010b01000a05010c01020304050607010809010d01ac020000",
     );
+}
+
+#[test]
+fn manager_messages_and_status() {
     on_the_wire(
         &Caller {
             client: ClientId(1),

@@ -216,6 +216,7 @@ pub(crate) fn take_step(cluster: &mut Cluster, step: Step) -> Result<(), Outcome
         } => finish(cluster, chain, leaves, bytes)?,
         Step::Rotate(chain) => drop(rotate(cluster, chain)?),
         Step::End(id) => end(cluster, id)?,
+        Step::Remove(target) => drop_target(cluster, target)?,
         Step::Deleted(target) => drop(cluster.jobs.leftovers.remove(&target)),
         Step::EndMaintenance(node) => drop(cluster.jobs.maintenance.remove(&node)),
     }

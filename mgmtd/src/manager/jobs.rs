@@ -134,7 +134,11 @@ impl Manager {
 
     async fn schedule_once(&self) -> Result<(), Status> {
         let (cluster, facts) = self.facts()?;
-        let schedule::Schedule { steps, jobs } = schedule::schedule(&cluster, &facts);
+        let schedule::Schedule {
+            steps,
+            jobs,
+            lacks_space,
+        } = schedule::schedule(&cluster, &facts);
         let (version, is_quiet) = (cluster.routing.version, facts.is_quiet);
         let overview = health::overview(&cluster, &facts, jobs);
         let view =
@@ -142,6 +146,7 @@ impl Manager {
                 .followed_by(self.env.wall(), (cluster.routing.clone(), facts), overview);
         self.lead(|memory, _, _| {
             memory.view = Arc::new(view);
+            memory.timers.lacks_space = lacks_space;
             if is_quiet {
                 memory.timers.restart_quiet();
             }

@@ -6,13 +6,13 @@
 //! start.
 //!
 //! Invariants: the entries are contiguous and directly follow the purged ones. The file is synced before the memory
-//! changes and before openraft is told. Only `committed` may be older on disk: it just saves work at the start.
+//! changes and before openraft is told. Only `committed` may be older on disk: it just saves work at the start, except after the removal of a manager.
 
 use std::{collections::BTreeMap, fmt::Debug, io, ops::RangeBounds, path::Path, sync::Arc};
 
 use common::{env::Env, sync::Mutex};
 use openraft::{
-    LogId, LogState, OptionalSend, RaftLogReader, StorageError, StorageIOError, Vote,
+    EntryPayload, LogId, LogState, OptionalSend, RaftLogReader, StorageError, StorageIOError, Vote,
     storage::{LogFlushed, RaftLogStorage},
 };
 use serde::{Deserialize, Serialize};
@@ -22,6 +22,8 @@ use super::{
     TypeConfig,
     log_file::{LogFile, Sync},
 };
+
+use crate::command::Command;
 
 type Entry = openraft::Entry<TypeConfig>;
 
@@ -228,7 +230,18 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         &mut self,
         committed: Option<LogId<u64>>,
     ) -> Result<(), StorageError<u64>> {
-        self.record(Record::Committed(committed), Sync::Later)
+        // A manager that forgot this after it has confirmed it would accept the removed key at its next start (protocol AU4).
+        let removes_key = {
+            let memory = self.memory.lock();
+            let first = memory.committed.map_or(0, |before| before.index + 1);
+            let mut new = memory
+                .entries
+                .range(first..)
+                .map(|(_, entry)| &entry.payload);
+            new.any(|payload| matches!(payload, EntryPayload::Normal(Command::ForgetManager(_))))
+        };
+        let sync = if removes_key { Sync::Now } else { Sync::Later };
+        self.record(Record::Committed(committed), sync)
             .await
             .map_err(|error| StorageIOError::write(&error).into())
     }

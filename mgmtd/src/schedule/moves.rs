@@ -4,6 +4,7 @@
 //! | --- | --- | --- |
 //! | does not serve | it is not wanted any more | it is removed |
 //! | does not serve | otherwise | none: the usual resync copies it |
+//! | serves | all others serve, and are too few without the old one | the move ends, and both stay |
 //! | serves | all others serve, also the old one | the old one is asked to step down |
 //! | serves | all others serve, but not the old one | the old one is removed |
 //! | serves | another one is missing; the old one is in trouble | the old one is removed |
@@ -21,7 +22,9 @@ use types::{
 
 use super::{Planner, unavailable, wait};
 use crate::{
+    cluster::Cluster,
     command::{Location, Step},
+    facts::Facts,
     jobs::Move,
 };
 
@@ -77,7 +80,7 @@ impl Planner<'_> {
                 // Without the old target, the new one stays as an ordinary member.
                 return finish(moving.old.map(|_| moving.new));
             }
-            return self.missing(moving.new).map_or(Ok(None), Err);
+            return missing(self.cluster, self.facts, moving.new).map_or(Ok(None), Err);
         }
         let Some(old) = moving.old else {
             return finish(None);
@@ -85,6 +88,10 @@ impl Planner<'_> {
         let mut others = chain.targets.iter().map(|member| member.id);
         let is_missing = |id: &TargetId| *id != old && *id != moving.new && !serves(*id);
         let Some(other) = others.clone().find(is_missing) else {
+            // An operator has removed another target meanwhile.
+            if chain.targets.len() <= self.cluster.replicas_of(chain) as usize {
+                return finish(None);
+            }
             let is_asked = self
                 .cluster
                 .rotating
@@ -100,8 +107,7 @@ impl Planner<'_> {
         }
         match others.find(|id| is_missing(id) && self.is_given_up(*id)) {
             Some(lost) => finish(Some(lost)),
-            None => Err(self
-                .missing(other)
+            None => Err(missing(self.cluster, self.facts, other)
                 .unwrap_or_else(|| wait(format!("chain {} is being resynced", chain.id), None))),
         }
     }
@@ -130,23 +136,33 @@ impl Planner<'_> {
                 .get(&moving.new)
                 .is_some_and(|age| *age >= limit)
     }
+}
 
-    /// Why a target that does not serve is not being resynced either, if that is known.
-    fn missing(&self, id: TargetId) -> Option<Wait> {
-        let target = &self.cluster.routing.targets[&id];
-        let (chain, node, disk) = (target.chain, target.node, target.disk);
-        let why = if self.facts.away.contains_key(&node) {
-            format!("node {node} is away")
-        } else if self.facts.has_bad_disk(target) {
-            format!("disk {node}/{disk} is broken or full")
-        } else if self.facts.space.cut_off.contains(&id) {
-            format!("node {node} cannot be reached by the node that sends the copy")
-        } else {
-            return None;
-        };
-        Some(wait(
-            format!("chain {chain} waits for target {id}, because {why}"),
-            None,
-        ))
-    }
+/// Why a target that does not serve is not being resynced either, if that is known.
+pub(super) fn missing(cluster: &Cluster, facts: &Facts, id: TargetId) -> Option<Wait> {
+    let target = &cluster.routing.targets[&id];
+    let (chain, node, disk) = (target.chain, target.node, target.disk);
+    let mut resyncs = facts.space.resyncs.iter();
+    let (why, remedy) = if facts.away.contains_key(&node) {
+        (format!("node {node} is away"), None)
+    } else if facts.has_bad_disk(target) {
+        (format!("disk {node}/{disk} is broken or full"), None)
+    } else if facts.space.cut_off.contains(&id) {
+        (
+            format!("node {node} cannot be reached by the node that sends the copy"),
+            Some("check the network"),
+        )
+    } else if resyncs.any(|resync| resync.target == id && resync.left_chunks > 0) {
+        let remedy = "the log of the sending node names them; if no replica can read them, remove their files";
+        (
+            "some chunks cannot be read or sent".to_owned(),
+            Some(remedy),
+        )
+    } else {
+        return None;
+    };
+    Some(wait(
+        format!("chain {chain} waits for target {id}, because {why}"),
+        remedy,
+    ))
 }

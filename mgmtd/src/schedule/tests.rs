@@ -4,7 +4,10 @@ use types::{
     chain::ChainTarget,
     id::{ChainTableId, ClientId, DiskIndex, RequestId},
     job::{JobChange, JobState},
-    rpc::mgmtd::{DiskSpace, DiskTimes},
+    rpc::{
+        mgmtd::{DiskSpace, DiskTimes, ResyncReport},
+        operator::ReplicasPolicy,
+    },
     target::LocalState,
 };
 
@@ -12,6 +15,8 @@ use super::*;
 use crate::{
     apply::apply,
     command::{Action, Asked, Command, Observation, Registration},
+    facts::Timers,
+    lease::LeaseTable,
     transition,
 };
 
@@ -102,13 +107,16 @@ impl Model {
     }
 
     pub(crate) fn start(&mut self, goal: Goal) -> JobId {
-        let (action, asked) = (Action::StartJob(goal), self.asked());
-        self.apply(&Command::Act { action, asked });
+        self.act(Action::StartJob(goal));
         self.cluster.jobs.last
     }
 
     pub(crate) fn change(&mut self, change: JobChange) {
-        let (action, asked) = (Action::ChangeJobs(change), self.asked());
+        self.act(Action::ChangeJobs(change));
+    }
+
+    fn act(&mut self, action: Action) {
+        let asked = self.asked();
         self.apply(&Command::Act { action, asked });
     }
 
@@ -391,6 +399,81 @@ fn a_node_that_dies_during_a_drain_does_not_block_it() {
             "{dead}"
         );
     }
+}
+
+#[test]
+fn a_move_keeps_the_old_target_if_an_operator_has_removed_another_one() {
+    let mut model = Model::new(4, 1, 0).with_chains(1, 3);
+    let [drained, dead] = [1, 2].map(|id| model.cluster.routing.targets[&TargetId(id)].node.0);
+    model.kill(dead);
+    let job = model.start(drain(drained));
+    model.run();
+    let (target, replicas) = (TargetId(2), ReplicasPolicy::Keep);
+    model.act(Action::RemoveTarget { target, replicas });
+    model.run();
+    assert!(model.is_complete());
+    model.expect_wait(job, "a target on every node");
+}
+
+#[test]
+fn a_dead_target_that_its_chain_does_not_need_is_not_copied() {
+    let mut model = Model::new(2, 1, 0).with_chains(1, 1);
+    let spare = 3 - model.cluster.routing.targets[&TargetId(1)].node.0;
+    model.act(Action::AddTarget {
+        chain: ChainId(1),
+        location: at(spare, 0),
+    });
+    model.run();
+    model.kill(spare);
+    let job = model.start(Goal::Remove(NodeId(spare)));
+    model.run();
+    assert_eq!(model.job(job).job.state, JobState::Done);
+}
+
+/// OP6 and OP8.
+#[test]
+fn a_copy_that_stands_still_is_named_and_does_not_block_its_disk() {
+    let mut model = Model::new(1, 1, 0).with_chains(2, 1);
+    model.join(2, 1, None);
+    let job = model.start(drain(1));
+    model.step();
+    for target in [3, 4].map(TargetId) {
+        assert_eq!(model.job(job).waits, None);
+        model.facts.space.resyncs.push(ResyncReport {
+            target,
+            left_chunks: 1,
+            ..ResyncReport::default()
+        });
+        model.step();
+    }
+    assert_eq!(model.cluster.jobs.moves.len(), 2);
+    model.expect_wait(job, "cannot be read");
+}
+
+/// OP4.
+#[tokio::test(start_paused = true)]
+async fn old_data_is_deleted_late_and_only_if_its_chain_is_complete_or_needs_the_room() {
+    let mut model = Model::new(4, 1, 0).with_chains(1, 3);
+    let [drained, dead] = [1, 2].map(|id| model.cluster.routing.targets[&TargetId(id)].node);
+    model.start(drain(drained.0));
+    model.run();
+    let (now, mut timers) = (common::env::Env::seeded(1).now(), Timers::default());
+    let leases = LeaseTable::new(crate::MgmtdConfig::default().lease_times(), now);
+    for (minutes, count) in [(0, 0), (9, 0), (10, 1)] {
+        timers.facts(
+            now + MINUTE * minutes,
+            (&leases, &model.cluster),
+            model.facts.settings,
+        );
+        assert_eq!(timers.to_delete(&model.cluster, drained).len(), count);
+    }
+    model.kill(dead.0);
+    assert_eq!(timers.to_delete(&model.cluster, drained), []);
+    model.change(JobChange::Undrain(Scope::node(drained)));
+    model.disk(drained.0, 0).used_bytes = CAPACITY * 92 / 100;
+    model.start(Goal::Remove(dead));
+    timers.lacks_space = schedule(&model.cluster, &model.facts).lacks_space;
+    assert_eq!(timers.to_delete(&model.cluster, drained).len(), 1);
 }
 
 /// OP14.

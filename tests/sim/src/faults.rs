@@ -175,7 +175,7 @@ impl Faults {
 
     /// Injects one more fault.
     async fn one(&mut self, world: &mut World) -> Result<(), String> {
-        if world.scenario.is_calm {
+        if world.scenario.is_calm() {
             return Ok(());
         }
         self.count += 1;
@@ -248,7 +248,7 @@ impl Faults {
     /// a delay. Therefore no other node may be away, disconnected or not ready: the managers may still believe that
     /// only this node has all data.
     async fn replace_disk(&mut self, world: &mut World) -> Result<(), String> {
-        if world.scenario.has_operator && world.scenario.replicas < 3 {
+        if world.scenario.has_operator() && world.scenario.replicas < 3 {
             // Another target may just be stepping down.
             return Ok(());
         }

@@ -35,7 +35,7 @@ pub(crate) fn start(world: &World) -> Task<()> {
     );
     world.context.env.spawn("sim-operator", async move {
         let (env, mut last) = (&context.env, JobId(0));
-        if !scenario.has_operator {
+        if !scenario.has_operator() {
             return;
         }
         loop {
@@ -123,7 +123,7 @@ async fn until_idle(world: &World) -> Result<(), String> {
 /// What has not come to an end.
 pub(crate) async fn finish(world: &mut World) -> Result<(), String> {
     let (scenario, env) = (world.scenario.clone(), world.context.env.clone());
-    if !scenario.has_operator {
+    if !scenario.has_operator() {
         return Ok(());
     }
     // The last command may still be on its way.
@@ -139,7 +139,7 @@ pub(crate) async fn finish(world: &mut World) -> Result<(), String> {
         let index = usize::try_from(env.random_below(scenario.storage.into())).unwrap_or(0);
         let node = NodeId(world.hosts[index].id());
         // With two replicas, the other one may just be rotating.
-        if scenario.replicas > 2 && !scenario.is_calm && env.random_below(2) == 0 {
+        if scenario.replicas > 2 && !scenario.is_calm() && env.random_below(2) == 0 {
             world
                 .context
                 .log
@@ -173,7 +173,7 @@ pub(crate) fn check_replicas(
                 "a chain of {wanted} replicas has {count} targets: {chain:?}"
             ));
         }
-        let has_lost = scenario.is_calm && count > wanted && serving < served.min(wanted);
+        let has_lost = scenario.is_calm() && count > wanted && serving < served.min(wanted);
         has_lost.then(|| format!("a move has taken a replica away: {chain:?}"))
     });
     broken.collect()

@@ -15,6 +15,17 @@ pub enum Load {
     Files,
 }
 
+/// Whether an operator starts and cancels jobs. Then the manager also heals and rebalances within seconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Operator {
+    /// There is none.
+    Absent,
+    /// It works during the faults.
+    DuringFaults,
+    /// There are no faults. So no chain may lose a replica while it moves one.
+    Undisturbed,
+}
+
 /// A cluster, its load, and its faults.
 #[derive(Clone, Debug)]
 pub struct Scenario {
@@ -54,10 +65,8 @@ pub struct Scenario {
     pub closes_early: bool,
     /// All processes have keys. Clients of files have grants, and there is an attacker.
     pub protected: bool,
-    /// An operator starts and cancels jobs, and the manager heals and rebalances within seconds.
-    pub has_operator: bool,
-    /// There is an operator, and there are no faults. So no chain may lose a replica while it moves one.
-    pub is_calm: bool,
+    /// Whether an operator takes part.
+    pub operator: Operator,
 }
 
 impl Scenario {
@@ -101,25 +110,35 @@ impl Scenario {
             metadata_servers: 1,
             closes_early: false,
             protected: env.random_below(2) == 0,
-            has_operator: false,
-            is_calm: false,
+            operator: Operator::Absent,
         }
         .with_files(env)
         .with_operator(env)
     }
 
     fn with_operator(mut self, env: &Env) -> Self {
-        self.has_operator = !self.closes_early && env.random_below(2) == 0;
-        self.is_calm = self.has_operator && env.random_below(8) == 0;
-        if self.is_calm {
+        if self.closes_early || env.random_below(2) != 0 {
+            return self;
+        }
+        self.operator = Operator::DuringFaults;
+        if env.random_below(8) == 0 {
+            self.operator = Operator::Undisturbed;
             (self.links, self.disk_bytes) = (LinkFaults::default(), 1 << 40);
         }
         self
     }
 
+    pub(crate) fn has_operator(&self) -> bool {
+        self.operator != Operator::Absent
+    }
+
+    pub(crate) fn is_calm(&self) -> bool {
+        self.operator == Operator::Undisturbed
+    }
+
     /// The settings of the managers.
     pub(crate) fn job_settings(&self) -> JobSettings {
-        match self.has_operator {
+        match self.has_operator() {
             true => JobSettings {
                 node_away_ms: 3000,
                 disk_failed_ms: 2000,

@@ -64,3 +64,15 @@ fn every_planted_mistake_is_found() {
 fn every_planted_mistake_with_files_is_found() {
     find(sim::FILE_MISTAKES, Load::Files, 1000);
 }
+
+/// The old target of a move was resynced and served again before the scheduler removed it, again and again.
+#[test]
+fn a_target_that_has_handed_over_is_not_resynced() {
+    for seed in [179, 496, 665, 939, 1108] {
+        assert_eq!(
+            sim::run(seed, Load::Chunks).violations,
+            [""; 0],
+            "seed {seed}"
+        );
+    }
+}

@@ -131,6 +131,8 @@ fn a_node_that_stays_dead_is_healed_without_a_command_and_removed_with_one() {
             .iter()
             .all(|entry| entry["name"] != "storage-3")
     );
+    cluster.dev(&["down"]).expect_ok("dev down");
+    cluster.dev_up(&[]).expect_ok("dev up without the node");
     expect_intact(&cluster, &content);
 }
 
