@@ -325,11 +325,11 @@ impl Leases {
         }
     }
 
-    /// Whether another client may have changed this fact since `Since::told` returned this number. False if this client has no term: then it is not
-    /// told of changes.
-    pub fn was_told_since(&self, fact: &Fact, told: u64) -> bool {
+    /// Whether another client may have changed this fact since `Since::told` returned this number. False if this client has had no term since
+    /// `began`: then it is not told of changes, and its reads must not wait for a metadata server that may be away.
+    pub fn was_told_since(&self, fact: &Fact, told: u64, began: Instant) -> bool {
         let state = self.state.lock();
-        if !matches!(state.validity, Validity::Leased(until) if until > self.env.now()) {
+        if !matches!(state.validity, Validity::Leased(until) if until > began) {
             return false;
         }
         let last = state.notices[slot(fact)].max(state.notices[slot(&fact.lease())]);

@@ -27,6 +27,10 @@ fn named(node: &Node) -> Vec<(TargetId, &Engine)> {
 
 /// The named targets that are gone, for the heartbeat.
 pub(crate) fn deleted(node: &Node) -> Vec<TargetId> {
+    // A target is gone from the engine before that is durable. If the node died then, it would keep the target for ever.
+    let Ok(_idle) = node.deleting.try_lock() else {
+        return Vec::new();
+    };
     let gone = named(node)
         .into_iter()
         .filter(|(id, engine)| engine.chain_of(*id).is_none());
@@ -45,6 +49,7 @@ pub(crate) async fn run(node: Arc<Node>, mut end: ShutdownSignal) {
                     .find(|(id, engine)| engine.chain_of(*id).is_some())
             };
             while let Some((id, engine)) = first() {
+                let _deleting = node.deleting.lock().await;
                 let (target, bytes) = (id.0, engine.used_by(id));
                 if let Err(error) = engine.remove_target(id).await {
                     tracing::warn!(target, %error, "cannot delete a removed target yet");

@@ -73,6 +73,8 @@ pub(crate) struct Node {
     pub(crate) report: Notify,
     /// The removed targets that the last reply to a heartbeat has named, and the version of the manager's map.
     pub(crate) unwanted: watch::Sender<(RoutingVersion, Vec<(TargetId, DiskIndex)>)>,
+    /// Locked while one of them is being deleted.
+    pub(crate) deleting: tokio::sync::Mutex<()>,
     /// The id of this process in its own requests.
     client: ClientId,
     next_request: AtomicU64,
@@ -113,6 +115,7 @@ impl Node {
             forward_budget: ForwardBudget::default(),
             report: Notify::new(),
             unwanted: watch::Sender::default(),
+            deleting: tokio::sync::Mutex::default(),
             client,
             next_request: AtomicU64::new(1),
             targets: RwLock::default(),

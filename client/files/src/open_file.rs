@@ -20,7 +20,7 @@ use std::{
 };
 
 use client::{Leases, Since};
-use common::sync::Mutex;
+use common::{env::Instant, sync::Mutex};
 use handover::{Found, Handover, Kept, Kind};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
@@ -239,9 +239,9 @@ impl OpenFile {
     }
 
     /// Whether another client may have changed the file since then.
-    pub(crate) fn was_changed(&self, leases: &Leases) -> bool {
+    pub(crate) fn was_changed(&self, leases: &Leases, read_began: Instant) -> bool {
         let told = self.told.load(Ordering::Relaxed);
-        leases.was_told_since(&Fact::Inode(self.inode), told)
+        leases.was_told_since(&Fact::Inode(self.inode), told, read_began)
     }
 
     /// The end of the file for reads in this process.

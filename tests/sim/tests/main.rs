@@ -65,14 +65,26 @@ fn every_planted_mistake_with_files_is_found() {
     find(sim::FILE_MISTAKES, Load::Files, 1000);
 }
 
+fn expect_clean(load: Load, seeds: &[u64]) {
+    for seed in seeds {
+        assert_eq!(sim::run(*seed, load).violations, [""; 0], "seed {seed}");
+    }
+}
+
 /// The old target of a move was resynced and served again before the scheduler removed it, again and again.
 #[test]
 fn a_target_that_has_handed_over_is_not_resynced() {
-    for seed in [179, 496, 665, 939, 1108] {
-        assert_eq!(
-            sim::run(seed, Load::Chunks).violations,
-            [""; 0],
-            "seed {seed}"
-        );
-    }
+    expect_clean(Load::Chunks, &[179, 496, 665, 939, 1108]);
+}
+
+/// A node reported a target as deleted, lost its power, and still had it.
+#[test]
+fn a_deletion_is_reported_when_it_is_durable() {
+    expect_clean(Load::Chunks, &[883, 2071]);
+}
+
+/// A long read ended while its client had no term, and used a length from before a truncate of which it had been told.
+#[test]
+fn a_read_that_outlasts_its_term_heeds_the_notices_that_came_before() {
+    expect_clean(Load::Files, &[461]);
 }

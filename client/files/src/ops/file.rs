@@ -209,10 +209,11 @@ impl FileSystem {
         file.is_known_since(answers.since());
         if let (Some(session), Some(since)) = (session, answers.alone_since()) {
             file.lent(session, since, &opened.inode);
-            if self
-                .leases()
-                .was_told_since(&Fact::Inode(opened.inode.id), since.told())
-            {
+            if self.leases().was_told_since(
+                &Fact::Inode(opened.inode.id),
+                since.told(),
+                self.env().now(),
+            ) {
                 // The notice arrived before the reply.
                 file.is_shared();
             }

@@ -116,13 +116,14 @@ impl FileSystem {
             }
             buffered => buffered,
         };
+        let began = self.env().now();
         let read = self.read_chains(&handle, offset, length, freshness);
         let (mut buf, found) = read.await?;
         if found == Found::NotAll {
             // Missing chunks are a hole if the file still exists with this length. Otherwise they were removed, and
             // their bytes were not zeros.
             Box::pin(self.fetch(&handle.identity, file)).await?;
-        } else if file.was_changed(self.leases()) {
+        } else if file.was_changed(self.leases(), began) {
             // Another client may have cut the file, and a third one may be writing it again. Bytes behind the end are not in the file before
             // their length was reported.
             match Box::pin(self.fetch(&handle.identity, file)).await {
