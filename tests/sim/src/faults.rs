@@ -13,7 +13,6 @@ use self::disks::Trouble;
 use crate::{
     host::{End, Host},
     load, manager,
-    scenario::Load,
     world::World,
 };
 
@@ -227,7 +226,7 @@ impl Faults {
 
     fn trouble_disk(&mut self, world: &World) {
         let trouble = Trouble::ALL[pick(world, Trouble::ALL.len())];
-        if trouble == Trouble::Full && world.scenario.load == Load::Files {
+        if trouble == Trouble::Full && world.scenario.load.has_files() {
             // Programs learn of data that did not fit only with fsync or close, which the history does not show.
             return;
         }

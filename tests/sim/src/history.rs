@@ -178,11 +178,14 @@ pub fn row_of(bytes: &[u8]) -> Result<Row, String> {
         let mut first = [0; 8];
         first.copy_from_slice(&cell[..8]);
         *value = u64::from_le_bytes(first);
-        if let Some(at) = cell
-            .iter()
-            .zip(cell_bytes(*value))
-            .position(|(a, b)| *a != b)
-        {
+        let expected = cell_bytes(*value);
+        // Comparing slices is much faster than looking for the first difference.
+        if !expected.starts_with(cell) {
+            let at = cell
+                .iter()
+                .zip(&expected)
+                .take_while(|(a, b)| a == b)
+                .count();
             return Err(format!(
                 "cell {index} begins with {value} but differs at byte {at}"
             ));

@@ -1,6 +1,6 @@
 //! The operator of a protected cluster with files, and an attacker who has stolen keys of read-only clients (protocol AU4, AU8, AU14).
 //!
-//! The attacker may read one file. During the faults, it tries to read another one and to change both. The operator keeps removing its key and
+//! The attacker may read one file. During the faults, it tries to read another one, to change both, and to call methods of other roles. The operator keeps removing its key and
 //! making a new one. Each success of the attacker is a violation, and so is each answer to a key whose removal all servers have confirmed.
 
 use std::time::Duration;
@@ -21,6 +21,7 @@ use types::{
     rpc::{
         BulkIndex, Caller, Rpc,
         access::AddPrincipalRequest,
+        all_methods,
         meta::{
             CapabilityRequest, Create, CreateRequest, CreateTree, GetAttr, GetCapability,
             InodeRequest, Mkdir, MkdirRequest,
@@ -118,8 +119,8 @@ impl Intruder {
         added.await.map(drop)
     }
 
-    /// Runs until it is dropped.
-    pub(crate) async fn run(&self) {
+    /// Runs until it is dropped, or for one attack.
+    pub(crate) async fn run(&self, once: bool) {
         let env = &self.context.env;
         let grant = Grant {
             read_only: true,
@@ -129,10 +130,13 @@ impl Intruder {
             let name = format!("stolen-{number}");
             let is_listed = self.admit(&name, grant.clone()).await.is_ok();
             // The time is simulated. The attack begins at a random moment, so that it meets different faults.
-            env.sleep(Duration::from_millis(env.random_below(4000)))
-                .await;
+            let pause = env.random_below(if once { 800 } else { 4000 });
+            env.sleep(Duration::from_millis(pause)).await;
             if is_listed {
                 self.use_and_remove(name).await;
+                if once {
+                    return;
+                }
             }
         }
     }
@@ -156,6 +160,12 @@ impl Intruder {
             done.extend(read.then_some("read a file of root"));
             done.extend(changed.then_some("changed a file"));
         }
+        done.extend(
+            stolen
+                .calls_for_others()
+                .await
+                .then_some("called a method of another role"),
+        );
         let could_read = stolen.reads(self.public, public).await;
         let (mgmtd, deadline) = (
             &self.operator.mgmtd,
@@ -229,6 +239,32 @@ impl<'a> Stolen<'a> {
         // Capabilities can follow a response.
         let response = called.await.result.ok()?;
         Some(EncodedRequest::split_response::<M>(&response).ok()?.0)
+    }
+
+    /// Whether a server looks at a request for a random method that clients may not call (AU6).
+    async fn calls_for_others(&self) -> bool {
+        let forbidden = all_methods().filter(|method| !method.callers.contains(Role::Client));
+        let forbidden: Vec<_> = forbidden.collect();
+        let drawn = self.context.env.random_below(forbidden.len() as u64);
+        let method = forbidden[usize::try_from(drawn).unwrap_or(0)];
+        let request = EncodedRequest {
+            name: method.name,
+            service: method.service as u16,
+            method: method.number,
+            body: Vec::new(),
+        };
+        let map = self.routing.current();
+        let asked = map.nodes.values().map(|node| {
+            let (address, bulk) = (&node.addresses[0], Bulk::default());
+            self.endpoint
+                .call_encoded(address, &self.caller, &request, bulk, self.deadline())
+        });
+        let mut codes = join_all(asked)
+            .await
+            .into_iter()
+            .map(|called| called.result.err().map(|status| status.code));
+        // The empty body is decoded only after the check of the role.
+        codes.any(|code| matches!(code, None | Some(StatusCode::Malformed)))
     }
 
     /// Whether a metadata server shows the attributes of a file.

@@ -33,6 +33,7 @@ penstock-sim [OPTIONS]
   --mistake M  plant one of these mistakes, to test that it is found:
 {mistakes}
   --files      the clients use files and a metadata server instead of chunks
+  --access     short runs with files, each with one attack on a protected cluster
   --log        print the whole log of each seed that breaks a rule
   --trace      print the logs of the servers to standard error
   --help       this text
@@ -81,6 +82,10 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Option<Options>,
             "--threads" => &mut options.threads,
             "--files" => {
                 options.load = Load::Files;
+                continue;
+            }
+            "--access" => {
+                options.load = Load::Access;
                 continue;
             }
             "--log" => {

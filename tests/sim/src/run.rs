@@ -172,7 +172,7 @@ async fn judge(seed: u64, env: &Env, scenario: Scenario) -> Report {
     let chunks = 0..world.scenario.chunks;
     let (broken, undecided) = match world.scenario.load {
         Load::Chunks => linearizable::check(&context.history, chunks),
-        Load::Files => linearizable::check_files(&context.history, chunks),
+        Load::Files | Load::Access => linearizable::check_files(&context.history, chunks),
     };
     context.violated(broken);
     report.violations = context.take_violations();
@@ -194,17 +194,21 @@ async fn live(world: &mut World, faults: &mut Faults) -> Result<(), String> {
     let clients: Vec<Task<()>> = clients
         .map(|client| client.start(share.max(1), stop.signal()))
         .collect();
+    let is_short = world.scenario.load == Load::Access;
     let intruder = world.intruder.clone().map(|intruder| {
-        let attacks = async move { intruder.run().await };
+        let attacks = async move { intruder.run(is_short).await };
         world.context.env.spawn("sim-intruder", attacks)
     });
     let operating = operator::start(world);
     faults.run(world).await?;
     operating.abort();
-    if let Some(intruder) = intruder {
+    if let Some(intruder) = intruder.as_ref().filter(|_| !is_short) {
         intruder.abort();
     }
     faults.heal(world).await?;
+    if let Some(intruder) = intruder {
+        let _ended = intruder.join().await;
+    }
     world.wait_until_recovered().await?;
     operator::finish(world).await?;
     stop.trigger();

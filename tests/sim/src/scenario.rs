@@ -13,6 +13,14 @@ pub enum Load {
     Chunks,
     /// Files, each with one chunk. They are closed after each operation.
     Files,
+    /// The same in a small protected cluster, and only for as long as one attack with a stolen key takes. These runs are short.
+    Access,
+}
+
+impl Load {
+    pub(crate) fn has_files(self) -> bool {
+        self != Self::Chunks
+    }
 }
 
 /// Whether an operator starts and cancels jobs. Then the manager also heals and rebalances within seconds.
@@ -114,6 +122,20 @@ impl Scenario {
         }
         .with_files(env)
         .with_operator(env)
+        .shortened()
+    }
+
+    fn shortened(mut self) -> Self {
+        if self.load == Load::Access {
+            (self.protected, self.operator) = (true, Operator::Absent);
+            self.replicas = self.replicas.min(2);
+            self.storage = self.storage.min(self.replicas);
+            (self.chains, self.clients, self.chunks) = (1, 1, 1);
+            self.operations_per_chunk = 2;
+            self.trouble = Duration::from_secs(1);
+            self.trouble_every /= 6;
+        }
+        self
     }
 
     fn with_operator(mut self, env: &Env) -> Self {
@@ -152,7 +174,7 @@ impl Scenario {
     }
 
     fn with_files(mut self, env: &Env) -> Self {
-        if self.load == Load::Files {
+        if self.load.has_files() {
             self.closes_early = env.random_below(2) == 0;
             self.metadata_servers = if env.random_below(3) == 0 { 2 } else { 1 };
             self.disk_bytes = 1 << 40;

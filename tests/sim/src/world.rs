@@ -99,13 +99,13 @@ impl World {
             chunks: world.scenario.chunks,
             first_inode: FIRST_INODE,
         };
-        if world.scenario.load == Load::Files {
+        if world.scenario.load.has_files() {
             world.start_metadata().await?;
         }
         for number in 1..=world.scenario.clients {
             let client = match world.scenario.load {
                 Load::Chunks => SimClient::simulated(&world.context, number, placement),
-                Load::Files => {
+                Load::Files | Load::Access => {
                     let closes_early = world.scenario.closes_early;
                     let mounted =
                         SimClient::mounted(&world.context, number, placement, closes_early);

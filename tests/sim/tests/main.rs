@@ -41,6 +41,12 @@ fn a_sample_of_seeds_with_files_breaks_no_rule() {
     sample(Load::Files);
 }
 
+#[test]
+fn short_attacks_fail_unless_a_check_is_missing() {
+    sample(Load::Access);
+    find(["skip-capability", "skip-confirmation"], Load::Access, 1000);
+}
+
 /// Every planted mistake must be found within this number of seeds. The rarest one shows in about one of 60, and every
 /// change of the servers leads to other runs.
 fn find(mistakes: impl IntoIterator<Item = &'static str>, load: Load, seeds: u64) {
