@@ -5,6 +5,7 @@ mod access;
 mod backup;
 mod chain;
 mod chain_table;
+mod config;
 pub(crate) mod dataset;
 mod disk;
 mod file;
@@ -18,6 +19,7 @@ pub(crate) mod status;
 mod target;
 mod trace;
 mod tree;
+mod upgrade;
 
 use common::env::Env;
 use types::{id::ChainId, job::Goal};
@@ -53,6 +55,11 @@ pub(crate) async fn run(env: &Env, args: &AdminArgs) -> anyhow::Result<()> {
         Noun::Table(TableVerb::Append(append)) => {
             chain_table::append(&cluster()?, append, args.json).await
         }
+        Noun::Table(TableVerb::Replicas(replicas)) => {
+            chain_table::replicas(&cluster()?, *replicas, args.json).await
+        }
+        Noun::Config(verb) => config::run(cluster, verb, args.json).await,
+        Noun::Upgrade(verb) => upgrade::run(&cluster()?, *verb, args.json).await,
         Noun::Manager(ManagerVerb::List) => manager::list(&cluster()?, args.json).await,
         Noun::Manager(ManagerVerb::Add(add)) => manager::add(&cluster()?, add, args.json).await,
         Noun::Manager(ManagerVerb::Remove(remove)) => {

@@ -9,6 +9,7 @@ mod file;
 mod grant;
 mod job;
 mod operator;
+mod settings;
 mod units;
 
 use std::path::PathBuf;
@@ -31,9 +32,10 @@ pub(crate) use self::grant::{AccessChangeArgs, GrantArgs, TreeCreateArgs, TreeVe
 pub(crate) use self::job::{FollowArgs, JobVerb, NodeVerb, RebalanceArgs};
 pub(crate) use self::operator::{
     ChainCreateArgs, ChainOrderArgs, ChainRotateArgs, ChainVerb, ForceArgs, ManagerAddArgs,
-    ManagerRemoveArgs, ManagerVerb, TableAppendArgs, TableVerb, TargetAddArgs, TargetRemoveArgs,
-    TargetVerb,
+    ManagerRemoveArgs, ManagerVerb, TableAppendArgs, TableReplicasArgs, TableVerb, TargetAddArgs,
+    TargetRemoveArgs, TargetVerb,
 };
+pub(crate) use self::settings::{ConfigVerb, KeyArgs, UpgradeVerb};
 
 const EXAMPLES: &str = "\
 Penstock stores each file as chunks on storage nodes. A chain is a group of disks that hold replicas
@@ -193,12 +195,18 @@ pub(crate) enum Noun {
     /// Replication chains: list, show, create, reorder, force into service.
     #[command(subcommand)]
     Chain(ChainVerb),
-    /// Chain tables, over which new files are distributed: list, append.
+    /// Chain tables, over which new files are distributed: list, append, change the number of replicas.
     #[command(subcommand)]
     Table(TableVerb),
     /// The members of the manager group: list, add, remove.
     #[command(subcommand)]
     Manager(ManagerVerb),
+    /// Settings for all servers of a role, or for one: set, unset, list.
+    #[command(subcommand)]
+    Config(ConfigVerb),
+    /// Upgrade the servers one after the other, while the cluster runs.
+    #[command(subcommand)]
+    Upgrade(UpgradeVerb),
     /// Who may use the cluster: list, invite a server, make a key for a mount or a person, remove.
     #[command(subcommand)]
     Access(AccessVerb),
@@ -290,7 +298,7 @@ an empty mount point when a file system is not mounted. At its very first start,
 of its `disks` itself. Later disks need this command.
 
 Run it on the machine of the storage node, which may be running. DIR must be listed in the node's
-`disks`, and must be empty or missing. Then restart the node.
+`disks`, and must be empty or missing. A node that runs takes the disk within seconds.
 
 Examples:
   penstock admin disk init /mnt/nvme4/penstock               add a disk

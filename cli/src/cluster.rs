@@ -17,6 +17,7 @@ use discovery::{ClusterConfig, MgmtdClient, RoutingCache};
 use net::{Endpoint, NetConfig, Transports};
 use types::{
     id::ClientId,
+    node::Node,
     routing::RoutingInfo,
     rpc::{
         Rpc,
@@ -30,6 +31,8 @@ use crate::{args::ClusterArgs, error::Usage};
 
 /// How long a command waits for an answer.
 pub(crate) const ANSWER_LIMIT: Duration = Duration::from_secs(5);
+/// How long a server may take to tell its release.
+const RELEASE_LIMIT: Duration = Duration::from_secs(2);
 /// How long one request waits for a newer routing map.
 const WATCH_WAIT: Duration = Duration::from_millis(500);
 /// Commands transfer no bulk data, so no buffers are kept.
@@ -114,6 +117,12 @@ impl Cluster {
         let deadline = self.env.now() + limit;
         meta.call_until::<M>(&Identity::root(), request, deadline)
             .await
+    }
+
+    /// Asks a server for its release.
+    pub(crate) async fn release_of(&self, node: &Node) -> Result<String, Status> {
+        let address = node.addresses.first().map_or("", String::as_str);
+        net::probe::release(&self.endpoint, address, self.env.now() + RELEASE_LIMIT).await
     }
 
     /// Connects a full client; see `connect`.

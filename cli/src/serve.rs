@@ -4,7 +4,7 @@ use std::{os::unix::process::CommandExt as _, path::PathBuf, process::Command};
 
 use anyhow::{Context as _, bail};
 use common::{
-    config::{self, Config, ConfigError},
+    config::{self, ConfigError},
     descriptors,
     env::Env,
     logging::{self, LogFormat},
@@ -12,6 +12,7 @@ use common::{
 };
 use meta::MetaConfig;
 use mgmtd::MgmtdConfig;
+use role::Settings;
 use storage::StorageConfig;
 use types::access::Role;
 
@@ -27,18 +28,18 @@ const MOVER: &str = "penstock-mover";
 /// Runs a cluster manager.
 pub(crate) async fn mgmtd(env: &Env, args: &MgmtdArgs) -> anyhow::Result<()> {
     join::found(args)?;
-    let Some(mut config) = configure::<MgmtdConfig>(&args.serve)? else {
+    let Some((mut config, settings)) = configure::<MgmtdConfig>(&args.serve)? else {
         return Ok(());
     };
     config.bootstrap = args.bootstrap;
-    serve(env, config).await
+    serve(env, (config, settings)).await
 }
 
 /// Runs a metadata server.
 pub(crate) async fn meta(env: &Env, args: &ServeArgs) -> anyhow::Result<()> {
     join::prepare(env, Role::Meta, args).await?;
     match configure::<MetaConfig>(args)? {
-        Some(config) => serve(env, config).await,
+        Some(loaded) => serve(env, loaded).await,
         None => Ok(()),
     }
 }
@@ -47,7 +48,7 @@ pub(crate) async fn meta(env: &Env, args: &ServeArgs) -> anyhow::Result<()> {
 pub(crate) async fn storage(env: &Env, args: &ServeArgs) -> anyhow::Result<()> {
     join::prepare(env, Role::Storage, args).await?;
     match configure::<StorageConfig>(args)? {
-        Some(config) => serve(env, config).await,
+        Some(loaded) => serve(env, loaded).await,
         None => Ok(()),
     }
 }
@@ -75,10 +76,10 @@ pub(crate) async fn mover(env: &Env, args: &ServeArgs) -> anyhow::Result<()> {
 }
 
 /// Serves until the process gets a signal to end.
-async fn serve<R: role::Role>(env: &Env, config: R) -> anyhow::Result<()> {
-    let (filter, format) = config.logging();
+async fn serve<R: role::Role>(env: &Env, loaded: (R, Settings<R>)) -> anyhow::Result<()> {
+    let (filter, format) = loaded.0.logging();
     start_logging(filter, format)?;
-    Ok(role::run(env, config).await?)
+    Ok(role::run(env, loaded).await?)
 }
 
 /// The configuration file of a server.
@@ -88,20 +89,18 @@ fn file(args: &ServeArgs) -> Option<PathBuf> {
 }
 
 /// Reads the configuration of a server. Returns `None` if the command was only to print it.
-fn configure<C: Config>(args: &ServeArgs) -> anyhow::Result<Option<C>> {
-    let config = match &file(args) {
-        None => C::default(),
-        Some(path) => match config::load::<C>(path) {
-            Ok(config) => config,
-            Err(error @ ConfigError::Read { .. }) => {
-                return Err(error).context(
-                    "--print-config shows what such a file holds; a new server of a protected cluster needs --join",
-                );
-            }
-            Err(error @ (ConfigError::UnknownKey { .. } | ConfigError::Invalid(_))) => {
-                return Err(Usage(format!("{}: {error}", path.display())).into());
-            }
-        },
+fn configure<R: role::Role>(args: &ServeArgs) -> anyhow::Result<Option<(R, Settings<R>)>> {
+    let file = file(args);
+    let (config, settings) = match Settings::<R>::load(file.as_deref()) {
+        Ok(loaded) => loaded,
+        Err(error @ ConfigError::Read { .. }) => {
+            return Err(error).context(
+                "--print-config shows what such a file holds; a new server of a protected cluster needs --join",
+            );
+        }
+        Err(error @ (ConfigError::UnknownKey { .. } | ConfigError::Invalid(_))) => {
+            return Err(Usage(format!("{}: {error}", file.unwrap_or_default().display())).into());
+        }
     };
     if args.print_config {
         out::say(config::print(&config).trim_end());
@@ -109,7 +108,7 @@ fn configure<C: Config>(args: &ServeArgs) -> anyhow::Result<Option<C>> {
     }
     private::restrict_new_files();
     descriptors::raise_limit();
-    Ok(Some(config))
+    Ok(Some((config, settings)))
 }
 
 /// Starts logging. An invalid filter is an error of usage.

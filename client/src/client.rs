@@ -32,6 +32,7 @@ use crate::{
     leases::Leases,
     meta::MetaClient,
     storage::{StorageClient, StorageOptions},
+    unreachable::Unreachable,
 };
 
 /// How often the session is renewed (protocol M7).
@@ -154,12 +155,9 @@ impl Client {
                 let watch = KeyWatch::new(env, file, &session, (&endpoint, &mgmtd, &routing));
                 let _watch = Workers::default().start(env, shutdown.clone(), watch);
             }
-            let renewal = SessionRenewal {
-                renewals,
-                session,
-                failures: 0,
-            };
             if !options.only_views {
+                let unreachable = Unreachable::new(env, &endpoint, &routing);
+                let renewal = SessionRenewal::new(renewals, session, unreachable);
                 let _renewal = Workers::default().start(env, shutdown, renewal);
             }
             // Of its own, because the numbers of the predecessor's updates are not known.
@@ -284,7 +282,19 @@ impl Renewals {
 struct SessionRenewal {
     renewals: Renewals,
     session: ClientSession,
+    unreachable: Unreachable,
     failures: u64,
+}
+
+impl SessionRenewal {
+    fn new(renewals: Renewals, session: ClientSession, unreachable: Unreachable) -> Self {
+        Self {
+            renewals,
+            session,
+            unreachable,
+            failures: 0,
+        }
+    }
 }
 
 impl Worker for SessionRenewal {
@@ -297,7 +307,10 @@ impl Worker for SessionRenewal {
         match self.renewals.renew(&self.session, deadline).await {
             Ok(()) => {
                 self.failures = 0;
-                Next::Wait(RENEW_EVERY)
+                self.unreachable
+                    .check(&self.renewals.mgmtd, self.session.client)
+                    .await;
+                Next::Wait(deadline.saturating_duration_since(self.renewals.env.now()))
             }
             Err(status) => {
                 self.failures += 1;

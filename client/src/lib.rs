@@ -16,6 +16,7 @@ mod request_ids;
 mod storage;
 mod stripe;
 mod tree;
+mod unreachable;
 
 pub use crate::{
     client::{Client, ClientOptions},

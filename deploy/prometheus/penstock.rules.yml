@@ -97,7 +97,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: A storage node cannot reach another one.
+          summary: A storage node or a client cannot reach a server.
           remedy: Run `penstock status`.
       - alert: PenstockJobWaits
         expr: max without (instance) (penstock_cluster_check{check="job-waits"}) > 0
@@ -115,3 +115,43 @@ groups:
         annotations:
           summary: Chains have two replicas in one rack, although there are enough racks.
           remedy: Run `penstock status`.
+      - alert: PenstockLinkSlow
+        expr: max without (instance) (penstock_cluster_check{check="link-slow"}) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The network between two storage nodes is much slower than elsewhere.
+          remedy: Run `penstock status`.
+      - alert: PenstockDataDamaged
+        expr: max without (instance) (penstock_cluster_check{check="data-damaged"}) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: A chunk is damaged, and no other replica could repair it.
+          remedy: Run `penstock status`.
+      - alert: PenstockSettingRefused
+        expr: max without (instance) (penstock_cluster_check{check="setting-refused"}) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: A server has refused a setting.
+          remedy: Run `penstock status`.
+      - alert: PenstockReleaseMixed
+        expr: max without (instance) (penstock_cluster_check{check="release-mixed"}) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: An upgrade has not been finished for a week.
+          remedy: Run `penstock status`.
+      - alert: PenstockBackupOld
+        expr: max without (instance) (penstock_cluster_backup_age_seconds) > 26 * 3600
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The last backup of the namespace is older than 26 hours.
+          remedy: Run `penstock admin backup create`, and check its timer.

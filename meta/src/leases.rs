@@ -28,6 +28,7 @@ use std::{
 
 use common::{
     env::{Env, Instant},
+    shutdown::Shutdown,
     sync::Mutex,
 };
 use tokio::sync::Notify;
@@ -62,6 +63,8 @@ const RECALL_LIMIT: Duration = Duration::from_secs(5);
 /// See the module documentation.
 #[derive(Debug)]
 pub struct Leases {
+    /// See `end_polls`.
+    ending: Shutdown,
     env: Env,
     table: Mutex<Table>,
     /// Notified when clients have confirmed notices.
@@ -110,6 +113,7 @@ impl Drop for Announced<'_> {
 impl Leases {
     pub(crate) fn new(env: &Env) -> Self {
         Self {
+            ending: Shutdown::new(),
             env: env.clone(),
             table: Mutex::new(Table::new(env.now())),
             confirmed: Notify::new(),
@@ -208,14 +212,23 @@ impl Leases {
             return begun.reply;
         };
         let (term, until) = (begun.reply.term, now + POLL_WAIT);
+        let mut ending = self.ending.signal();
         loop {
-            let is_woken = self.env.timeout_at(until, wake.notified()).await.is_ok();
+            let is_woken = tokio::select! {
+                woken = self.env.timeout_at(until, wake.notified()) => woken.is_ok(),
+                () = ending.wait() => false,
+            };
             let reply = self.table.lock().notices(term);
             // It may have been woken for notices that the client has confirmed.
             if !is_woken || !reply.notices.is_empty() {
                 return reply;
             }
         }
+    }
+
+    /// Answers all polls at once from now on, because a server that shuts down waits for them (protocol OP18).
+    pub(crate) fn end_polls(&self) {
+        self.ending.trigger();
     }
 
     /// Whether a client has a term, so that it may keep what it reads.

@@ -4,7 +4,7 @@
 //! found that the store is the one that the cluster uses, requests are refused and the other tasks wait. At the end the
 //! store is closed last.
 
-use std::{sync::Arc, time::Duration};
+use std::{path::Path, sync::Arc, time::Duration};
 
 use client::{StorageClient, StorageOptions};
 use common::{
@@ -12,16 +12,18 @@ use common::{
     http::Readiness,
     logging::LogFormat,
     shutdown::Shutdown,
+    sync::Mutex,
     worker::{Next, Worker},
 };
 use discovery::{MgmtdClient, RoutingCache, follow_principals};
 use futures::future::BoxFuture;
 use kv::{Kv, ReadMode};
 use net::{Endpoint, protection::Afterwards};
-use role::{Addresses, DataDisk, KeyStore, Presence, Role, Running, StartError, Starting};
+use role::{Addresses, DataDisk, KeyStore, Presence, Reports, Role, Running, StartError, Starting};
 use types::{
     id::{ClientId, NodeId, ROOT_INODE},
     node::NodeKind,
+    report::Measurements,
 };
 
 use crate::{
@@ -65,10 +67,27 @@ pub enum ServeError {
 impl Role for MetaConfig {
     const NAME: &'static str = "meta";
     const DESCRIPTION: &'static str = "the metadata server";
+    const LIVE_KEYS: &'static [&'static str] = &[];
+    const START_KEYS: &'static [&'static str] = &[
+        "embedded.",
+        "chunk_size",
+        "stripe_size",
+        "garbage_grace_ms",
+        "garbage_scan_ms",
+        "orphan_scan_s",
+    ];
     type Error = ServeError;
 
     fn logging(&self) -> (&str, LogFormat) {
         (&self.log, self.log_format)
+    }
+
+    fn data(&self) -> &Path {
+        &self.data
+    }
+
+    fn check_values(&self) -> Result<(), StartError> {
+        self.check()
     }
 
     fn serve(
@@ -163,7 +182,9 @@ async fn start(
     starting.add(routing.start(shutdown.signal()));
     starting.add(follow_principals(env, &endpoint, &mgmtd, shutdown.signal()));
     starting.add(keys.keep(env, &endpoint, &mgmtd, shutdown.signal()));
-    let disk = DataDisk::default();
+    let (disk, backup_age) = (DataDisk::default(), BackupAge::default());
+    let identity = (NodeId(config.node_id), NodeKind::Meta);
+    starting.report(reports(identity, &mgmtd, backup_age.clone()));
     let heartbeats = Presence {
         env: env.clone(),
         mgmtd,
@@ -172,7 +193,6 @@ async fn start(
         disk: disk.clone(),
     };
     starting.start(disk.watch(env, config.data.clone()));
-    let identity = (NodeId(config.node_id), NodeKind::Meta);
     let heartbeats = starting.heartbeats(identity, Vec::new(), heartbeats);
     let mut right_store = settled.clone();
     starting.spawn("heartbeat", async move {
@@ -187,18 +207,31 @@ async fn start(
         }
         None => starting.start(settled.then(LeaseForgetter::new(&namespace, leased))),
     }
-    starting.start(settled.then(SessionPruner::new(namespace.clone())));
-    starting.start(settled.then(StoreCheck { kv, readiness }));
-    start_workers(config, &namespace, (&mut starting, &serves));
+    starting.start(settled.then(StoreCheck::new(env, kv, readiness, backup_age)));
+    start_workers(config, &namespace, &mut starting, (&settled, &serves));
     Ok(starting)
 }
 
-/// Starts the workers that wait until this server serves.
+fn reports(identity: (NodeId, NodeKind), mgmtd: &MgmtdClient, backup_age: BackupAge) -> Reports {
+    Reports::through(identity, mgmtd.clone()).measuring(move || Measurements {
+        backup_age_seconds: *backup_age.lock(),
+        ..Measurements::default()
+    })
+}
+
+/// Starts the workers of the namespace. Most of them wait until this server serves.
 fn start_workers(
     config: &MetaConfig,
     namespace: &Arc<Namespace>,
-    (starting, serves): (&mut Starting, &Settled),
+    starting: &mut Starting,
+    (settled, serves): (&Settled, &Settled),
 ) {
+    let (leases, mut end) = (namespace.leases.clone(), starting.shutdown().signal());
+    starting.spawn("end-polls", async move {
+        end.wait().await;
+        leases.end_polls();
+    });
+    starting.start(settled.then(SessionPruner::new(namespace.clone())));
     let timing = CollectorTiming {
         grace: Duration::from_millis(config.garbage_grace_ms),
         scan: Duration::from_millis(config.garbage_scan_ms),
@@ -238,10 +271,27 @@ fn namespace(
     Namespace::new(env, kv, Arc::new(storage), Arc::new(cluster), picker)
 }
 
-/// Checks whether the store still works. A store that has failed does not work again until it is reopened.
+/// The age of the newest backup, in seconds.
+type BackupAge = Arc<Mutex<Option<u64>>>;
+
+/// Checks whether the store still works, and when it was backed up. A store that has failed does not work again until it is reopened.
 struct StoreCheck {
+    env: Env,
     kv: Arc<dyn Kv>,
     readiness: Readiness,
+    backup_age: BackupAge,
+}
+
+impl StoreCheck {
+    fn new(env: &Env, kv: Arc<dyn Kv>, readiness: Readiness, backup_age: BackupAge) -> Self {
+        let env = env.clone();
+        Self {
+            env,
+            kv,
+            readiness,
+            backup_age,
+        }
+    }
 }
 
 impl Worker for StoreCheck {
@@ -254,6 +304,10 @@ impl Worker for StoreCheck {
         match store::inode::require(&mut *txn, ROOT_INODE, ReadMode::Snapshot).await {
             Ok(_root) => self.readiness.ready("kv"),
             Err(error) => self.readiness.not_ready("kv", error.to_string()),
+        }
+        if let Ok(taken) = store::last_backup::load(&mut *txn).await {
+            let age = |taken_ns| self.env.wall().0.saturating_sub(taken_ns) / 1_000_000_000;
+            *self.backup_age.lock() = taken.map(age);
         }
         Next::Wait(CHECK_INTERVAL)
     }

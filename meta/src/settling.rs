@@ -235,6 +235,10 @@ pub(crate) struct Guarded {
 #[async_trait]
 impl Handler for Guarded {
     async fn handle(&self, request: Incoming) -> Result<Vec<u8>, Status> {
+        // The methods that every server has do not use the store.
+        if request.service == Service::Test {
+            return self.router.handle(request).await;
+        }
         let settled = *self.settled.settled.borrow();
         let answer = match settled {
             true => Some(self.router.handle(request).await),

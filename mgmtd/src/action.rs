@@ -41,6 +41,7 @@ mod access;
 mod jobs;
 mod policy;
 mod renewal;
+mod settings;
 #[cfg(test)]
 pub(crate) mod tests;
 
@@ -94,6 +95,8 @@ pub(crate) fn act(cluster: &mut Cluster, action: &Action) -> Result<(Change, Act
         Action::Announce { old, new } => renewal::announce(cluster, *old, *new),
         Action::StartJob(goal) => jobs::start(cluster, *goal),
         Action::ChangeJobs(change) => jobs::change(cluster, *change),
+        Action::Configure(key, value) => settings::configure(cluster, key, value.as_ref()),
+        Action::RaiseLevel(level) => Ok(settings::raise_level(cluster, *level)),
         Action::StartList(admin) => policy::start_list(cluster, *admin),
         Action::SetAdmission { admission, force } => {
             policy::set_admission(cluster, *admission, *force)

@@ -31,7 +31,8 @@ pub(crate) fn apply(cluster: &mut Cluster, command: &Command) -> Outcome {
         Command::Observe(observation) => Ok(observe(cluster, observation, next)),
         Command::ForgetManager(node) => forget_manager(cluster, *node, next),
         Command::TakeVersion => Ok(true),
-        Command::NameCluster(id) => name_cluster(cluster, *id),
+        Command::NameCluster(id) => name_cluster(cluster, *id, 0),
+        Command::Found { id, level } => name_cluster(cluster, *id, *level),
         Command::RecordNamespace(id) => record_namespace(cluster, *id),
         Command::FinishRenewal(key) => Ok(finish_renewal(cluster, *key)),
         Command::Enroll(node, key) => Ok(enroll(cluster, *node, *key)),
@@ -182,9 +183,9 @@ fn forget_manager(
     Ok(true)
 }
 
-fn name_cluster(cluster: &mut Cluster, id: ClusterId) -> Result<bool, Outcome> {
+fn name_cluster(cluster: &mut Cluster, id: ClusterId, level: u16) -> Result<bool, Outcome> {
     match cluster.routing.cluster {
-        None => cluster.routing_mut().cluster = Some(id),
+        None => (cluster.routing_mut().cluster, cluster.level) = (Some(id), level),
         Some(known) if known == id => return Ok(false),
         Some(known) => {
             let message = format!("this is cluster {known}, it cannot become cluster {id}");

@@ -117,6 +117,20 @@ impl ClientSessions {
         Ok(())
     }
 
+    /// Returns the description of a client.
+    ///
+    /// # Errors
+    /// UnknownEntity when it has no session; Unauthorized when that belongs to another client.
+    pub(crate) fn describe(&self, client: ClientId, owner: Option<&str>) -> Result<String, Status> {
+        self.check_owner(client, owner)?;
+        let description = self
+            .sessions
+            .get(&client)
+            .map(|entry| entry.session.description.clone());
+        description
+            .ok_or_else(|| Status::new(StatusCode::UnknownEntity, "the client has no session"))
+    }
+
     fn check_owner(&self, client: ClientId, owner: Option<&str>) -> Result<(), Status> {
         match self.sessions.get(&client) {
             // A request without a key arrives only in an open cluster, where a client can get or lose its key.

@@ -16,6 +16,7 @@ use types::{
     node::{Node, NodeKind, NodeStatus},
     routing::RoutingInfo,
     rpc::{mgmtd::StepDown, operator::Loss},
+    setting::SettingKey,
     status::{Status, StatusCode},
     target::{PublicState, Target},
     version::{ChainTableVersion, ChainVersion, RoutingVersion},
@@ -56,21 +57,30 @@ pub(crate) struct Cluster {
     pub(crate) access: Access,
     /// The jobs that move replicas.
     pub(crate) jobs: Jobs,
+    /// What may be written to the log (see `release::LEVEL`).
+    pub(crate) level: u16,
+    /// The settings of servers, as TOML.
+    pub(crate) settings: BTreeMap<SettingKey, String>,
 }
 
 /// See `Cluster::left_at`. The versions of chains begin at 1.
 pub(crate) const NEVER_SERVED: ChainVersion = ChainVersion(0);
 
+/// The length of `level` and `settings` at level 0.
+const LEVEL_BYTES: usize = 2;
+
 impl Versioned for Cluster {
-    const VERSION: u16 = 7;
+    const VERSION: u16 = 8;
 
     fn from_older(version: u16, body: &[u8]) -> Option<Result<Self, DecodeError>> {
-        // Version 4 ends before `access`, version 5 after its first three fields, and version 6 before its last one. Default values are encoded as zeros.
-        let empty = codec::encode_body(&(Access::default(), Jobs::default()));
+        // Version 4 ends before `access`, version 5 after its first three fields, version 6 before its last one, and version 7 before `level`.
+        // Default values are encoded as zeros.
+        let empty = codec::encode_body(&(Access::default(), Jobs::default(), [0_u8; LEVEL_BYTES]));
         let missing = match version {
             4 => &empty[..],
             5 => &empty[3..],
             6 => &empty[7..],
+            7 => &empty[empty.len() - LEVEL_BYTES..],
             _ => return None,
         };
         Some(codec::decode_body(&[body, missing].concat()))
@@ -91,11 +101,23 @@ impl Default for Cluster {
             losses: Vec::new(),
             access: Access::default(),
             jobs: Jobs::default(),
+            level: 0,
+            settings: BTreeMap::new(),
         }
     }
 }
 
 impl Cluster {
+    /// Encodes the state so that all releases with its level can read it (protocol OP21).
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let mut bytes = codec::encode(self);
+        if self.level == 0 && self.settings.is_empty() {
+            bytes.truncate(bytes.len() - LEVEL_BYTES);
+            bytes[..2].copy_from_slice(&7_u16.to_le_bytes());
+        }
+        bytes
+    }
+
     /// Returns whether the map must be told that a target was opened on this disk. It must not while the chain relies
     /// on the target's data on another disk.
     pub(crate) fn may_open_on(routing: &RoutingInfo, target: &Target, disk: DiskId) -> bool {
@@ -151,6 +173,29 @@ impl Cluster {
         };
         self.routing_mut().tables.insert((table, version), entry);
         version
+    }
+
+    /// Returns the chains in all versions of a table.
+    pub(crate) fn chains_of(&self, table: ChainTableId) -> BTreeSet<ChainId> {
+        let versions = self
+            .routing
+            .tables
+            .values()
+            .filter(|version| version.id == table);
+        versions
+            .flat_map(|version| &version.chains)
+            .copied()
+            .collect()
+    }
+
+    /// Returns the number of targets that a chain has when its move has ended.
+    pub(crate) fn lasting_targets(&self, chain: &Chain) -> u32 {
+        let leaves = self
+            .jobs
+            .moves
+            .get(&chain.id)
+            .is_some_and(|moving| moving.old.is_some());
+        u32::try_from(chain.targets.len() - usize::from(leaves)).unwrap_or(u32::MAX)
     }
 
     /// Returns the number of replicas that a chain should have.
@@ -355,7 +400,8 @@ mod tests {
         for command in &commands {
             apply(&mut cluster, command).accepted().unwrap();
         }
-        let bytes = codec::encode(&cluster);
+        // OP21: at level 0, these are the bytes of release 0.1.0.
+        let bytes = cluster.encode();
         assert_eq!(codec::decode::<Cluster>(&bytes).unwrap(), cluster);
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         let pinned = "0700030000010707000103613a310101720101010107020101090101010101010001010103010301010102020107030104050101010101010100000000000000000000000000000000000000";
@@ -365,5 +411,7 @@ mod tests {
             let older = [&[version, 0], &bytes[2..bytes.len() - missing]].concat();
             assert_eq!(codec::decode::<Cluster>(&older).unwrap(), cluster);
         }
+        cluster.level = 1;
+        assert_eq!(cluster.encode(), [&[8, 0], &bytes[2..], &[1, 0]].concat());
     }
 }

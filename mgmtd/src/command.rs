@@ -18,6 +18,7 @@ use types::{
     job::{Goal, JobChange},
     node::{NodeKind, NodeStatus},
     rpc::operator::{AddTargetReply, Loss, LossPolicy, ReplicasPolicy, RotateChainReply},
+    setting::SettingKey,
     status::{Status, StatusCode},
     target::Target,
     version::{ChainTableVersion, RoutingVersion},
@@ -50,7 +51,7 @@ pub(crate) enum Command {
     ForgetManager(NodeId),
     /// Raises the version of the state. The caller uses it as a unique number.
     TakeVersion,
-    /// Sets the id of the cluster. This is the first command of every log.
+    /// Sets the id of the cluster. This is the first command of the logs that release 0.1.0 has begun.
     NameCluster(ClusterId),
     /// Records the namespace that a metadata server has created.
     RecordNamespace(NamespaceId),
@@ -67,6 +68,8 @@ pub(crate) enum Command {
         /// At most one for each chain.
         steps: Vec<Step>,
     },
+    /// Sets the id and the level of a new cluster.
+    Found { id: ClusterId, level: u16 },
 }
 
 /// A step of the scheduler (see `schedule`).
@@ -99,6 +102,17 @@ pub(crate) enum Step {
     EndMaintenance(NodeId),
     /// Removes a target that does not serve, from a chain that has all its replicas.
     Remove(TargetId),
+    /// Begins a move that only adds a target.
+    Grow {
+        job: JobId,
+        chain: ChainId,
+        to: Location,
+    },
+    /// Begins a move that only takes a serving target away. Another target of the chain counts as the new one.
+    Shrink {
+        job: JobId,
+        old: TargetId,
+    },
 }
 
 /// An operator's action (see `action`).
@@ -173,6 +187,21 @@ pub(crate) enum Action {
     },
     StartJob(Goal),
     ChangeJobs(JobChange),
+    /// Sets or removes a setting of servers.
+    Configure(SettingKey, Option<String>),
+    /// Ends an upgrade. All managers must know this level.
+    RaiseLevel(u16),
+}
+
+impl Action {
+    /// The level that the cluster needs before this may be put into the log, even if it is then refused (protocol OP21).
+    pub(crate) fn level(&self) -> u16 {
+        match self {
+            Self::StartJob(goal) => goal.level(),
+            Self::Configure(..) => 1,
+            _ => 0,
+        }
+    }
 }
 
 /// The result of an action that was carried out.
@@ -192,7 +221,7 @@ pub(crate) enum Acted {
     /// The key that is to be replaced.
     Renewing(PublicKey),
     Started(JobId),
-    JobsChanged,
+    Changed,
 }
 
 /// What a node reports about itself when it registers.

@@ -13,18 +13,28 @@ use types::{
     id::{DiskIndex, NodeId, TargetId},
     job::Goal,
     node::NodeStatus,
+    release::{LEVEL, RELEASE},
     rpc::mgmtd::{DiskSpace, SpaceReply},
     target::{PublicState, Target},
     version::RoutingVersion,
 };
 
 use crate::{
-    cluster::Cluster, command::Location, config::JobSettings, lease::LeaseTable, placement::Space,
+    cluster::Cluster,
+    command::Location,
+    config::JobSettings,
+    lease::LeaseTable,
+    placement::Space,
+    reports::{Reports, ServerReports},
 };
 
 /// A disk is full from this percentage on.
 pub(crate) const FULL_PERCENT: u64 = 95;
-/// A disk is slow if its operations take this many times as long as those of the other disks,
+/// A disk that stays above this percentage gives targets away (protocol OP7).
+pub(crate) const RELIEF_PERCENT: u64 = 90;
+/// The mistakes that the simulation can plant in the scheduler.
+pub(crate) const MISTAKES: [&str; 3] = ["hand-over-early", "second-move", "share-space"];
+/// A disk or link is slow if its operations take this many times as long as those of the others,
 const SLOW_FACTOR: u64 = 5;
 /// and longer than this,
 const SLOW_MICROS: u64 = 20_000;
@@ -59,8 +69,26 @@ pub(crate) struct Facts {
     pub(crate) slow: SlowDisks,
     /// No disk has come or gone, no chain has changed and no job has run for so long that a rebalance is considered.
     pub(crate) is_quiet: bool,
-    /// The planted mistake `hand-over-early` of the simulation.
-    pub(crate) hands_over_early: bool,
+    /// The disks that have been above `RELIEF_PERCENT` for a while.
+    pub(crate) overfull: BTreeSet<Location>,
+    pub(crate) reports: ServerReports,
+    /// Clients, each with a server that it cannot reach.
+    pub(crate) unreachable: Vec<(String, NodeId)>,
+    /// For how long some server has not reported the release of this manager, or the cluster has had a lower level.
+    pub(crate) upgrading: Option<Duration>,
+    /// One of the `MISTAKES`.
+    pub(crate) mistake: Option<&'static str>,
+}
+
+/// The typical one of some times, and the time from which on one is slow in comparison, in microseconds.
+pub(crate) fn usual_and_slow(mut times: Vec<u64>) -> (u64, u64) {
+    times.sort_unstable();
+    // The lower median, so that the slow one of two is found.
+    let usual = times
+        .get(times.len().saturating_sub(1) / 2)
+        .copied()
+        .unwrap_or(0);
+    (usual, SLOW_MICROS.max(usual.saturating_mul(SLOW_FACTOR)))
 }
 
 /// The fill level of a disk.
@@ -80,6 +108,20 @@ impl Facts {
             used: disk.used_bytes,
         };
         usable.map(|(at, disk)| (*at, space(disk))).collect()
+    }
+
+    /// The servers that are alive and have not reported the release of this manager. Release 0.1.0 sends no reports.
+    pub(crate) fn other_releases(&self, cluster: &Cluster) -> impl Iterator<Item = NodeId> {
+        let alive = cluster
+            .routing
+            .nodes
+            .values()
+            .filter(|node| node.status == NodeStatus::Alive);
+        alive.map(|node| node.id).filter(|id| {
+            self.reports
+                .get(id)
+                .is_none_or(|report| report.release != RELEASE)
+        })
     }
 
     /// Whether the node of a target is alive, and its disk is broken or full.
@@ -117,6 +159,9 @@ pub(crate) struct Timers {
     troubled: Since<TargetId>,
     maintenance: Since<(NodeId, RoutingVersion)>,
     leftovers: Since<TargetId>,
+    overfull: Since<Location>,
+    upgrading: Since<()>,
+    pub(crate) reports: Reports,
     /// The removed targets whose grace period is over.
     expired: BTreeSet<TargetId>,
     /// A chain that lacks replicas finds no room. Its own removed targets may be in the way.
@@ -181,7 +226,30 @@ impl Timers {
             .collect();
         facts.is_quiet = self.is_quiet(now, cluster, &facts);
         facts.slow = self.slow(now, &facts.disks);
+        facts.overfull = self.overfull(now, &facts);
+        self.add_reports(now, cluster, &mut facts);
         facts
+    }
+
+    fn overfull(&mut self, now: Instant, facts: &Facts) -> BTreeSet<Location> {
+        let above = facts
+            .disks
+            .iter()
+            .filter(|(_, disk)| used_percent(disk) >= RELIEF_PERCENT);
+        let ages = self.overfull.update(now, above.map(|(at, _)| *at));
+        let limit = Duration::from_millis(facts.settings.last_replica_ms);
+        let lasting = ages.into_iter().filter(|(_, age)| *age >= limit);
+        lasting.map(|(at, _)| at).collect()
+    }
+
+    fn add_reports(&mut self, now: Instant, cluster: &Cluster, facts: &mut Facts) {
+        facts.reports = self.reports.servers(now, &cluster.routing);
+        facts.unreachable = self.reports.unreachable(now, &cluster.routing);
+        let is_upgrading = cluster.level < LEVEL || facts.other_releases(cluster).next().is_some();
+        facts.upgrading = self
+            .upgrading
+            .update(now, is_upgrading.then_some(()).into_iter())
+            .remove(&());
     }
 
     fn is_quiet(&mut self, now: Instant, cluster: &Cluster, facts: &Facts) -> bool {
@@ -214,13 +282,7 @@ impl Timers {
     fn slow(&mut self, now: Instant, disks: &BTreeMap<Location, DiskSpace>) -> SlowDisks {
         let working = || disks.iter().filter(|(_, disk)| disk.failure.is_none());
         let busy = working().filter_map(|(_, disk)| disk.times.median_micros);
-        let mut medians: Vec<u64> = busy.collect();
-        medians.sort_unstable();
-        // The lower median, so that the slow one of two disks is found.
-        let usual = medians
-            .get(medians.len().saturating_sub(1) / 2)
-            .copied()
-            .unwrap_or(0);
+        let (usual, limit) = usual_and_slow(busy.collect());
         if self
             .slow
             .back()
@@ -228,8 +290,7 @@ impl Timers {
         {
             let slower = working().filter_map(|(at, disk)| {
                 let own = disk.times.median_micros?;
-                (own > SLOW_MICROS.max(usual.saturating_mul(SLOW_FACTOR)))
-                    .then_some((*at, (own, usual)))
+                (own > limit).then_some((*at, (own, usual)))
             });
             self.slow.push_back((now, slower.collect()));
             if self.slow.len() > SLOW_LOOKS.1 {

@@ -3,6 +3,7 @@
 //!
 //! A warning is work for a person, and has a remedy. It disappears with its cause. Everything else is a note.
 
+mod reported;
 #[cfg(test)]
 mod tests;
 
@@ -50,6 +51,7 @@ macro_rules! kinds {
 
 kinds! {
     ChainUnavailable = "chain-unavailable", Error;
+    DataDamaged = "data-damaged", Warning;
     ChainsNone = "chains-none", Warning;
     ChainIncomplete = "chain-incomplete", Warning;
     NodeAway = "node-away", Warning;
@@ -60,9 +62,13 @@ kinds! {
     DiskFull = "disk-full", Warning;
     ServerDiskFull = "server-disk-full", Warning;
     LinkCut = "link-cut", Warning;
+    LinkSlow = "link-slow", Warning;
+    SettingRefused = "setting-refused", Warning;
+    ReleaseMixed = "release-mixed", Warning;
     JobWaits = "job-waits", Warning;
     RacksShared = "racks-shared", Warning;
     ManagersFew = "managers-few", Note;
+    Upgrading = "upgrading", Note;
     Drained = "drained", Note;
     Maintenance = "maintenance", Note;
     JobsPaused = "jobs-paused", Note;
@@ -88,6 +94,7 @@ pub(crate) fn overview(cluster: &Cluster, facts: &Facts, jobs: Vec<JobProgress>)
     judge.fill_levels();
     judge.placement();
     judge.jobs(&jobs);
+    judge.reported();
     let mut checks = judge.checks;
     checks.sort_by_key(|check| check.severity);
     Overview {
@@ -330,7 +337,7 @@ impl Judge<'_> {
                     self.healing(scope)
                 );
                 let remedy = format!(
-                    "repair it and restart the node, replace it (penstock admin disk init --help), or give it up: penstock admin disk drain {scope}"
+                    "mount it, or repair it and restart the node, replace it (penstock admin disk init --help), or give it up: penstock admin disk drain {scope}"
                 );
                 self.add(Kind::DiskFailed, format!("disk {scope}"), text, remedy);
             }

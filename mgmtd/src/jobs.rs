@@ -38,8 +38,10 @@ pub(crate) struct Jobs {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Move {
     pub(crate) job: JobId,
-    /// `None` if it has left already: it was on a broken disk of the node that gets the new one (C7).
+    /// `None` if it has left already: it was on a broken disk of the node that gets the new one (C7). Also `None` if the chain
+    /// gets one more replica.
     pub(crate) old: Option<TargetId>,
+    /// If the chain gets one replica less, this is one of those that stay.
     pub(crate) new: TargetId,
 }
 

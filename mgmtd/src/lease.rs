@@ -72,6 +72,8 @@ pub(crate) struct LeaseTable {
     deciding: BTreeSet<NodeId>,
     /// In the last plan, a chain has waited for a heartbeat. So each one is news.
     awaits_heartbeat: bool,
+    /// The planted mistake `skip-heartbeat` of the simulation.
+    skips_heartbeat: bool,
 }
 
 /// The result of a heartbeat.
@@ -133,7 +135,14 @@ impl LeaseTable {
             nodes: BTreeMap::new(),
             deciding: BTreeSet::new(),
             awaits_heartbeat: false,
+            skips_heartbeat: false,
         }
+    }
+
+    /// Plants the mistake `skip-heartbeat`, or not.
+    pub(crate) fn with_mistake(mut self, skips_heartbeat: bool) -> Self {
+        self.skips_heartbeat = skips_heartbeat;
+        self
     }
 
     /// Checks that a heartbeat is not outdated. Changes nothing.
@@ -380,7 +389,7 @@ impl LeaseTable {
         let routing = &*cluster.routing;
         self.awaits_heartbeat = false;
         for chain in routing.chains.values() {
-            if self.waits_for_others(now, routing, chain) {
+            if self.waits_for_others(now, routing, chain) && !self.skips_heartbeat {
                 self.awaits_heartbeat = true;
                 continue;
             }
@@ -416,7 +425,13 @@ impl LeaseTable {
             let target = routing.targets.get(&target)?;
             self.live_lease(now, target.node)
         };
-        let closed = chain.serving().filter_map(|id| lease_of(id)?.down.get(&id));
+        let closed = chain.serving().filter_map(|id| {
+            let lease = lease_of(id)?;
+            // The first heartbeat after a restart may not have the target yet.
+            let is_lacking =
+                !lease.targets.contains_key(&id) && routing.targets[&id].opened_on.is_some();
+            lease.down.get(&id).or(is_lacking.then_some(&lease.since))
+        });
         let Some(since) = closed.max() else {
             return false;
         };

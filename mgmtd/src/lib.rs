@@ -37,8 +37,10 @@ mod page;
 mod placement;
 mod raft;
 mod readiness;
+mod reports;
 mod schedule;
 mod service;
+mod settings;
 mod view;
 
 pub use config::{FirstPrincipal, JobSettings, MgmtdConfig};

@@ -21,6 +21,7 @@ use types::{
     capability::Secret,
     id::{ClientId, NamespaceId, NodeId},
     node::NodeKind,
+    release::LEVEL,
     routing::RoutingInfo,
     rpc::mgmtd::{
         CreateChainsReply, CreateChainsRequest, Heartbeat, HeartbeatReply, RoutingNews, SpaceReply,
@@ -54,8 +55,9 @@ mod operate;
 mod policy;
 mod recover;
 mod renewal;
+mod settings;
 
-pub(crate) use access::check_sender;
+pub(crate) use access::{check_node, check_sender};
 pub(crate) use distrust::Paced;
 
 /// The longest time that a watch waits. Then the caller asks again.
@@ -87,6 +89,8 @@ pub(crate) struct ManagerTimes {
 pub(crate) struct Manager {
     env: Env,
     times: ManagerTimes,
+    /// They begin as those in `times`, and can change.
+    job_settings: Mutex<JobSettings>,
     member: Arc<Member>,
     leadership: Leadership,
     peers: Arc<dyn Peers>,
@@ -140,6 +144,7 @@ impl Manager {
         Self {
             env: env.clone(),
             times,
+            job_settings: Mutex::new(times.jobs),
             member,
             leadership,
             peers,
@@ -185,7 +190,9 @@ impl Manager {
             named = self.propose(first, deadline).await;
         }
         if named.is_ok() {
-            named = self.propose(Command::NameCluster(id), deadline).await;
+            named = self
+                .propose(Command::Found { id, level: LEVEL }, deadline)
+                .await;
         }
         if let Err(error) = &named {
             tracing::warn!(%error, "cannot put the id of the cluster into the log yet");
@@ -216,16 +223,19 @@ impl Manager {
             return Err(Status::new(StatusCode::NotReady, message));
         }
         let current = memory.take().filter(|memory| memory.term == term);
-        let memory = memory.insert(current.unwrap_or_else(|| Memory {
-            term,
-            leases: LeaseTable::new(self.times.leases, now),
-            sessions: ClientSessions::new(self.times.client_session, now),
-            paces: distrust::Paces::default(),
-            confirmed: BTreeMap::new(),
-            invitations: BTreeMap::new(),
-            secret: None,
-            timers: Timers::default(),
-            view: Arc::default(),
+        let memory = memory.insert(current.unwrap_or_else(|| {
+            Memory {
+                term,
+                leases: LeaseTable::new(self.times.leases, now)
+                    .with_mistake(self.env.makes_mistake("skip-heartbeat")),
+                sessions: ClientSessions::new(self.times.client_session, now),
+                paces: distrust::Paces::default(),
+                confirmed: BTreeMap::new(),
+                invitations: BTreeMap::new(),
+                secret: None,
+                timers: Timers::default(),
+                view: Arc::default(),
+            }
         }));
         // Read while the memory is locked: a node that was declared failed gets a lease again only after
         // `LeaseTable::decided`, and then its fence is in this state.

@@ -149,6 +149,14 @@ fn disk(view: &View, disk: &DiskSpace, targets: usize) -> Markup {
     let is_drained =
         checks().any(|it| it.id == "drained" && (it.subject == subject || it.subject == node));
     let problem = checks().find(|it| it.subject == subject && it.severity != Severity::Note);
+    let report = view.facts.reports.get(&disk.node);
+    let traffic = report.and_then(|report| {
+        report
+            .measured
+            .traffic
+            .iter()
+            .find(|it| it.disk == disk.disk)
+    });
     html! {
         div.disk.warning[problem.is_some()] {
             (subject) ": " (targets) " targets"
@@ -159,6 +167,9 @@ fn disk(view: &View, disk: &DiskSpace, targets: usize) -> Markup {
                 span.quiet {
                     (text::bytes(disk.used_bytes)) " of " (text::bytes(disk.capacity_bytes))
                     @if let Some(micros) = disk.times.median_micros { (format!(", {:.1} ms per operation", micros as f64 / 1000.0)) }
+                }
+                @if let Some(traffic) = traffic {
+                    div.quiet { "reads " (text::bytes(traffic.read)) "/s, writes " (text::bytes(traffic.written)) "/s" }
                 }
             }
         }

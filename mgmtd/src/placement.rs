@@ -181,8 +181,13 @@ impl Layout {
     /// Notes that a target will move, and reserves its room.
     pub(crate) fn apply(&mut self, shift: Shift, bytes: u64) {
         self.leave(shift.chain, shift.from);
-        self.enter(shift.chain, shift.to);
-        if let Some((_, space)) = self.disks.get_mut(&shift.to) {
+        self.add(shift.chain, shift.to, bytes);
+    }
+
+    /// Notes that a chain will get a target, and reserves its room.
+    pub(crate) fn add(&mut self, chain: ChainId, to: Location, bytes: u64) {
+        self.enter(chain, to);
+        if let Some((_, space)) = self.disks.get_mut(&to) {
             space.used = space.used.saturating_add(bytes);
         }
     }
@@ -264,23 +269,49 @@ impl Layout {
         need: Need,
         is_allowed: impl Fn(NodeId) -> bool,
     ) -> Result<Shift, Obstacle> {
-        let is_free = |node| self.others(chain, Some(from)).all(|other| other != node);
+        let to = self.best_disk((chain, Some(from)), need, is_allowed)?;
+        Ok(Shift { chain, from, to })
+    }
+
+    /// The same for a target in place of `from`, or for an additional one.
+    ///
+    /// # Errors
+    /// Why there is none.
+    pub(crate) fn best_disk(
+        &self,
+        (chain, from): (ChainId, Option<Location>),
+        need: Need,
+        is_allowed: impl Fn(NodeId) -> bool,
+    ) -> Result<Location, Obstacle> {
+        let is_free = |node| self.others(chain, from).all(|other| other != node);
         let disks = self.disks.keys().copied();
-        let possible = disks.filter(|at| *at != from && is_allowed(at.node) && is_free(at.node));
+        let possible =
+            disks.filter(|at| Some(*at) != from && is_allowed(at.node) && is_free(at.node));
         let mut possible = possible.peekable();
         possible.peek().ok_or(Obstacle::NoNode)?;
-        let to = possible
+        let replicas = self.others(chain, from).count() + 1;
+        let best = possible
             .filter(|at| self.has_room(*at, need))
             .min_by_key(|at| {
-                let shared = self.shared(chain, Some(from), at.node);
+                let crowding = self.crowding(chain, from, at.node, replicas);
                 (
-                    self.crowding_for(chain, from, at.node),
+                    crowding,
                     self.cost(*at, 0),
-                    shared,
+                    self.shared(chain, from, at.node),
                 )
             });
-        to.map(|to| Shift { chain, from, to })
-            .ok_or(Obstacle::NoRoom)
+        best.ok_or(Obstacle::NoRoom)
+    }
+
+    /// Takes the member out of a chain that it needs least: one on a drained disk, in a shared rack, or on the fullest disk.
+    pub(crate) fn take_spare(&mut self, chain: ChainId) -> Option<Location> {
+        let members = self.members(chain);
+        let spare = *members.iter().max_by_key(|at| {
+            let crowding = self.crowding(chain, Some(**at), at.node, members.len() - 1);
+            (!self.disks.contains_key(at), crowding, self.cost(**at, 1))
+        })?;
+        self.leave(chain, spare);
+        Some(spare)
     }
 
     /// The move that improves the layout most. `need` is `None` for a chain that must not move.

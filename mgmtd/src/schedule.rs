@@ -5,6 +5,8 @@
 //! the plan follows nodes that fail and disks that fill up.
 
 mod moves;
+mod relief;
+mod replicas;
 #[cfg(test)]
 pub(crate) mod tests;
 
@@ -49,8 +51,15 @@ const STEPS_MAX: usize = 1000;
 enum Class {
     LastReplica,
     Incomplete,
+    Relief,
     Drain,
     Rebalance,
+}
+
+impl Class {
+    fn is_repair(self) -> bool {
+        self <= Self::Incomplete
+    }
 }
 
 /// The result of the scheduler.
@@ -93,12 +102,16 @@ pub(crate) fn schedule(cluster: &Cluster, facts: &Facts) -> Schedule {
     }
     let progress = jobs.all.values().map(|job| (job.id, unstarted(*job)));
     let mut progress: BTreeMap<JobId, JobProgress> = progress.collect();
-    let has_work = jobs.active().next().is_some() || !jobs.moves.is_empty() || facts.is_quiet;
+    let has_work = jobs.active().next().is_some()
+        || !jobs.moves.is_empty()
+        || facts.is_quiet
+        || !facts.overfull.is_empty();
     let mut lacks_space = false;
     if has_work {
         let mut planner = Planner::new(cluster, facts, lost, progress);
         planner.continue_moves();
         planner.empty_disks();
+        planner.change_replicas();
         planner.rebalance();
         planner.end_jobs();
         steps.append(&mut planner.steps);
@@ -289,22 +302,28 @@ impl<'a> Planner<'a> {
     /// Plans the moves of all jobs that take targets off a disk.
     fn empty_disks(&mut self) {
         let cluster = self.cluster;
-        let mut wanted = Vec::new();
-        for job in cluster
+        let (mut wanted, relieving) = (Vec::new(), self.start_relief());
+        let emptying = cluster
             .jobs
             .active()
-            .filter(|job| job.goal != Goal::Rebalance)
-        {
+            .filter(|job| !matches!(job.goal, Goal::Rebalance | Goal::Replicas { .. }));
+        for job in emptying {
             for target in cluster.routing.targets.values() {
                 let is_meant = match job.goal.empties() {
                     Some(scope) => scope.has(target.node, target.disk),
+                    None if job.goal == Goal::Relieve => relieving.contains(&target.id),
                     None => self.lost.contains(&target.id),
                 };
                 let moving = cluster.jobs.moves.get(&target.chain);
                 let is_counted =
                     moving.is_some_and(|it| it.job == job.id && it.old == Some(target.id));
                 if is_meant && !is_counted {
-                    wanted.push((self.class_of(target), job.goal == Goal::Heal, job, target));
+                    wanted.push((
+                        self.class_of(job, target),
+                        job.goal == Goal::Heal,
+                        job,
+                        target,
+                    ));
                 }
             }
         }
@@ -325,7 +344,10 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn class_of(&self, target: &Target) -> Class {
+    fn class_of(&self, job: &Job, target: &Target) -> Class {
+        if job.goal == Goal::Relieve {
+            return Class::Relief;
+        }
         let chain = &self.cluster.routing.chains[&target.chain];
         if chain.state_of(target.id) == Some(PublicState::Serving)
             || self.cluster.is_complete(chain)
@@ -341,14 +363,8 @@ impl<'a> Planner<'a> {
     /// Chooses the new disk for a target, and reserves its room.
     fn find_disk(&mut self, job: &Job, target: &Target, class: Class) -> Result<Shift, Wait> {
         let (id, chain) = (target.chain, &self.cluster.routing.chains[&target.chain]);
-        self.check_running(job)?;
-        if chain.head().is_none() {
-            return Err(unavailable(id));
-        }
-        if self.taken.contains(&id) {
-            return Err(wait(format!("chain {id} has another move"), None));
-        }
-        let percent = if class < Class::Drain {
+        self.check_movable(job, chain)?;
+        let percent = if class.is_repair() {
             REPAIR_PERCENT
         } else {
             ROOM_PERCENT
@@ -373,11 +389,23 @@ impl<'a> Planner<'a> {
         };
         let found =
             find(false).or_else(|obstacle| if may_stay { find(true) } else { Err(obstacle) });
-        self.lacks_space |= class < Class::Drain && found == Err(Obstacle::NoRoom);
+        self.lacks_space |= class.is_repair() && found == Err(Obstacle::NoRoom);
         let shift = found.map_err(|obstacle| explain(obstacle, id, only, percent))?;
-        self.layout.apply(shift, bytes);
+        let is_shared = self.facts.mistake == Some("share-space");
+        self.layout.apply(shift, if is_shared { 0 } else { bytes });
         self.taken.insert(id);
         Ok(shift)
+    }
+
+    fn check_movable(&self, job: &Job, chain: &Chain) -> Result<(), Wait> {
+        self.check_running(job)?;
+        if chain.head().is_none() {
+            return Err(unavailable(chain.id));
+        }
+        match self.taken.contains(&chain.id) {
+            true => Err(wait(format!("chain {} has another move", chain.id), None)),
+            false => Ok(()),
+        }
     }
 
     fn check_running(&self, job: &Job) -> Result<(), Wait> {
@@ -390,32 +418,48 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Begins a move if the limits allow it (OP8).
+    /// Counts a new copy, if the limits allow it (OP8).
+    fn begin_copy(
+        &mut self,
+        job: &Job,
+        (chain, to): (ChainId, Location),
+        class: Class,
+    ) -> Result<(), Wait> {
+        let source = source_of(self.cluster, &self.cluster.routing.chains[&chain]);
+        let receives = self.copies.iter().filter(|copy| copy.1 == to).count();
+        let is_receiving = receives >= RECEIVES_MAX && self.facts.mistake != Some("share-space");
+        let sends = self.copies.iter().filter(|copy| copy.0 == source).count();
+        let is_limited =
+            !class.is_repair() && self.copies.len() >= self.facts.settings.moves_max as usize;
+        if is_receiving || sends >= SENDS_MAX || is_limited {
+            return Err(wait("other copies use the disks".to_owned(), None));
+        }
+        if self.cluster.rotating.contains_key(&chain) {
+            return Err(wait(format!("chain {chain} changes its order"), None));
+        }
+        self.copies.push((source, to));
+        self.advancing.insert(job.id);
+        Ok(())
+    }
+
+    fn target_at(&self, chain: ChainId, at: Location) -> Option<TargetId> {
+        let routing = &self.cluster.routing;
+        let mut members = routing.chains[&chain]
+            .targets
+            .iter()
+            .map(|member| member.id);
+        members.find(|id| Location::of(&routing.targets[id]) == at)
+    }
+
+    /// Begins a move if the limits allow it.
     fn begin(
         &mut self,
         job: &Job,
         Shift { chain, from, to }: Shift,
         class: Class,
     ) -> Result<(), Wait> {
-        let routing = &self.cluster.routing;
-        let source = source_of(self.cluster, &routing.chains[&chain]);
-        let receives = self.copies.iter().filter(|copy| copy.1 == to).count();
-        let sends = self.copies.iter().filter(|copy| copy.0 == source).count();
-        let is_limited =
-            class >= Class::Drain && self.copies.len() >= self.facts.settings.moves_max as usize;
-        if receives >= RECEIVES_MAX || sends >= SENDS_MAX || is_limited {
-            return Err(wait("other copies use the disks".to_owned(), None));
-        }
-        if self.cluster.rotating.contains_key(&chain) {
-            return Err(wait(format!("chain {chain} changes its order"), None));
-        }
-        let mut members = routing.chains[&chain]
-            .targets
-            .iter()
-            .map(|member| member.id);
-        if let Some(old) = members.find(|id| Location::of(&routing.targets[id]) == from) {
-            self.copies.push((source, to));
-            self.advancing.insert(job.id);
+        if let Some(old) = self.target_at(chain, from) {
+            self.begin_copy(job, (chain, to), class)?;
             self.steps.push(Step::Begin {
                 job: job.id,
                 old,

@@ -2,7 +2,7 @@
 //!
 //! Order of the start: data directory, log and state, listening, background tasks. At the end the log is closed last.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
 use common::{
     env::Env,
@@ -15,12 +15,14 @@ use net::{
     Endpoint,
     protection::{Afterwards, Principals},
 };
-use role::{Addresses, DataDisk, KeyStore, Role, Running, StartError, Starting};
+use role::{Addresses, DataDisk, KeyStore, Reports, Role, Running, StartError, Starting};
 use tokio::sync::watch;
 use types::{
     access::Admission,
-    id::{ClientId, ClusterId, NodeId},
+    id::{ClientId, ClusterId, NodeId, RequestId},
     node::NodeKind,
+    rpc::{Caller, mgmtd::SendReport},
+    user::Identity,
     version::RoutingVersion,
 };
 
@@ -60,10 +62,20 @@ pub enum ServeError {
 impl Role for MgmtdConfig {
     const NAME: &'static str = "mgmtd";
     const DESCRIPTION: &'static str = "the manager";
+    const LIVE_KEYS: &'static [&'static str] = &["jobs."];
+    const START_KEYS: &'static [&'static str] = &[];
     type Error = ServeError;
 
     fn logging(&self) -> (&str, LogFormat) {
         (&self.log, self.log_format)
+    }
+
+    fn data(&self) -> &Path {
+        &self.data
+    }
+
+    fn check_values(&self) -> Result<(), StartError> {
+        self.checked_members().map(drop)
     }
 
     fn serve(
@@ -256,8 +268,35 @@ impl Parts {
             let cluster = cluster.unwrap_or_else(|| ClusterId(self.env.random_u128()));
             self.create_cluster(&mut starting, cluster, members);
         }
+        starting.report(self.reports(endpoint));
         self.start_tasks(&mut starting, state);
         Ok(starting)
+    }
+
+    fn reports(&self, endpoint: &Endpoint) -> Reports {
+        let parts = (self.manager.clone(), self.member.clone(), endpoint.clone());
+        let (scheduler, own) = (self.manager.clone(), self.member.id());
+        let caller = Caller {
+            client: endpoint.new_client_id(),
+            request: RequestId(0),
+            identity: Identity::root(),
+            grant: None,
+        };
+        let reports = Reports::new((own, NodeKind::Mgmtd), move |report, deadline| {
+            let ((manager, member, endpoint), caller) = (parts.clone(), caller.clone());
+            Box::pin(async move {
+                let leader = member.leader().filter(|leader| *leader != own);
+                match leader.and_then(|leader| manager.address_of(leader)) {
+                    Some(address) => {
+                        endpoint
+                            .ask::<SendReport>(&address, &caller, &report, deadline)
+                            .await
+                    }
+                    None => manager.report(report),
+                }
+            })
+        });
+        reports.applying(move |config: MgmtdConfig| scheduler.set_job_settings(config.jobs))
     }
 
     /// The page and the metrics of the whole cluster. Only the leader has them.

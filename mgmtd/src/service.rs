@@ -14,13 +14,13 @@ use types::{
         Caller, Rpc, Service, callers,
         mgmtd::{
             AddManager, AddPrincipal, AddTarget, AnnounceKey, AppendTable, ChangeJobs,
-            CreateChains, EndClientSession, EnlistManager, EnlistManagerRequest,
-            ExtendClientSession, ForceLastServing, GetManagers, GetOverview, GetSpace, Heartbeat,
-            HeartbeatReply, Join, ListClientSessions, ListKeyless, ListLosses, ManagersReply,
-            PlanRebalance, RecordNamespace, RecoverAdmin, RemoveManager, RemovePrincipal,
-            RemoveTarget, RenewKey, RotateChain, SendHeartbeat, SetAdmission, SetEncryption,
-            SetGrant, SetPreferred, StartJob, StartList, TakeVersion, WatchPrincipals,
-            WatchRouting,
+            ChangeSetting, CreateChains, EndClientSession, EnlistManager, EnlistManagerRequest,
+            ExtendClientSession, FinishUpgrade, ForceLastServing, GetManagers, GetOverview,
+            GetSpace, Heartbeat, HeartbeatReply, Join, ListClientSessions, ListKeyless, ListLosses,
+            ListSettings, ManagersReply, PlanRebalance, RecordNamespace, RecoverAdmin,
+            RemoveManager, RemovePrincipal, RemoveTarget, RenewKey, ReportUnreachable, RotateChain,
+            SendHeartbeat, SendReport, SetAdmission, SetEncryption, SetGrant, SetPreferred,
+            StartJob, StartList, TakeVersion, WatchPrincipals, WatchRouting,
         },
     },
     status::Status,
@@ -30,7 +30,7 @@ use types::{
 use crate::{
     audit,
     command::Asked,
-    manager::{Manager, Paced, check_sender},
+    manager::{Manager, Paced, check_node, check_sender},
     membership::Membership,
     raft::{Member, Peer, Peers, RaftMethod},
 };
@@ -81,6 +81,7 @@ pub(crate) fn routes(
 ) -> Router {
     state_routes(manager)
         .merge(operator_routes(manager))
+        .merge(report_routes(manager))
         .merge(session_routes(manager))
         .merge(access_routes(manager))
         .merge(recovery_route(manager))
@@ -133,6 +134,22 @@ fn state_routes(manager: &Arc<Manager>) -> Router {
         .on::<GetSpace, _, _>(move |(), _| std::future::ready(spaces.space()))
         .on::<ListLosses, _, _>(move |(), _| std::future::ready(losses.losses()))
         .on::<GetManagers, _, _>(move |(), _| std::future::ready(Ok(members.managers())))
+}
+
+fn report_routes(manager: &Arc<Manager>) -> Router {
+    let (servers, clients, lists) = (manager.clone(), manager.clone(), manager.clone());
+    Router::new()
+        .on::<SendReport, _, _>(move |report, incoming| {
+            let allowed = check_node(incoming.identified.as_deref(), report.node, report.kind);
+            std::future::ready(allowed.and_then(|()| servers.report(report)))
+        })
+        .on::<ReportUnreachable, _, _>(move |(client, nodes), incoming| {
+            let allowed = incoming.check_client(client);
+            std::future::ready(
+                allowed.and_then(|()| clients.report_unreachable(client, owner(&incoming), nodes)),
+            )
+        })
+        .on::<ListSettings, _, _>(move |(), _| std::future::ready(lists.list_settings()))
 }
 
 fn identity_routes(manager: &Arc<Manager>, membership: &Arc<Membership>) -> Router {
@@ -190,6 +207,8 @@ operator_methods! {
     RenewKey = renew_key;
     StartJob = start_job;
     ChangeJobs = change_jobs;
+    ChangeSetting = change_setting;
+    FinishUpgrade = finish_upgrade;
 }
 
 fn asked(incoming: &Incoming) -> Asked {

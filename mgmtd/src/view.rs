@@ -74,13 +74,7 @@ impl View {
     /// of the process, because they must disappear when this manager stops leading, or a disk is removed.
     pub(crate) fn metrics(&self) -> String {
         let (mut text, overview) = (String::new(), &self.overview);
-        let mut gauge = |name: &str, values: Vec<(String, f64)>| {
-            // Writing to a string does not fail.
-            let _written = writeln!(text, "# TYPE {name} gauge");
-            for (labels, value) in values {
-                let _written = writeln!(text, "{name}{{{labels}}} {value}");
-            }
-        };
+        let mut gauge = |name: &str, values| add_gauge(&mut text, name, values);
         let checks = Kind::ALL.iter().map(|kind| {
             let count = overview
                 .checks
@@ -109,6 +103,33 @@ impl View {
                 .map(|(state, count)| (format!(r#"state="{state}""#), count.into()))
                 .into(),
         );
+        let active = overview.jobs.iter().filter(|it| it.job.state.is_active());
+        let left = active.map(|it| (format!(r#"id="{}""#, it.job.id), it.left_bytes as f64));
+        gauge("penstock_cluster_job_left_bytes", left.collect());
+        let reports = || self.facts.reports.values();
+        // The name of a release comes from another machine.
+        let plain = |name: &str| name.replace(['"', '\\'], "");
+        let releases = reports().map(|it| {
+            (
+                format!(r#"node="{}",release="{}""#, it.node, plain(&it.release)),
+                1.0,
+            )
+        });
+        gauge("penstock_cluster_node_release", releases.collect());
+        let age = reports()
+            .filter_map(|it| it.measured.backup_age_seconds)
+            .min();
+        let age = age.map(|age| (String::new(), age as f64));
+        gauge(
+            "penstock_cluster_backup_age_seconds",
+            age.into_iter().collect(),
+        );
+        self.add_disk_metrics(&mut text);
+        text
+    }
+
+    fn add_disk_metrics(&self, text: &mut String) {
+        let mut gauge = |name: &str, values| add_gauge(text, name, values);
         let of_disks = |value: fn(&DiskSpace) -> Option<f64>| {
             let disks = self.facts.disks.values();
             disks
@@ -132,9 +153,14 @@ impl View {
             "penstock_cluster_disk_operation_seconds",
             of_disks(|disk| Some(disk.times.median_micros? as f64 / 1e6)),
         );
-        let active = overview.jobs.iter().filter(|it| it.job.state.is_active());
-        let left = active.map(|it| (format!(r#"id="{}""#, it.job.id), it.left_bytes as f64));
-        gauge("penstock_cluster_job_left_bytes", left.collect());
-        text
+    }
+}
+
+/// Appends a metric with its values, each with its labels.
+fn add_gauge(text: &mut String, name: &str, values: Vec<(String, f64)>) {
+    // Writing to a string does not fail.
+    let _written = writeln!(text, "# TYPE {name} gauge");
+    for (labels, value) in values {
+        let _written = writeln!(text, "{name}{{{labels}}} {value}");
     }
 }

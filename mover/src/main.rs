@@ -11,7 +11,7 @@ use common::{
     logging, private,
 };
 use mover::MoverConfig;
-use role::Role as _;
+use role::{Role as _, Settings};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -48,22 +48,23 @@ async fn run() -> anyhow::Result<()> {
             _ => bail!(USAGE),
         }
     }
-    let settings: MoverConfig = match &file {
-        Some(path) => config::load(path).with_context(|| path.display().to_string())?,
-        None if prints => MoverConfig::default(),
-        None => bail!(USAGE),
-    };
+    if file.is_none() && !prints {
+        bail!(USAGE);
+    }
+    let loaded = Settings::<MoverConfig>::load(file.as_deref());
+    let (config, settings) =
+        loaded.with_context(|| file.unwrap_or_default().display().to_string())?;
     if prints {
-        let text = config::print(&settings);
+        let text = config::print(&config);
         return std::io::stdout()
             .write_all(text.as_bytes())
             .context("print the configuration");
     }
     private::restrict_new_files();
     descriptors::raise_limit();
-    let (filter, format) = settings.logging();
+    let (filter, format) = config.logging();
     logging::init(filter, format)
         .with_context(|| format!("log: `{filter}` is not a log filter"))?;
-    role::run(&Env::real(), settings).await?;
+    role::run(&Env::real(), (config, settings)).await?;
     Ok(())
 }

@@ -1,12 +1,12 @@
 //! A running mover. What all roles have in common is in the crate `role`.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
 use client::{Client, ClientOptions};
 use common::{env::Env, http::Readiness, logging::LogFormat, shutdown::Shutdown};
 use discovery::{ClusterConfig, follow_principals};
 use futures::future::BoxFuture;
-use role::{Addresses, DataDisk, KeyStore, Presence, Role, Running, StartError, Starting};
+use role::{Addresses, DataDisk, KeyStore, Presence, Reports, Role, Running, StartError, Starting};
 use types::{id::NodeId, node::NodeKind, status::Status};
 
 use crate::{
@@ -45,10 +45,20 @@ pub enum ServeError {
 impl Role for MoverConfig {
     const NAME: &'static str = "mover";
     const DESCRIPTION: &'static str = "the mover";
+    const LIVE_KEYS: &'static [&'static str] = &[];
+    const START_KEYS: &'static [&'static str] = &["memory_bytes", "upload_after_s"];
     type Error = ServeError;
 
     fn logging(&self) -> (&str, LogFormat) {
         (&self.log, self.log_format)
+    }
+
+    fn data(&self) -> &Path {
+        &self.data
+    }
+
+    fn check_values(&self) -> Result<(), StartError> {
+        self.check()
     }
 
     fn serve(
@@ -163,6 +173,7 @@ async fn start(
     };
     let heartbeats = starting.heartbeats((node, NodeKind::Mover), Vec::new(), presence);
     starting.spawn("heartbeat", heartbeats);
+    starting.report(Reports::through((node, NodeKind::Mover), mgmtd.clone()));
     starting.start(Reporter {
         uses: uses.clone(),
         meta: client.meta.clone(),

@@ -1,6 +1,6 @@
 //! The settings of a storage node.
 
-use std::path::PathBuf;
+use std::{path::PathBuf, time::Duration};
 
 use common::{config::Config, logging::LogFormat};
 use engine::{DeviceKind, EngineConfig, SyncPolicy};
@@ -100,6 +100,13 @@ impl StorageConfig {
             percent: self.resync_percent,
             bytes_per_second: (rate > 0).then_some(rate),
         }
+    }
+
+    /// The time within which each chunk is verified; `None` for never.
+    pub(crate) fn scrub_interval(&self) -> Option<Duration> {
+        const SECONDS_PER_DAY: u64 = 24 * 60 * 60;
+        (self.scrub_days > 0)
+            .then(|| Duration::from_secs(u64::from(self.scrub_days) * SECONDS_PER_DAY))
     }
 
     /// The settings of each disk's engine.

@@ -12,15 +12,23 @@ use types::id::TargetId;
 use crate::node::Node;
 
 /// The named targets that this node does not use any more, each with the engine of its disk if that works.
-fn named(node: &Node) -> Vec<(TargetId, &Engine)> {
-    let ((version, named), map) = (node.unwanted.borrow().clone(), node.routing.current());
+fn named(node: &Node) -> Vec<(TargetId, Engine)> {
+    let ((version, mut named), map) = (node.unwanted.borrow().clone(), node.routing.current());
+    if node.env.makes_mistake("delete-unlisted") {
+        for disk in node.disks().iter() {
+            let stored = disk.engine().map(Engine::targets).unwrap_or_default();
+            named.extend(stored.into_iter().map(|id| (id, disk.index)));
+        }
+    }
     // With an older map, this node could still create one of them.
     let is_unused =
         |id| map.version >= version && !map.targets.contains_key(&id) && node.target(id).is_none();
+    let disks = node.disks();
     let found = named.into_iter().filter_map(|(id, index)| {
-        let mut disks = node.disks().iter();
-        let disk = disks.find(|disk| disk.index == index && disk.failure().is_none())?;
-        Some((id, disk.engine().ok().filter(|_| is_unused(id))?))
+        let disk = disks
+            .iter()
+            .find(|disk| disk.index == index && disk.failure().is_none())?;
+        Some((id, disk.engine().ok().filter(|_| is_unused(id))?.clone()))
     });
     found.collect()
 }

@@ -10,11 +10,14 @@ pub(crate) mod open;
 use std::{
     path::PathBuf,
     sync::atomic::{AtomicU64, Ordering},
+    time::Duration,
 };
 
 use engine::Engine;
+use tokio::sync::OnceCell;
 use types::{
     id::{DiskId, DiskIndex},
+    report::Traffic,
     rpc::mgmtd::DiskReport,
     status::{Status, StatusCode},
 };
@@ -37,14 +40,20 @@ pub struct OpenedDisk {
     pub engine: Result<Engine, String>,
 }
 
-/// See the module documentation. A disk that is out of service stays so until the process is restarted (E10).
+/// See the module documentation. A disk that is out of service stays so until the process is restarted, or a new one replaces it (E10).
 #[derive(Debug)]
 pub(crate) struct Disk {
     pub(crate) index: DiskIndex,
     /// None when the disk did not open.
     pub(crate) id: Option<DiskId>,
-    dir: PathBuf,
+    pub(crate) dir: PathBuf,
     engine: Result<Engine, String>,
+    /// Set when the engine is closed.
+    closed: OnceCell<()>,
+    /// The bytes that clients have asked to read since `take_traffic`.
+    read_bytes: AtomicU64,
+    /// The same for writes.
+    written_bytes: AtomicU64,
     /// How fast it sends chunks for resyncs.
     pub(crate) pace: Pace,
     /// The most bytes that the running updates can take.
@@ -94,6 +103,9 @@ impl Disk {
             id: engine.is_ok().then_some(id),
             engine: engine.map_err(|reason| format!("{}: {reason}", dir.display())),
             dir,
+            closed: OnceCell::new(),
+            read_bytes: AtomicU64::new(0),
+            written_bytes: AtomicU64::new(0),
             pace: Pace::new(limits),
             claimed: AtomicU64::new(0),
         }
@@ -101,17 +113,31 @@ impl Disk {
 
     /// A disk on which this node has targets, but which is in no configured directory.
     pub(crate) fn missing(index: DiskIndex) -> Self {
-        let reason = "it has targets, and is in none of the directories that `disks` names. Mount it, or add its directory there, \
-                      and start the node again. If it is permanently lost, `penstock admin disk init --help` says how to replace it";
-        Self {
+        let reason = "it has targets, and is in none of the directories that `disks` names. Mount it, or add its directory there. \
+                      If it is permanently lost, `penstock admin disk init --help` says how to replace it";
+        let opened = OpenedDisk {
             index,
-            id: None,
+            id: DiskId(0),
             dir: PathBuf::new(),
+            engine: Err(String::new()),
+        };
+        Self {
             engine: Err(reason.to_owned()),
             // The limits do not matter, because this disk sends nothing.
-            pace: Pace::new(StorageConfig::default().resync_limits()),
-            claimed: AtomicU64::new(0),
+            ..Self::new(opened, StorageConfig::default().resync_limits())
         }
+    }
+
+    /// Closes the engine, once. Afterwards, nothing is written into the directory.
+    pub(crate) async fn close(&self) {
+        if let Ok(engine) = &self.engine {
+            self.closed.get_or_init(|| engine.close()).await;
+        }
+    }
+
+    /// Whether this process cannot write into the directory any more.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.engine.is_err() || self.closed.initialized()
     }
 
     /// The engine. When the disk has failed since it was opened, the engine itself returns the failure.
@@ -135,6 +161,29 @@ impl Disk {
     pub(crate) fn claim(&self, bytes: u64) -> Claim<'_> {
         self.claimed.fetch_add(bytes, Ordering::Relaxed);
         Claim { disk: self, bytes }
+    }
+
+    pub(crate) fn count_read(&self, bytes: u32) {
+        self.read_bytes.fetch_add(bytes.into(), Ordering::Relaxed);
+    }
+
+    pub(crate) fn count_written(&self, bytes: usize) {
+        self.written_bytes
+            .fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+
+    /// The rates since the last call, which was this long ago.
+    pub(crate) fn take_traffic(&self, elapsed: Duration) -> Traffic {
+        let millis = u64::try_from(elapsed.as_millis())
+            .unwrap_or(u64::MAX)
+            .max(1);
+        let rate =
+            |bytes: &AtomicU64| bytes.swap(0, Ordering::Relaxed).saturating_mul(1000) / millis;
+        Traffic {
+            disk: self.index,
+            read: rate(&self.read_bytes),
+            written: rate(&self.written_bytes),
+        }
     }
 
     /// The disk's part of a heartbeat.

@@ -26,6 +26,7 @@ impl Node {
         loop {
             let map = maps.borrow_and_update().clone();
             self.retire(&map);
+            self.leave_replaced_disks();
             self.adopt(&map, &end);
             self.show_readiness(&map);
             tokio::select! {
@@ -59,6 +60,23 @@ impl Node {
                 disk = target.disk.index.0,
                 "target removed from its chain; its data stays until the manager asks for its deletion"
             );
+        }
+    }
+
+    /// Ends the targets of disks that are out of service, and in whose place another disk was opened. They begin again on that disk, as they
+    /// would after a restart of the node.
+    fn leave_replaced_disks(&self) {
+        let (disks, mut targets) = (self.disks(), self.targets.write());
+        let is_replaced = |target: &&Arc<Target>| {
+            let mut others = disks.iter().filter(|disk| !Arc::ptr_eq(disk, &target.disk));
+            others.any(|disk| disk.index == target.disk.index)
+        };
+        let replaced: Vec<Arc<Target>> =
+            targets.all.values().filter(is_replaced).cloned().collect();
+        for target in replaced {
+            targets.all.remove(&target.id);
+            targets.of_chain.remove(&target.chain);
+            target.retire();
         }
     }
 

@@ -1,10 +1,10 @@
 //! The state that all handlers and workers of a storage node share.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, VecDeque},
     fmt,
     sync::{
-        Arc, OnceLock,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -43,8 +43,11 @@ const CATCH_UP_LIMIT: Duration = Duration::from_secs(1);
 /// Damaged chunks that wait for their repair. More are queued when they are read again.
 const REPAIRS_MAX: usize = 1024;
 
+/// The most chunks whose failed repair is remembered. They are only for operators.
+const UNREPAIRED_MAX: usize = 16;
+
 /// Asks for the repair of one chunk.
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Damage {
     pub(crate) target: TargetId,
     pub(crate) chunk: ChunkId,
@@ -64,8 +67,7 @@ pub(crate) struct Node {
     pub(crate) id: NodeId,
     pub(crate) endpoint: Endpoint,
     pub(crate) routing: RoutingCache,
-    /// Set once, when the disks are open.
-    disks: OnceLock<Vec<Arc<Disk>>>,
+    disks: RwLock<Arc<[Arc<Disk>]>>,
     pub(crate) lease: Lease,
     pub(crate) readiness: Readiness,
     pub(crate) forward_budget: ForwardBudget,
@@ -83,6 +85,8 @@ pub(crate) struct Node {
     pub(crate) repairs: mpsc::Sender<Damage>,
     /// The receiver for the repair task, until that starts.
     pub(crate) damages: Mutex<Option<mpsc::Receiver<Damage>>>,
+    /// Some of the damaged chunks whose repair has failed. The first one is tried next.
+    pub(crate) unrepaired: Mutex<VecDeque<Damage>>,
 }
 
 #[derive(Default)]
@@ -109,7 +113,7 @@ impl Node {
             id: parts.id,
             endpoint: parts.endpoint,
             routing: parts.routing,
-            disks: OnceLock::new(),
+            disks: RwLock::default(),
             lease: Lease::default(),
             readiness: Readiness::default(),
             forward_budget: ForwardBudget::default(),
@@ -121,6 +125,7 @@ impl Node {
             targets: RwLock::default(),
             repairs,
             damages: Mutex::new(Some(damages)),
+            unrepaired: Mutex::default(),
         }
     }
 
@@ -138,22 +143,21 @@ impl Node {
         self.targets.read().all.values().cloned().collect()
     }
 
-    /// Sets the disks of the node, once.
+    /// Replaces the disks of the node.
     pub(crate) fn set_disks(&self, disks: Vec<Arc<Disk>>) {
-        let set = self.disks.set(disks);
-        assert!(set.is_ok(), "the disks of a node are opened once");
+        *self.disks.write() = disks.into();
     }
 
     /// The configured disks. Empty until they are open.
-    pub(crate) fn disks(&self) -> &[Arc<Disk>] {
-        self.disks.get().map_or(&[], Vec::as_slice)
+    pub(crate) fn disks(&self) -> Arc<[Arc<Disk>]> {
+        self.disks.read().clone()
     }
 
     /// The configured disks, and disks that only exist because targets of this node are on them.
     pub(crate) fn all_disks(&self) -> BTreeMap<DiskIndex, Arc<Disk>> {
-        let targets = self.targets.read();
+        let (configured, targets) = (self.disks(), self.targets.read());
         let of_targets = targets.all.values().map(|target| &target.disk);
-        let disks = of_targets.chain(self.disks());
+        let disks = of_targets.chain(configured.iter());
         disks.map(|disk| (disk.index, disk.clone())).collect()
     }
 
@@ -248,6 +252,14 @@ impl Node {
         if self.repairs.try_send(damage).is_err() {
             // The next read finds the damage again.
             target.mark_repaired(chunk);
+        }
+    }
+
+    /// Remembers that a chunk is damaged, and that no other replica has repaired it.
+    pub(crate) fn note_unrepaired(&self, damage: Damage) {
+        let mut unrepaired = self.unrepaired.lock();
+        if unrepaired.len() < UNREPAIRED_MAX && !unrepaired.contains(&damage) {
+            unrepaired.push_back(damage);
         }
     }
 

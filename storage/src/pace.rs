@@ -45,7 +45,7 @@ pub(crate) struct ResyncLimits {
 /// See the module documentation.
 #[derive(Debug)]
 pub(crate) struct Pace {
-    limits: ResyncLimits,
+    limits: Mutex<ResyncLimits>,
     permits: Semaphore,
     /// Held during work and pauses while clients are active.
     permits_beside_clients: Semaphore,
@@ -81,7 +81,7 @@ pub(crate) struct SendPermit<'a> {
 impl Pace {
     pub(crate) fn new(limits: ResyncLimits) -> Self {
         Self {
-            limits,
+            limits: Mutex::new(limits),
             permits: Semaphore::new(limits.parallel as usize),
             permits_beside_clients: Semaphore::new(limits.parallel as usize),
             due: tokio::sync::Mutex::default(),
@@ -90,7 +90,13 @@ impl Pace {
     }
 
     pub(crate) fn limits(&self) -> ResyncLimits {
-        self.limits
+        *self.limits.lock()
+    }
+
+    /// Changes the limits, except `parallel`.
+    pub(crate) fn change(&self, new: ResyncLimits) {
+        let mut limits = self.limits.lock();
+        (limits.percent, limits.bytes_per_second) = (new.percent, new.bytes_per_second);
     }
 
     /// A client's request starts. It ends when the returned value is dropped.
@@ -125,7 +131,7 @@ impl Pace {
         bytes: u64,
         bytes_max: u64,
     ) -> SemaphorePermit<'a> {
-        let parallel = self.limits.parallel;
+        let parallel = self.limits().parallel;
         let weight = (bytes.min(bytes_max) * u64::from(parallel)).div_ceil(bytes_max);
         let weight = u32::try_from(weight).unwrap_or(parallel).clamp(1, parallel);
         let permit = permits.acquire_many(weight).await;
@@ -141,7 +147,7 @@ impl Pace {
     }
 
     async fn wait_for_rate(&self, env: &Env, bytes: u64) {
-        let Some(rate) = self.limits.bytes_per_second else {
+        let Some(rate) = self.limits().bytes_per_second else {
             return;
         };
         let mut due = self.due.lock().await;
@@ -156,7 +162,7 @@ impl Pace {
     }
 
     fn rest_after(&self, spent: Duration) -> Duration {
-        let percent = self.limits.percent.clamp(1, 100);
+        let percent = self.limits().percent.clamp(1, 100);
         (spent * (100 - percent) / percent).min(REST_MAX)
     }
 }

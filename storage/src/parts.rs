@@ -57,7 +57,8 @@ pub(crate) async fn run<T, F: Future<Output = ()>>(
     }
     let mut all = pin!(run_all(parts, manner, tell));
     // The requests of all parts to a disk are sent together, and with those of other requests that are about to run.
-    let engines = node.disks().iter().filter_map(|disk| disk.engine().ok());
+    let disks = node.disks();
+    let engines = disks.iter().filter_map(|disk| disk.engine().ok());
     let held: Vec<_> = engines.map(Engine::hold).collect();
     if let Poll::Ready(results) = poll!(&mut all) {
         return results;

@@ -3,7 +3,8 @@
 //! A client that reads such bytes gets an error and asks another replica, and the chunk is queued here. Chunks are
 //! repaired one at a time: the whole chunk is fetched at the version that is committed here, and written to a new
 //! position. Until then reads of it fail here. When no other replica has that version, the chunk stays damaged: its
-//! next update or a resync may repair it, and the next read queues it again.
+//! next update or a resync may repair it, and the next read queues it again. Some such chunks are also tried again now and then, and
+//! operators are told about them (OP24).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,6 +22,7 @@ use types::{
         storage::{ReadChunks, ReadItem, ReadMode, ReadRequest},
     },
     status::{Status, StatusCode},
+    target::PublicState,
 };
 
 use crate::{
@@ -39,6 +41,8 @@ const TRIES: u32 = 5;
 const PAUSE: Duration = Duration::from_millis(500);
 /// How long one attempt may take.
 const LIMIT: Duration = Duration::from_secs(10);
+/// The pause before a chunk is tried again whose repair has failed.
+const AGAIN_AFTER: Duration = Duration::from_secs(10);
 
 /// Repairs the queued chunks until shutdown.
 pub(crate) async fn run(
@@ -49,6 +53,12 @@ pub(crate) async fn run(
     loop {
         let damage = tokio::select! {
             damage = queue.recv() => damage,
+            () = node.env.sleep(AGAIN_AFTER) => {
+                tokio::select! {
+                    () = try_again(&node) => continue,
+                    () = end.wait() => return,
+                }
+            }
             () = end.wait() => return,
         };
         let Some(damage) = damage else { return };
@@ -76,6 +86,29 @@ async fn repair(node: &Node, target: &Target, chunk: ChunkId) {
             }
         }
         node.env.sleep(PAUSE).await;
+    }
+    // A target that does not serve is about to be resynced.
+    if target.view().public(target.id) == PublicState::Serving {
+        node.note_unrepaired(Damage {
+            target: target.id,
+            chunk,
+        });
+    }
+}
+
+/// Forgets the chunks with a failed repair that are good now or gone, up to the first one that still cannot be repaired.
+async fn try_again(node: &Node) {
+    let first = || node.unrepaired.lock().front().copied();
+    while let Some(Damage { target, chunk }) = first() {
+        if let Some(target) = node.target(target)
+            && let Ok(engine) = target.disk.engine()
+            && matches!(engine.scrub_chunk(target.key(chunk)).await, Ok(Some(_)))
+            && try_once(node, &target, chunk).await.is_err()
+        {
+            node.unrepaired.lock().rotate_left(1);
+            return;
+        }
+        node.unrepaired.lock().pop_front();
     }
 }
 

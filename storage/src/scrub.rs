@@ -21,7 +21,11 @@ use common::{
 use engine::{ChunkKey, Engine, ScrubBudget, ScrubDamage, Scrubbed};
 use types::status::Status;
 
-use crate::{disk::Disk, metrics, node::Node};
+use crate::{
+    disk::Disk,
+    metrics,
+    node::{Damage, Node},
+};
 
 /// The lowest rate, with which small disks are scrubbed within hours.
 const RATE_MIN: u64 = 1 << 20;
@@ -178,6 +182,8 @@ impl Scrubber {
                     %status,
                     "scrub found damage, and no other target of the chain serves to repair it from"
                 );
+                let (target, chunk) = (key.target, key.chunk);
+                self.node.note_unrepaired(Damage { target, chunk });
                 self.settled(false);
             }
         }

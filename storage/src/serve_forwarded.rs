@@ -43,6 +43,7 @@ pub(crate) async fn forward(
     node.check(&target, &view, follower)?;
 
     let bytes = payload.as_ref().map_or(0, |payload| payload.len());
+    target.disk.count_written(if is_client { bytes } else { 0 });
     let _share = node.forward_budget.take(view.behind(target.id), bytes)?;
     let _locked = target
         .lock_chunk(&node.env, request.chunk, deadline)

@@ -53,6 +53,7 @@ async fn read_range(
 ) -> Result<ReadDone, Status> {
     let target = node.target_of(item.chain)?;
     let _client = target.disk.pace.client(&node.env);
+    target.disk.count_read(item.length);
     check_named(node, &target, item.target)?;
     let (version, deadline) = (item.chain_version, incoming.deadline);
     let view = node.catch_up(&target, version, deadline).await;

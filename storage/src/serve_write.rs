@@ -51,6 +51,9 @@ async fn admit(
     }
     let target = node.target_of(item.chain)?;
     let _client = target.disk.pace.client(&node.env);
+    target
+        .disk
+        .count_written(payload.as_ref().map_or(0, |payload| payload.len()));
     let view = node.catch_up(&target, item.chain_version, deadline).await;
     let head = |standing: &Standing<'_>| standing.check_head(item.chain_version);
     node.check(&target, &view, head)?;

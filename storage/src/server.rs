@@ -4,7 +4,7 @@
 //! yet; the map arrives, which says what should be on the disks; the disks are opened, which checks and repairs them;
 //! then heartbeats begin, which tell the manager where this node listens. At the end the disks are closed last.
 
-use std::{collections::BTreeSet, fs, io, path::Path, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, fs, io, path::Path, sync::Arc};
 
 use common::{
     buf::BufPool,
@@ -12,26 +12,33 @@ use common::{
     env::Env,
     logging::LogFormat,
     shutdown::Shutdown,
+    sync::Mutex,
 };
 use discovery::{MgmtdClient, RoutingCache, follow_principals};
-use engine::Engine;
 use futures::future::BoxFuture;
 use futures::future::join_all;
 use net::{Endpoint, NetConfig, Transports, protection::Afterwards};
-use role::{Addresses, KeyStore, Role, Running, StartError, Starting};
+use role::{Addresses, KeyStore, Reports, Role, Running, StartError, Starting};
+use tokio::sync::watch;
 use types::{
     id::{ClientId, NodeId},
     node::NodeKind,
+    report::Measurements,
     version::RoutingVersion,
 };
 
 use crate::{
     config::StorageConfig,
     deletion,
-    disk::{self, Disk, OpenedDisk, admission::Membership},
+    disk::{
+        self, Disk, OpenedDisk,
+        admission::{FoundDirectory, Membership},
+    },
+    disk_watch::DiskWatch,
     forward_budget::SERVER_BYTES,
     heartbeat::Heartbeats,
     leaving,
+    links::Links,
     node::{Node, Parts},
     scrub::Scrubber,
     service,
@@ -59,10 +66,29 @@ pub enum ServeError {
 impl Role for StorageConfig {
     const NAME: &'static str = "storage";
     const DESCRIPTION: &'static str = "the storage node";
+    const LIVE_KEYS: &'static [&'static str] = &["resync_percent", "resync_bytes_per_second"];
+    const START_KEYS: &'static [&'static str] = &[
+        "tags",
+        "capacity_bytes",
+        "reserve_bytes",
+        "sync",
+        "device",
+        "scrub_days",
+        "resync_parallel",
+        "buffer_bytes",
+    ];
     type Error = ServeError;
 
     fn logging(&self) -> (&str, LogFormat) {
         (&self.log, self.log_format)
+    }
+
+    fn data(&self) -> &Path {
+        &self.data
+    }
+
+    fn check_values(&self) -> Result<(), StartError> {
+        check(self)
     }
 
     fn serve(
@@ -92,7 +118,7 @@ impl Role for StorageConfig {
                 config.tags.push(TAG_RDMA.to_owned());
             }
             let endpoint = Endpoint::new(&env, transports, buffers.clone(), net);
-            let diskless = Diskless::listen(&config, &env, endpoint, &shutdown).await?;
+            let mut diskless = Diskless::listen(&config, &env, endpoint, &shutdown).await?;
             let membership = diskless.membership().await?;
             let found = disk::open::look(&env, dirs).await;
             let has_disk = found.iter().any(|disk| matches!(disk.mark, Ok(Some(_))));
@@ -100,8 +126,11 @@ impl Role for StorageConfig {
             if data.is_none() && (has_disk || membership.is_new()) {
                 data = lock_data(&config.data)?;
             }
-            let disks = disk::open::open(&env, &config, &buffers, (&membership, found)).await;
-            Ok(diskless.serve(config, disks, data))
+            let disks =
+                disk::open::open(&env, &config, &buffers, (&membership, found.clone())).await;
+            diskless.set_disks(&config, disks);
+            diskless.watch(&config, found);
+            Ok(diskless.serve(config, data))
         })
     }
 }
@@ -120,7 +149,8 @@ pub fn serve_on(
     Box::pin(async move {
         check(&config)?;
         let diskless = Diskless::listen(&config, &env, endpoint, &shutdown).await?;
-        Ok(diskless.serve(config, disks, None))
+        diskless.set_disks(&config, disks);
+        Ok(diskless.serve(config, None))
     })
 }
 
@@ -210,17 +240,53 @@ impl Diskless {
         }
     }
 
-    /// Serves these disks. `data` is the lock of the node's directory.
-    fn serve(
-        self,
-        config: StorageConfig,
-        disks: Vec<OpenedDisk>,
-        data: Option<DataDir>,
-    ) -> Running {
+    fn set_disks(&self, config: &StorageConfig, disks: Vec<OpenedDisk>) {
+        let disks = disks
+            .into_iter()
+            .map(|disk| Disk::new(disk, config.resync_limits()));
+        self.node.set_disks(disks.map(Arc::new).collect());
+    }
+
+    /// Starts what only a process with real disks does: it watches their directories, sends reports, and follows its settings.
+    fn watch(&mut self, config: &StorageConfig, found: Vec<FoundDirectory>) {
+        let (node, starting) = (&self.node, &mut self.starting);
+        let (present, links) = (watch::Sender::new(config.clone()), Arc::<Links>::default());
+        let disks = DiskWatch::new(node, present.subscribe(), starting.workers(), found);
+        starting.spawn("disk-watch", disks.run(starting.shutdown().signal()));
+        let (own, measured, end) = (node.clone(), links.clone(), starting.shutdown().signal());
+        starting.spawn("links", async move { measured.measure(&own, end).await });
+        let (own, last) = (node.clone(), Mutex::new(node.env.now()));
+        let reports = Reports::through((node.id, NodeKind::Storage), self.mgmtd.clone());
+        let reports = reports.measuring(move || {
+            let now = own.env.now();
+            let elapsed = now.saturating_duration_since(std::mem::replace(&mut *last.lock(), now));
+            Measurements {
+                round_trips: links.round_trips(),
+                damaged: own
+                    .unrepaired
+                    .lock()
+                    .iter()
+                    .map(|damage| damage.chunk)
+                    .collect(),
+                traffic: own
+                    .disks()
+                    .iter()
+                    .map(|disk| disk.take_traffic(elapsed))
+                    .collect(),
+                backup_age_seconds: None,
+            }
+        });
+        let own = node.clone();
+        starting.report(reports.applying(move |config: StorageConfig| {
+            let limits = config.resync_limits();
+            present.send_replace(config);
+            own.disks().iter().for_each(|disk| disk.pace.change(limits));
+        }));
+    }
+
+    /// Serves the disks. `data` is the lock of the node's directory.
+    fn serve(self, config: StorageConfig, data: Option<DataDir>) -> Running {
         let (node, mut starting) = (self.node, self.starting);
-        let limits = config.resync_limits();
-        let disks = disks.into_iter().map(|disk| Disk::new(disk, limits));
-        node.set_disks(disks.map(Arc::new).collect());
         let follow = node.clone().follow_maps(starting.shutdown().signal());
         starting.spawn("targets", follow);
         let deleting = deletion::run(node.clone(), starting.shutdown().signal());
@@ -237,10 +303,9 @@ impl Diskless {
         starting.spawn("heartbeat", heartbeats);
         let leaving = node.clone();
         let running = starting.run(async move {
-            let disks = node.disks().iter();
-            let engines = disks.filter_map(|disk| disk.engine().ok());
+            let disks = node.disks();
             // All at once: a disk that does not respond must not keep the others from closing.
-            join_all(engines.map(Engine::close)).await;
+            join_all(disks.iter().map(|disk| disk.close())).await;
             drop(data);
         });
         running.on_leave(move || Box::pin(leaving::leave(leaving)))
@@ -272,11 +337,9 @@ fn check(config: &StorageConfig) -> Result<(), StartError> {
 
 /// Starts one scrub for each disk that opened.
 fn start_scrubs(config: &StorageConfig, node: &Arc<Node>, starting: &mut Starting) {
-    const SECONDS_PER_DAY: u64 = 24 * 60 * 60;
-    if config.scrub_days == 0 {
+    let Some(interval) = config.scrub_interval() else {
         return;
-    }
-    let interval = Duration::from_secs(u64::from(config.scrub_days) * SECONDS_PER_DAY);
+    };
     for disk in node.disks().iter().filter(|disk| disk.engine().is_ok()) {
         starting.start(Scrubber::new(node.clone(), disk.clone(), interval));
     }

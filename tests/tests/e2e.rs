@@ -34,6 +34,7 @@ mod protecting;
 mod requests;
 mod rings;
 mod servers;
+mod settings;
 mod shared_files;
 mod slow_requests;
 mod special_files;

@@ -1,13 +1,20 @@
-//! `penstock admin table`: lists chain tables and appends versions.
+//! `penstock admin table`: lists chain tables, appends versions, and changes the number of replicas.
 
 use serde::Serialize;
 use types::{
     id::{ChainId, ChainTableId},
+    job::Goal,
     rpc::{mgmtd::AppendTable, operator::AppendTableRequest},
     version::ChainTableVersion,
 };
 
-use crate::{args::TableAppendArgs, cluster::Cluster, out};
+use super::job;
+use crate::{
+    args::{TableAppendArgs, TableReplicasArgs},
+    cluster::Cluster,
+    error::Usage,
+    out,
+};
 
 /// One version of a table. The JSON form is a stable interface.
 #[derive(Debug, Serialize)]
@@ -71,4 +78,31 @@ pub(super) async fn append(
         request.table
     ));
     Ok(())
+}
+
+/// Starts the job that changes the number of replicas.
+pub(super) async fn replicas(
+    cluster: &Cluster,
+    args: TableReplicasArgs,
+    json: bool,
+) -> anyhow::Result<()> {
+    let (routing, table, count) = (
+        cluster.routing().await?,
+        ChainTableId(args.table),
+        args.replicas,
+    );
+    let versions = routing
+        .tables
+        .values()
+        .filter(|version| version.id == table);
+    let mut chains = versions
+        .flat_map(|version| &version.chains)
+        .filter_map(|id| routing.chains.get(id));
+    if let Some(chain) =
+        chains.find(|chain| chain.targets.len() > count as usize && !args.fewer_replicas)
+    {
+        let (id, now) = (chain.id, chain.targets.len());
+        return Err(Usage(format!("chain {id} has {now} replicas, and its files would survive fewer failures with {count}; add --fewer-replicas if you want that")).into());
+    }
+    job::start(cluster, Goal::Replicas { table, count }, args.follow, json).await
 }

@@ -58,7 +58,7 @@ pub(super) async fn init(env: &Env, args: &DiskInitArgs, json: bool) -> anyhow::
         None => String::new(),
     };
     out::say(&format!(
-        "{dir} is a new disk{place}; the storage node uses it after its next start if {dir} is listed in its `disks`"
+        "{dir} is a new disk{place}; the storage node takes it within seconds if {dir} is listed in its `disks`"
     ));
     Ok(())
 }

@@ -190,6 +190,13 @@ async fn follow(cluster: &Cluster, id: JobId, json: bool) -> anyhow::Result<()> 
             format!("node {old} is removed; stop it if it still runs")
         }
         Goal::Heal => "no replica is lost any more".to_owned(),
+        Goal::Relieve => "no disk has to give targets away any more".to_owned(),
+        Goal::Replicas { table, count } => {
+            out::say(&format!(
+                "the chains of table {table} have {count} replicas"
+            ));
+            return Ok(());
+        }
         Goal::Rebalance => "no further move would make the cluster more even".to_owned(),
     };
     out::say(&format!(

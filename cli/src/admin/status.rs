@@ -215,17 +215,12 @@ fn build_report(
         checks,
         leader: managers.leader,
         managers: managers.members.len(),
-        nodes: [
-            NodeKind::Mgmtd,
-            NodeKind::Meta,
-            NodeKind::Storage,
-            NodeKind::Mover,
-        ]
-        .map(count)
-        .into_iter()
-        // Most clusters have no movers.
-        .filter(|count| count.kind != NodeKind::Mover || count.total > 0)
-        .collect(),
+        nodes: NodeKind::ALL
+            .map(count)
+            .into_iter()
+            // Most clusters have no movers.
+            .filter(|count| count.kind != NodeKind::Mover || count.total > 0)
+            .collect(),
         chains,
         space: Space {
             capacity_bytes: space.capacity_bytes / u64::from(replicas),

@@ -154,6 +154,29 @@ pub(crate) enum TableVerb {
     List,
     /// Append a version with these chains. New files use only them from now on.
     Append(TableAppendArgs),
+    /// Give all chains of a table more or fewer replicas.
+    Replicas(TableReplicasArgs),
+}
+
+#[derive(Debug, Clone, Copy, ClapArgs)]
+#[command(after_help = "\
+Files stay available. The chains of all versions of the table are changed, so this applies to existing
+files too. Until a chain has all its new replicas, `penstock status` calls it incomplete. If the job is
+cancelled, each chain keeps the replicas that it has then.
+
+Examples:
+  penstock admin table replicas 1 3
+  penstock admin table replicas 1 2 --fewer-replicas")]
+pub(crate) struct TableReplicasArgs {
+    /// The table; see `penstock admin table list`.
+    pub(crate) table: u32,
+    /// The number of replicas of each chain.
+    pub(crate) replicas: u32,
+    /// Confirm that replicas are deleted, so that files survive fewer failures.
+    #[arg(long)]
+    pub(crate) fewer_replicas: bool,
+    #[command(flatten)]
+    pub(crate) follow: super::job::FollowArgs,
 }
 
 #[derive(Debug, Clone, ClapArgs)]

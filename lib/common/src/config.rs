@@ -55,11 +55,18 @@ fn suggest(nearest: Option<&str>) -> String {
 /// # Errors
 /// See `ConfigError`.
 pub fn load<C: Config>(path: &Path) -> Result<C, ConfigError> {
-    let text = std::fs::read_to_string(path).map_err(|source| ConfigError::Read {
+    parse(&read(path)?)
+}
+
+/// Reads the text of a configuration file.
+///
+/// # Errors
+/// `Read`
+pub fn read(path: &Path) -> Result<String, ConfigError> {
+    std::fs::read_to_string(path).map_err(|source| ConfigError::Read {
         path: path.to_owned(),
         source,
-    })?;
-    parse(&text)
+    })
 }
 
 /// Reads a configuration from text.
@@ -67,19 +74,16 @@ pub fn load<C: Config>(path: &Path) -> Result<C, ConfigError> {
 /// # Errors
 /// See `ConfigError`.
 pub fn parse<C: Config>(text: &str) -> Result<C, ConfigError> {
-    let given: toml::Table = text.parse()?;
+    from_table(text.parse()?)
+}
+
+/// Reads a configuration from TOML that was parsed already.
+///
+/// # Errors
+/// See `ConfigError`.
+pub fn from_table<C: Config>(given: toml::Table) -> Result<C, ConfigError> {
     check_keys(&given, C::docs(), "")?;
-    Ok(C::deserialize_table(given)?)
-}
-
-trait FromTable: Sized {
-    fn deserialize_table(table: toml::Table) -> Result<Self, toml::de::Error>;
-}
-
-impl<C: DeserializeOwned> FromTable for C {
-    fn deserialize_table(table: toml::Table) -> Result<Self, toml::de::Error> {
-        table.try_into()
-    }
+    Ok(given.try_into()?)
 }
 
 fn check_keys(

@@ -265,6 +265,15 @@ impl DataDir {
     }
 }
 
+/// Like `DataDir::write`, for a task that does not own the `DataDir` of this process. Blocks.
+///
+/// # Errors
+/// When `dir` is no data directory, for example because its disk is not mounted, or the operating system returns an error.
+pub fn write_into(dir: &Path, name: &str, text: &str) -> io::Result<()> {
+    fs::metadata(dir.join("VERSION"))?;
+    write_durably(dir, &dir.join(name), text)
+}
+
 /// The space of a file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Space {

@@ -8,7 +8,7 @@ use std::{
     fs::{File, OpenOptions},
     io::{self, Seek as _, Write},
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
@@ -19,6 +19,7 @@ use tracing_subscriber::{
     filter::{ParseError, Targets},
     fmt::writer::BoxMakeWriter,
     layer::SubscriberExt as _,
+    reload,
     util::SubscriberInitExt as _,
 };
 
@@ -26,6 +27,10 @@ use crate::{private, sync::Mutex, trace};
 
 /// The largest size of a log file.
 const FILE_BYTES_MAX: u64 = 16 << 20;
+
+type ChangeFilter = Box<dyn Fn(Targets) + Send + Sync>;
+
+static CHANGE_FILTER: OnceLock<ChangeFilter> = OnceLock::new();
 
 /// The format of log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,10 +63,8 @@ pub fn init_file(filter: &str, file: LogFile) -> Result<(), ParseError> {
 }
 
 fn start(filter: &str, format: LogFormat, writer: BoxMakeWriter) -> Result<(), ParseError> {
-    let text = std::env::var("PENSTOCK_LOG").ok();
-    let text = text.filter(|text| !text.is_empty());
-    let filter: Targets = text.as_deref().unwrap_or(filter).parse()?;
-    if subscriber(filter, format, writer).try_init().is_err() {
+    let (subscriber, change) = subscriber(chosen(filter)?, format, writer);
+    if subscriber.try_init().is_err() || CHANGE_FILTER.set(change).is_err() {
         tracing::debug!("logging was started before");
     }
     if let Ok(text) = std::env::var("PENSTOCK_SLOW_MS") {
@@ -73,19 +76,46 @@ fn start(filter: &str, format: LogFormat, writer: BoxMakeWriter) -> Result<(), P
     Ok(())
 }
 
+fn chosen(filter: &str) -> Result<Targets, ParseError> {
+    let text = std::env::var("PENSTOCK_LOG").ok();
+    let text = text.filter(|text| !text.is_empty());
+    text.as_deref().unwrap_or(filter).parse()
+}
+
+/// Checks a filter.
+///
+/// # Errors
+/// When it is not valid.
+pub fn check_filter(filter: &str) -> Result<(), ParseError> {
+    filter.parse::<Targets>().map(drop)
+}
+
+/// Replaces the filter that `init` was given. Ignores one that is not valid.
+pub fn change_filter(filter: &str) {
+    if let (Some(change), Ok(filter)) = (CHANGE_FILTER.get(), chosen(filter)) {
+        change(filter);
+    }
+}
+
 /// Its maximum level is that of the filter. So a line of a more detailed level costs only one comparison, also in
 /// libraries.
 fn subscriber(
     filter: Targets,
     format: LogFormat,
     writer: BoxMakeWriter,
-) -> impl Subscriber + Send + Sync {
+) -> (impl Subscriber + Send + Sync, ChangeFilter) {
     let lines = tracing_subscriber::fmt::layer().with_writer(writer);
     let lines = match format {
         LogFormat::Text => lines.with_ansi(false).boxed(),
         LogFormat::Json => lines.json().boxed(),
     };
-    tracing_subscriber::registry().with(lines).with(filter)
+    let (filter, handle) = reload::Layer::new(filter);
+    // This fails only if the subscriber is gone.
+    let change = Box::new(move |filter| drop(handle.reload(filter)));
+    (
+        tracing_subscriber::registry().with(lines).with(filter),
+        change,
+    )
 }
 
 /// A file that only its owner can read, and that does not grow without limit.
@@ -223,7 +253,7 @@ mod tests {
         ] {
             for format in [LogFormat::Text, LogFormat::Json] {
                 let writer = BoxMakeWriter::new(io::sink);
-                let subscriber = subscriber(filter.parse().unwrap(), format, writer);
+                let (subscriber, _) = subscriber(filter.parse().unwrap(), format, writer);
                 assert_eq!(subscriber.max_level_hint(), Some(level));
             }
         }

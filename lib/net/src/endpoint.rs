@@ -6,13 +6,14 @@
 //! memory if the endpoint's buffers lie in it (`Transports::buffers`), and calls to other hosts use RDMA if both sides
 //! have it.
 
-use std::{fmt, pin::pin, sync::Arc};
+use std::{collections::BTreeSet, fmt, pin::pin, sync::Arc};
 
 use bytes::Bytes;
 use common::{
     buf::{BufPool, RegisteredBuf},
     env::{Env, Instant},
     shutdown::ShutdownSignal,
+    sync::Mutex,
     trace::{self, Subject},
 };
 use futures::future::BoxFuture;
@@ -113,7 +114,12 @@ struct Inner {
     config: Arc<NetConfig>,
     transports: Transports,
     pool: Pool,
+    /// See `take_unanswered`.
+    unanswered: Mutex<BTreeSet<String>>,
 }
+
+/// The most addresses that `take_unanswered` returns.
+const UNANSWERED_MAX: usize = 64;
 
 impl fmt::Debug for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -128,6 +134,7 @@ impl Endpoint {
     pub fn new(env: &Env, transports: Transports, buffers: BufPool, config: NetConfig) -> Self {
         let config = Arc::new(config);
         Self(Arc::new(Inner {
+            unanswered: Mutex::default(),
             env: env.clone(),
             pool: Pool::new(env.clone(), config.clone(), transports.clone(), &buffers),
             buffers,
@@ -308,9 +315,26 @@ impl Endpoint {
         };
         match &reply.result {
             Ok(_) => trace::succeeded(),
-            Err(status) => trace::failed(status),
+            Err(status) => {
+                trace::failed(status);
+                self.note_unanswered(address, status.code);
+            }
         }
         reply
+    }
+
+    fn note_unanswered(&self, address: &str, code: StatusCode) {
+        if matches!(code, StatusCode::Unreachable | StatusCode::DeadlineExceeded) {
+            let mut unanswered = self.0.unanswered.lock();
+            if unanswered.len() < UNANSWERED_MAX {
+                unanswered.insert(address.to_owned());
+            }
+        }
+    }
+
+    /// The addresses at which a call has got no answer since this was called last.
+    pub fn take_unanswered(&self) -> BTreeSet<String> {
+        std::mem::take(&mut self.0.unanswered.lock())
     }
 
     /// The transport of large calls to a server: `tcp`, `shm`, `rdma` or `mem`. Connects first when there is no

@@ -3,14 +3,19 @@
 
 use std::time::Duration;
 
-use common::env::Env;
+use common::env::{Env, Instant};
 use futures::future::join_all;
-use types::{id::RequestId, rpc::Caller, status::Status, user::Identity};
+use types::{
+    id::RequestId,
+    rpc::Caller,
+    status::{Status, StatusCode},
+    user::Identity,
+};
 
 use crate::{
     buf::Bulk,
     endpoint::Endpoint,
-    rpc::probe::{BYTES, Fill, Take},
+    rpc::probe::{BYTES, Fill, Release, Take},
 };
 
 /// The requests at the same time for the bandwidth.
@@ -33,6 +38,36 @@ pub struct Measured {
     pub write: f64,
 }
 
+fn caller(endpoint: &Endpoint) -> Caller {
+    Caller {
+        client: endpoint.new_client_id(),
+        request: RequestId(0),
+        identity: Identity::root(),
+        grant: None,
+    }
+}
+
+/// Asks a server for its release. This is also the cheapest way to find out whether it can be reached.
+///
+/// # Errors
+/// When the server cannot be reached, or does not answer in time.
+pub async fn release(
+    endpoint: &Endpoint,
+    address: &str,
+    deadline: Instant,
+) -> Result<String, Status> {
+    match endpoint
+        .ask::<Release>(address, &caller(endpoint), &(), deadline)
+        .await
+    {
+        // That release lacks the method. Its metadata servers refuse everything while they stand by.
+        Err(status) if matches!(status.code, StatusCode::Unsupported | StatusCode::NotReady) => {
+            Ok("0.1.0".to_owned())
+        }
+        answer => answer,
+    }
+}
+
 /// Measures the network to a server, for `duration` in each direction.
 ///
 /// # Errors
@@ -43,12 +78,7 @@ pub async fn measure(
     address: &str,
     duration: Duration,
 ) -> Result<Measured, Status> {
-    let caller = Caller {
-        client: endpoint.new_client_id(),
-        request: RequestId(0),
-        identity: Identity::root(),
-        grant: None,
-    };
+    let caller = caller(endpoint);
     let ask = async || {
         let deadline = env.now() + LIMIT;
         endpoint.ask::<Fill>(address, &caller, &(), deadline).await

@@ -12,9 +12,12 @@ mod heartbeat;
 mod key;
 mod key_store;
 mod presence;
+mod reporting;
+mod reports;
 mod role;
 mod run;
 mod running;
+mod settings;
 mod starting;
 
 pub use crate::{
@@ -24,8 +27,10 @@ pub use crate::{
     key::{KEY_SETTING, read_key, read_or_make_key, sync_name},
     key_store::KeyStore,
     presence::Presence,
+    reports::Reports,
     role::{Role, fast_endpoint, open_data_dir, tcp_endpoint},
     run::{RunError, run},
     running::Running,
+    settings::{Settings, SharedKey, check_setting, shared_keys},
     starting::{Addresses, Starting},
 };

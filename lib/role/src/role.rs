@@ -13,22 +13,36 @@ use common::{
 use futures::future::BoxFuture;
 use net::{Endpoint, NetConfig, Transports, protection::Protection};
 
-use crate::running::Running;
+use crate::{error::StartError, running::Running};
 
 /// Free buffers that are kept by a server that transfers no file data.
 const BUFFER_BYTES: usize = 1 << 20;
 
 /// A configuration that a server can be started from.
-pub trait Role: Config + Send {
+pub trait Role: Config + Send + 'static {
     /// The name of the role in the log.
     const NAME: &'static str;
     /// The role in messages, for example "the metadata server".
     const DESCRIPTION: &'static str;
+    /// The keys that the managers may set, and that apply at once; `log` is one for every role. A name that ends with a dot stands
+    /// for all keys below it.
+    const LIVE_KEYS: &'static [&'static str];
+    /// The same for keys that apply after a restart, like `log_format`. All others can only be in the file of the server.
+    const START_KEYS: &'static [&'static str];
     /// Why the server does not start.
     type Error: std::error::Error + Send + Sync + 'static;
 
     /// The log filter, and the format of log lines.
     fn logging(&self) -> (&str, LogFormat);
+
+    /// The data directory.
+    fn data(&self) -> &Path;
+
+    /// Checks the values, without opening anything.
+    ///
+    /// # Errors
+    /// `Config`
+    fn check_values(&self) -> Result<(), StartError>;
 
     /// Starts the server. Returns once it listens; it runs until `shutdown` is triggered.
     ///

@@ -7,7 +7,7 @@ use common::{
     shutdown::{self, Shutdown, Termination},
 };
 
-use crate::{role::Role, running::Running};
+use crate::{reporting, role::Role, running::Running, settings::Settings};
 
 /// How long the other parts of a server may take to end after one has failed. They may wait for that part forever.
 const END_LIMIT: Duration = Duration::from_secs(30);
@@ -35,7 +35,7 @@ pub enum RunError {
 ///
 /// # Errors
 /// See `RunError`.
-pub async fn run<R: Role>(env: &Env, config: R) -> Result<(), RunError> {
+pub async fn run<R: Role>(env: &Env, (config, settings): (R, Settings<R>)) -> Result<(), RunError> {
     let shutdown = Shutdown::new();
     let starting = config.serve(env.clone(), shutdown.clone());
     let mut running = starting.await.map_err(|error| RunError::Start {
@@ -50,6 +50,10 @@ pub async fn run<R: Role>(env: &Env, config: R) -> Result<(), RunError> {
         wall = env.wall().0,
         "serving"
     );
+    if let Some(reports) = running.reports.take() {
+        // It ends with the process.
+        env.spawn_detached("reports", reporting::run(reports, env.clone(), settings));
+    }
     let mut stopped = shutdown.signal();
     tokio::select! {
         signal = shutdown::termination_signal() => {

@@ -5,6 +5,8 @@ use std::{fmt, net::SocketAddr};
 use common::{env::Task, http::Readiness, worker::Workers};
 use futures::future::BoxFuture;
 
+use crate::reports::Reports;
+
 /// A server that listens. It runs until its shutdown is triggered, also when this is dropped.
 #[derive(Debug)]
 pub struct Running {
@@ -14,6 +16,7 @@ pub struct Running {
     pub(crate) workers: Workers,
     pub(crate) done: Task<()>,
     pub(crate) leaving: Option<Leaving>,
+    pub(crate) reports: Option<Reports>,
 }
 
 /// What a server does before its shutdown, when it is asked to end.

@@ -22,6 +22,7 @@ use types::{
 use crate::{
     error::StartError,
     heartbeat::{self, Reporter},
+    reports::Reports,
     running::Running,
 };
 
@@ -58,6 +59,7 @@ pub struct Starting {
     tasks: Vec<Supervised>,
     task_limit: Option<Duration>,
     protection: Option<Protection>,
+    reports: Option<Reports>,
 }
 
 /// Adds to heartbeats which list of those who may connect the server uses, and its present key.
@@ -140,6 +142,7 @@ impl Starting {
             tasks: Vec::new(),
             task_limit: None,
             protection: endpoint.protection().cloned(),
+            reports: None,
         };
         starting.add([admin]);
         Ok(starting)
@@ -153,6 +156,16 @@ impl Starting {
     /// Triggering this ends the server.
     pub fn shutdown(&self) -> &Shutdown {
         &self.shutdown
+    }
+
+    /// The list for `/workers`, for workers that start later.
+    pub fn workers(&self) -> &Workers {
+        &self.workers
+    }
+
+    /// Sets the reports that the server sends if it runs as a process.
+    pub fn report(&mut self, reports: Reports) {
+        self.reports = Some(reports);
     }
 
     /// Aborts tasks that have not ended this long after the last request. Every task of the role must tolerate this.
@@ -249,6 +262,7 @@ impl Starting {
             workers: self.workers,
             done: env.spawn("server", done),
             leaving: None,
+            reports: self.reports,
         }
     }
 }

@@ -4,7 +4,7 @@ use std::{fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 
-use crate::id::{ChainId, DiskIndex, JobId, NodeId};
+use crate::id::{ChainId, ChainTableId, DiskIndex, JobId, NodeId};
 
 /// A storage node, or one of its disks. As text it is `3` or `3/0`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -77,6 +77,15 @@ pub enum Goal {
     Heal,
     /// All disks have targets by their size, and all chains have their preferred order.
     Rebalance,
+    /// Disks that are nearly full give targets to others that have space. Only the manager starts this.
+    Relieve,
+    /// All chains in the versions of a table have this many replicas.
+    Replicas {
+        /// The table.
+        table: ChainTableId,
+        /// The number of replicas.
+        count: u32,
+    },
 }
 
 impl Goal {
@@ -85,8 +94,13 @@ impl Goal {
         match self {
             Self::Drain(scope) => Some(scope),
             Self::Remove(old) | Self::Replace { old, .. } => Some(Scope::node(old)),
-            Self::Heal | Self::Rebalance => None,
+            Self::Heal | Self::Rebalance | Self::Relieve | Self::Replicas { .. } => None,
         }
+    }
+
+    /// The level that a cluster needs for it (see `release::LEVEL`).
+    pub fn level(self) -> u16 {
+        u16::from(matches!(self, Self::Relieve | Self::Replicas { .. }))
     }
 }
 
@@ -98,6 +112,8 @@ impl fmt::Display for Goal {
             Self::Replace { old, new } => write!(f, "replace node {old} by {new}"),
             Self::Heal => f.write_str("restore lost replicas"),
             Self::Rebalance => f.write_str("rebalance"),
+            Self::Relieve => f.write_str("relieve full disks"),
+            Self::Replicas { table, count } => write!(f, "give table {table} {count} replicas"),
         }
     }
 }

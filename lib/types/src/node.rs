@@ -44,6 +44,9 @@ pub struct Node {
 }
 
 impl NodeKind {
+    /// All roles of servers, in the order in which they are upgraded.
+    pub const ALL: [Self; 4] = [Self::Mgmtd, Self::Meta, Self::Storage, Self::Mover];
+
     /// Its name in JSON and in messages.
     pub fn word(self) -> &'static str {
         match self {

@@ -1,9 +1,9 @@
 //! The requests and replies between processes. There is one file per service. Each method is a type that implements
 //! `Rpc`, so clients and servers always use the same types.
 //!
-//! Bodies are encoded with postcard. The version of the method is part of the frame. Fields are only appended, in a new
-//! version of the method. A body contains no bulk data: it refers to buffers by `BulkIndex`, and the transport moves
-//! them (protocol section 10).
+//! Bodies are encoded with postcard. The messages of a method that was released never change: a new message gets a new
+//! method, and its callers expect that older servers answer Unsupported (protocol OP20). A body contains no bulk data: it
+//! refers to buffers by `BulkIndex`, and the transport moves them (protocol section 10).
 
 pub mod access;
 pub mod backup;

@@ -2,7 +2,7 @@
 
 use types::{
     access::Role,
-    id::{ChainId, JobId, NodeId, TargetId},
+    id::{ChainId, ChainTableId, JobId, NodeId, TargetId},
     job::{Goal, Job, JobChange, JobState, Scope},
     node::{NodeKind, NodeStatus},
     rpc::mgmtd::StepDown,
@@ -13,6 +13,7 @@ use crate::{
     cluster::Cluster,
     command::{Acted, Location, Outcome, Step},
     jobs::{Maintenance, Move},
+    placement::REPLICAS_MAX,
 };
 
 /// How many jobs that have ended are remembered.
@@ -28,6 +29,19 @@ pub(crate) fn start(cluster: &mut Cluster, goal: Goal) -> Result<(Change, Acted)
     if let Some(scope) = goal.empties() {
         end_jobs_of(cluster, scope);
         cluster.jobs.drained.insert(scope);
+    }
+    if let Goal::Replicas { table, count } = goal {
+        let others = cluster
+            .jobs
+            .all
+            .values_mut()
+            .filter(|job| job.state.is_active());
+        others
+            .filter(|job| matches!(job.goal, Goal::Replicas { .. }))
+            .for_each(|job| job.state = JobState::Cancelled);
+        for chain in cluster.chains_of(table) {
+            cluster.replicas.insert(chain, count);
+        }
     }
     let jobs = &mut cluster.jobs;
     jobs.last.0 += 1;
@@ -56,7 +70,8 @@ pub(crate) fn start(cluster: &mut Cluster, goal: Goal) -> Result<(Change, Acted)
 
 fn check_goal(cluster: &Cluster, goal: Goal) -> Result<(), Outcome> {
     match goal {
-        Goal::Heal | Goal::Rebalance => Ok(()),
+        Goal::Heal | Goal::Rebalance | Goal::Relieve => Ok(()),
+        Goal::Replicas { table, count } => check_replicas(cluster, table, count),
         Goal::Drain(scope) => check_storage(cluster, scope.node),
         Goal::Remove(id) => match cluster
             .routing
@@ -86,6 +101,33 @@ fn check_goal(cluster: &Cluster, goal: Goal) -> Result<(), Outcome> {
                 false => Ok(()),
             }
         }
+    }
+}
+
+fn check_replicas(cluster: &Cluster, table: ChainTableId, count: u32) -> Result<(), Outcome> {
+    if cluster.routing.newest_table(table).is_none() {
+        return Err(unknown(format!(
+            "there is no table {table}; `penstock admin table list` shows all"
+        )));
+    }
+    let nodes = cluster.routing.nodes.values();
+    let nodes = nodes.filter(|node| node.kind == NodeKind::Storage).count();
+    // A move needs one target more.
+    let most = nodes.min(REPLICAS_MAX as usize - 1);
+    if !(1..=most).contains(&(count as usize)) {
+        return Err(invalid(format!(
+            "with {nodes} storage nodes, a chain can have 1 to {most} replicas"
+        )));
+    }
+    // Tables can share chains.
+    let is_other =
+        |job: &&Job| matches!(job.goal, Goal::Replicas { table: other, .. } if other != table);
+    match cluster.jobs.active().find(is_other) {
+        Some(job) => Err(conflict(format!(
+            "job {} ({}) has to end first",
+            job.id, job.goal
+        ))),
+        None => Ok(()),
     }
 }
 
@@ -142,8 +184,8 @@ pub(crate) fn change(cluster: &mut Cluster, change: JobChange) -> Result<(Change
         }
     }
     match cluster.jobs == before {
-        true => Ok((Change::NotNeeded, Acted::JobsChanged)),
-        false => Ok((Change::Made, Acted::JobsChanged)),
+        true => Ok((Change::NotNeeded, Acted::Changed)),
+        false => Ok((Change::Made, Acted::Changed)),
     }
 }
 
@@ -167,14 +209,22 @@ fn cancel(cluster: &mut Cluster, id: JobId) -> Result<(), Outcome> {
         return Ok(());
     }
     let job = active(cluster, id)?;
-    if job.goal == Goal::Heal {
+    if matches!(job.goal, Goal::Heal | Goal::Relieve) {
         return Err(conflict(format!(
             "the manager would start this job again at once; run `penstock admin job pause {id}` instead"
         )));
     }
     job.state = JobState::Cancelled;
-    if let Some(scope) = job.goal.empties() {
+    let goal = job.goal;
+    if let Some(scope) = goal.empties() {
         cluster.jobs.drained.remove(&scope);
+    }
+    // Each chain keeps the replicas that it has now, or is just getting.
+    if let Goal::Replicas { table, .. } = goal {
+        for id in cluster.chains_of(table) {
+            let count = cluster.lasting_targets(&cluster.routing.chains[&id]);
+            cluster.replicas.insert(id, count);
+        }
     }
     Ok(())
 }
@@ -200,6 +250,29 @@ pub(crate) fn take_step(cluster: &mut Cluster, step: Step) -> Result<(), Outcome
     match step {
         Step::Start(goal) => drop(start(cluster, goal)?),
         Step::Begin { job, old, to } => begin(cluster, job, old, to)?,
+        Step::Grow { job, chain, to } => {
+            check_free(cluster, job, chain)?;
+            let new = add_target(cluster, chain, to)?.target;
+            cluster.jobs.moves.insert(
+                chain,
+                Move {
+                    job,
+                    old: None,
+                    new,
+                },
+            );
+        }
+        Step::Shrink { job, old } => {
+            let chain = chain_of(cluster, old)?;
+            check_free(cluster, job, chain)?;
+            let new = cluster.routing.chains[&chain]
+                .serving()
+                .find(|id| *id != old);
+            let new =
+                new.ok_or_else(|| conflict(format!("no other target of chain {chain} serves")))?;
+            let old = Some(old);
+            cluster.jobs.moves.insert(chain, Move { job, old, new });
+        }
         Step::HandOver(target) => {
             let chain = &cluster.routing.chains[&chain_of(cluster, target)?];
             let (id, chain_version) = (chain.id, chain.version);
@@ -228,12 +301,18 @@ fn chain_of(cluster: &Cluster, target: TargetId) -> Result<ChainId, Outcome> {
     found.ok_or_else(|| unknown(format!("there is no target {target}")))
 }
 
-fn begin(cluster: &mut Cluster, job: JobId, old: TargetId, to: Location) -> Result<(), Outcome> {
+/// Checks that a job may begin a move in a chain.
+fn check_free(cluster: &mut Cluster, job: JobId, chain: ChainId) -> Result<(), Outcome> {
     active(cluster, job)?;
-    let chain = chain_of(cluster, old)?;
-    if cluster.jobs.moves.contains_key(&chain) {
-        return Err(conflict(format!("chain {chain} has a move already")));
+    match cluster.jobs.moves.contains_key(&chain) {
+        true => Err(conflict(format!("chain {chain} has a move already"))),
+        false => Ok(()),
     }
+}
+
+fn begin(cluster: &mut Cluster, job: JobId, old: TargetId, to: Location) -> Result<(), Outcome> {
+    let chain = chain_of(cluster, old)?;
+    check_free(cluster, job, chain)?;
     let preferred = cluster.routing.chains[&chain].preferred.clone();
     let stays_on_node = cluster.routing.targets[&old].node == to.node;
     if stays_on_node {
@@ -301,6 +380,7 @@ fn forget(cluster: &mut Cluster, node: NodeId) {
         cluster.jobs.removed.insert(node);
     }
     cluster.fences.remove(&node);
+    cluster.settings.retain(|key, _| key.node != Some(node));
     let mut listed = cluster.access.principals.iter();
     let listed = listed.find(|(_, entry)| entry.node == Some(node) && entry.role != Role::Mgmtd);
     if let Some(key) = listed.map(|(key, _)| *key) {

@@ -2,6 +2,10 @@
 
 use common::env::WallTime;
 use types::job::{Goal, JobChange};
+use types::{
+    release::{LEVEL, RELEASE},
+    report::{Measurements, ServerReport},
+};
 
 use super::*;
 use crate::{
@@ -99,6 +103,41 @@ fn the_fullest_disk_counts() {
     model.facts.slow.insert(at(1, 0), (80_000, 900));
     assert_eq!(problems(&model), ["disk-failed", "disk-slow"]);
     assert!(text_of(&model, Kind::DiskSlow).contains("80.0ms"));
+}
+
+/// OP24.
+#[test]
+fn reports_of_servers_and_clients_become_checks() {
+    let mut model = Model::new(3, 1, 0).with_chains(2, 3);
+    let mut report = ServerReport {
+        node: NodeId(1),
+        kind: NodeKind::Storage,
+        release: RELEASE.to_owned(),
+        level: LEVEL,
+        settings: Vec::new(),
+        measured: Measurements::default(),
+    };
+    for (micros, expected) in [
+        ([100, 19_000], &[][..]),
+        ([30_000, 90_000], &[]),
+        ([100, 21_000], &["link-slow"]),
+    ] {
+        report.measured.round_trips = [NodeId(2), NodeId(3)].into_iter().zip(micros).collect();
+        model
+            .facts
+            .reports
+            .insert(report.node, report.clone().into());
+        assert_eq!(problems(&model), expected);
+    }
+    model
+        .facts
+        .unreachable
+        .push(("host7".to_owned(), NodeId(3)));
+    assert!(text_of(&model, Kind::LinkCut).contains("node 3 from `host7`"));
+    for (days, kind) in [(6, Kind::Upgrading), (7, Kind::ReleaseMixed)] {
+        model.facts.upgrading = Some(Duration::from_secs(days * 24 * 3600));
+        assert!(text_of(&model, kind).contains("): 2, 3"));
+    }
 }
 
 /// OP25.

@@ -463,7 +463,7 @@ async fn an_alive_node_that_does_not_mention_a_created_target_has_lost_it() {
     let mut world = World::settled();
     let empty = world.at(100).heartbeat(2, 1);
     assert!(world.send(&empty).unwrap().news);
-    world.decide();
+    world.confirm().decide();
     assert_eq!(world.states(), [Serving, Offline, Serving]);
 }
 
@@ -689,4 +689,17 @@ async fn a_target_that_steps_down_while_all_others_die_belongs_to_the_last_servi
     world.report(1, LocalState::Online).unwrap();
     world.decide();
     assert_eq!(world.states(), [Serving, Offline, Offline]);
+}
+
+/// OP16. Found by the seeds 22234, 26367 and 27548 of `--access`: the chain continued with only a disk that had just been lost.
+#[tokio::test(start_paused = true)]
+async fn a_restarted_node_that_reports_no_target_yet_stays_until_another_one_was_heard() {
+    let mut world = World::settled();
+    for node in [3, 2, 1] {
+        world.now += Duration::from_millis(1);
+        let first = world.heartbeat(node, 2);
+        world.send(&first).unwrap();
+        world.decide();
+    }
+    assert_eq!(world.states(), [LastServing; 3]);
 }

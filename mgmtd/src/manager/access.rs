@@ -321,19 +321,15 @@ pub(crate) fn check_sender(
     client: Option<&Identified>,
     heartbeat: &Heartbeat,
 ) -> Result<(), Status> {
-    let Some(Identified { key, principal, .. }) = client else {
+    check_node(client, heartbeat.node, heartbeat.kind)?;
+    let Some(Identified {
+        key,
+        principal: Principal { name, .. },
+        ..
+    }) = client
+    else {
         return Ok(());
     };
-    let Principal {
-        name, role, node, ..
-    } = principal;
-    if (role.node_kind(), *node) != (Some(heartbeat.kind), Some(heartbeat.node)) {
-        let message = format!(
-            "`{name}` cannot report node {} ({:?}); it is {role:?} {node:?}",
-            heartbeat.node, heartbeat.kind
-        );
-        return Err(Status::new(StatusCode::Unauthorized, message));
-    }
     let ending = format!("#{key}");
     match heartbeat
         .addresses
@@ -346,6 +342,25 @@ pub(crate) fn check_sender(
         }
         None => Ok(()),
     }
+}
+
+/// Checks that a server speaks for itself.
+pub(crate) fn check_node(
+    client: Option<&Identified>,
+    id: NodeId,
+    kind: NodeKind,
+) -> Result<(), Status> {
+    let Some(Principal {
+        name, role, node, ..
+    }) = client.map(|client| &client.principal)
+    else {
+        return Ok(());
+    };
+    if (role.node_kind(), *node) == (Some(kind), Some(id)) {
+        return Ok(());
+    }
+    let message = format!("`{name}` cannot report node {id} ({kind:?}); it is {role:?} {node:?}");
+    Err(Status::new(StatusCode::Unauthorized, message))
 }
 
 /// Refuses the key of a server that was removed.

@@ -14,7 +14,7 @@ use super::{Manager, operate::unexpected};
 use crate::{
     cluster::Cluster,
     command::{Acted, Action, Asked, Command},
-    facts::Facts,
+    facts::{Facts, MISTAKES},
     health, schedule,
     view::View,
 };
@@ -29,10 +29,13 @@ const PROPOSAL_MAX: Duration = Duration::from_secs(2);
 impl Manager {
     /// The state, and what this leader knows besides.
     pub(super) fn facts(&self) -> Result<(Arc<Cluster>, Facts), Status> {
+        let settings = *self.job_settings.lock();
         self.lead(|memory, cluster, now| {
             let known = (&memory.leases, &**cluster);
-            let mut facts = memory.timers.facts(now, known, self.times.jobs);
-            facts.hands_over_early = self.env.makes_mistake("hand-over-early");
+            let mut facts = memory.timers.facts(now, known, settings);
+            facts.mistake = MISTAKES
+                .into_iter()
+                .find(|name| self.env.makes_mistake(name));
             (cluster.clone(), facts)
         })
     }

@@ -75,7 +75,11 @@ impl Planner<'_> {
         if chain.head().is_none() {
             return Err(unavailable(chain.id));
         }
-        if !serves(moving.new) && !self.facts.hands_over_early {
+        if !serves(moving.new) && self.facts.mistake == Some("second-move") {
+            // The move is forgotten, so its job begins another one.
+            return finish(None);
+        }
+        if !serves(moving.new) && self.facts.mistake != Some("hand-over-early") {
             if self.is_unwanted(chain, moving) {
                 // Without the old target, the new one stays as an ordinary member.
                 return finish(moving.old.map(|_| moving.new));

@@ -21,8 +21,8 @@ use crate::{
 };
 
 /// The size of a disk, and of the data of a chain.
-const CAPACITY: u64 = 10_000;
-const CHAIN_BYTES: u64 = 100;
+pub(crate) const CAPACITY: u64 = 10_000;
+pub(crate) const CHAIN_BYTES: u64 = 100;
 const MINUTE: Duration = Duration::from_secs(60);
 
 pub(crate) struct Model {
@@ -42,7 +42,10 @@ impl Model {
     /// Nodes from 1 on, spread over `racks` racks unless that is 0.
     pub(crate) fn new(nodes: u32, disks: u8, racks: u32) -> Self {
         let mut model = Self {
-            cluster: Cluster::default(),
+            cluster: Cluster {
+                level: types::release::LEVEL,
+                ..Cluster::default()
+            },
             facts: Facts {
                 is_complete: true,
                 ..Facts::default()
@@ -115,7 +118,7 @@ impl Model {
         self.act(Action::ChangeJobs(change));
     }
 
-    fn act(&mut self, action: Action) {
+    pub(crate) fn act(&mut self, action: Action) {
         let asked = self.asked();
         self.apply(&Command::Act { action, asked });
     }
@@ -212,7 +215,7 @@ impl Model {
         jobs.find(|it| it.job.id == id).unwrap()
     }
 
-    fn targets_on(&self, node: u32) -> usize {
+    pub(crate) fn targets_on(&self, node: u32) -> usize {
         self.cluster
             .routing
             .targets
@@ -221,14 +224,14 @@ impl Model {
             .count()
     }
 
-    fn is_complete(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         let mut chains = self.cluster.routing.chains.values();
         chains.all(|chain| {
             self.cluster.is_complete(chain) && chain.serving().count() == chain.targets.len()
         })
     }
 
-    fn expect_wait(&self, job: JobId, reason: &str) {
+    pub(crate) fn expect_wait(&self, job: JobId, reason: &str) {
         let waits = self.job(job).waits.unwrap();
         assert!(waits.reason.contains(reason), "{waits:?}");
     }

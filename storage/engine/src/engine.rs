@@ -439,6 +439,11 @@ impl Engine {
         self.inner.health.failure()
     }
 
+    /// Takes the disk out of service, as a failed write does.
+    pub fn fail(&self, reason: &str) {
+        drop(self.inner.health.fail(reason.to_owned()));
+    }
+
     /// Checks the invariants: exactly the slots in use are marked as used, no slot is shared by two chunks, and lengths
     /// fit.
     ///

@@ -177,7 +177,7 @@ fn judge(
             };
             refuse(format!(
                 "this new disk was to replace disk {lost}, but {why}; run `penstock admin disk init {}` again, without \
-                 --replace or with another number, and start the node again",
+                 --replace or with another number",
                 found.dir.display()
             ))
         }
@@ -220,9 +220,7 @@ fn unmarked(dir: &Path, missing: &BTreeSet<DiskIndex>) -> String {
             many.join(", ")
         ),
     };
-    format!(
-        "no disk is in this directory, and nothing is written there. {advice}. Then start the node again"
-    )
+    format!("no disk is in this directory, and nothing is written there. {advice}")
 }
 
 fn indexes() -> impl Iterator<Item = DiskIndex> {

@@ -145,7 +145,7 @@ impl Mark {
     }
 }
 
-/// Makes an empty or missing directory a new disk, which its node uses from its next start on. Blocks.
+/// Makes an empty or missing directory a new disk, which its node then uses. Blocks.
 ///
 /// # Errors
 /// See `InitError`.

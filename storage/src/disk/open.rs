@@ -47,44 +47,53 @@ pub(crate) async fn open(
     buffers: &BufPool,
     (membership, found): (&Membership, Vec<FoundDirectory>),
 ) -> Vec<OpenedDisk> {
-    let open = async |(admission, found): (DiskDecision, FoundDirectory)| {
-        let (index, dir) = (admission.index, found.dir);
-        let id = match admission.verdict {
-            Verdict::Known(id) => id,
-            Verdict::New | Verdict::Unmarked | Verdict::Refused(_) => DiskId(env.random_u128()),
-        };
-        let owner = Owner {
-            id,
-            cluster: membership.cluster,
-            node: membership.node,
-            index,
-        };
-        let claimed = {
-            let dir = dir.clone();
-            env.blocking(move || claim(&dir, admission.verdict, owner))
-                .await
-        };
-        let engine = match claimed {
-            Ok(held) => Engine::open_locked(env, held, config.engine(), buffers.clone())
-                .await
-                .map_err(|error| error.to_string()),
-            Err(reason) => Err(reason),
-        };
-        match &engine {
-            Ok(_) => tracing::info!(disk = index.0, dir = %dir.display(), "disk in use"),
-            Err(reason) => {
-                tracing::error!(disk = index.0, dir = %dir.display(), reason, "disk out of service");
-            }
-        }
-        OpenedDisk {
-            index,
-            id,
-            dir,
-            engine,
-        }
-    };
+    let open = |decided| open_one(env, config, buffers, membership, decided);
     let admitted = admit(membership, &found).into_iter().zip(found);
     join_all(admitted.map(open)).await
+}
+
+/// Opens one disk, if the decision allows that.
+pub(crate) async fn open_one(
+    env: &Env,
+    config: &StorageConfig,
+    buffers: &BufPool,
+    membership: &Membership,
+    (admission, found): (DiskDecision, FoundDirectory),
+) -> OpenedDisk {
+    let (index, dir) = (admission.index, found.dir);
+    let id = match admission.verdict {
+        Verdict::Known(id) => id,
+        Verdict::New | Verdict::Unmarked | Verdict::Refused(_) => DiskId(env.random_u128()),
+    };
+    let owner = Owner {
+        id,
+        cluster: membership.cluster,
+        node: membership.node,
+        index,
+    };
+    let claimed = {
+        let dir = dir.clone();
+        env.blocking(move || claim(&dir, admission.verdict, owner))
+            .await
+    };
+    let engine = match claimed {
+        Ok(held) => Engine::open_locked(env, held, config.engine(), buffers.clone())
+            .await
+            .map_err(|error| error.to_string()),
+        Err(reason) => Err(reason),
+    };
+    match &engine {
+        Ok(_) => tracing::info!(disk = index.0, dir = %dir.display(), "disk in use"),
+        Err(reason) => {
+            tracing::error!(disk = index.0, dir = %dir.display(), reason, "disk out of service");
+        }
+    }
+    OpenedDisk {
+        index,
+        id,
+        dir,
+        engine,
+    }
 }
 
 /// Locks the directory of a disk, and gives a new disk its owner. Blocks.

@@ -62,7 +62,8 @@ messages! {
     manager::EndClientSession, manager::AppendTable, manager::AddTarget, manager::RemoveTarget,
     manager::SetPreferred, manager::RotateChain, manager::ForceLastServing, manager::ListLosses,
     manager::AddManager, manager::RemoveManager, manager::TakeVersion,
-    manager::StartJob, manager::ChangeJobs, manager::PlanRebalance, manager::GetOverview;
+    manager::StartJob, manager::ChangeJobs, manager::PlanRebalance, manager::GetOverview,
+    manager::SendReport, manager::ChangeSetting, manager::ListSettings, manager::ReportUnreachable;
     Caller, Status,
 }
 

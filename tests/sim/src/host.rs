@@ -16,9 +16,12 @@ use engine::{
 };
 use net::Gone;
 use storage::{OpenedDisk, StorageConfig};
-use types::id::{DiskId, DiskIndex};
+use types::id::{ChainId, DiskId, DiskIndex, TargetId};
 
 use crate::{context::Context, scenario::Scenario, slow_device::SlowDevice};
+
+/// Each disk has this target, which no map names. That happens if the managers are started from an old copy, so it must stay (OP4).
+pub(crate) const UNLISTED: TargetId = TargetId(1 << 40);
 
 /// How a process ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,6 +44,9 @@ pub(crate) struct Host {
     store: MemStore,
     disk_latency_max: Duration,
     capacity_bytes: u64,
+    tags: Vec<String>,
+    /// The disk has not been opened yet.
+    is_empty: bool,
     running: Option<Running>,
     /// It has ended for good.
     pub(crate) is_gone: bool,
@@ -66,6 +72,12 @@ impl Host {
             power,
             disk_latency_max: scenario.disk_latency_max,
             capacity_bytes: scenario.disk_bytes,
+            tags: id
+                .checked_rem(scenario.racks)
+                .map(|rack| format!("rack={rack}"))
+                .into_iter()
+                .collect(),
+            is_empty: true,
             running: None,
             is_gone: false,
             context,
@@ -135,7 +147,12 @@ impl Host {
             opened.map_err(|error| format!("the disk of {name} does not open: {error}"))?;
         let checked = check_content(&engine).await;
         checked.map_err(|error| format!("the disk of {name} after opening: {error}"))?;
+        if std::mem::take(&mut self.is_empty) {
+            let made = engine.create_target(UNLISTED, ChainId(u32::MAX)).await;
+            made.map_err(|error| format!("the new disk of {name}: {error}"))?;
+        }
         let config = StorageConfig {
+            tags: self.tags.clone(),
             node_id: self.id,
             listen: format!("mem://{name}"),
             mgmtd: self.context.managers.clone(),
@@ -188,6 +205,7 @@ impl Host {
         let power = &self.power;
         if how == End::DiskLost {
             self.disk.0 += 1;
+            self.is_empty = true;
         }
         (self.device, self.store) = match how {
             End::Killed => (

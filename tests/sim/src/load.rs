@@ -183,6 +183,21 @@ impl SimClient {
         })
     }
 
+    /// Adds a file of this many full chunks to each chain. No history has them.
+    pub(crate) async fn fill_chains(&self, chunks: usize) -> Result<(), Status> {
+        for chain in 0..self.placement.chains {
+            let data = self
+                .buffers
+                .allocate_zeroed(chunks * CHUNK_SIZE as usize)
+                .freeze();
+            let inode = InodeId(2 * self.placement.first_inode + u64::from(chain));
+            self.storage
+                .write(inode, &self.placement.layout(chain), 0, data)
+                .await?;
+        }
+        Ok(())
+    }
+
     fn below(&self, limit: u32) -> u32 {
         u32::try_from(self.env.random_below(u64::from(limit))).unwrap_or(0)
     }

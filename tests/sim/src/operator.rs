@@ -13,9 +13,15 @@ use types::{
         Rpc,
         mgmtd::{ChangeJobs, GetOverview, StartJob},
     },
+    target::PublicState,
 };
 
-use crate::{host::End, scenario::Scenario, world::World};
+use crate::{
+    host::{End, UNLISTED},
+    load::TABLE,
+    scenario::{Operator, Scenario},
+    world::World,
+};
 
 /// The longest pause between two commands.
 const PAUSE_MAX: Duration = Duration::from_secs(4);
@@ -25,6 +31,23 @@ const COMMAND_LIMIT: Duration = Duration::from_secs(20);
 const JOB_LIMIT: Duration = Duration::from_secs(120);
 /// The pause between two looks at a job.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
+
+/// The chunks that each chain has with `Operator::ShortOfSpace`. Two such chains stay below 85 % of a disk, and three do not.
+const BALLAST_CHUNKS: usize = 20;
+
+/// Fills the chains, if the scenario asks for that.
+///
+/// # Errors
+/// Why they cannot be filled.
+pub(crate) async fn prepare(world: &World) -> Result<(), String> {
+    if world.scenario.operator == Operator::ShortOfSpace {
+        let filled = world.clients[0].fill_chains(BALLAST_CHUNKS).await;
+        filled.map_err(|status| format!("the chains cannot be filled: {status}"))?;
+        // Until heartbeats have reported it.
+        world.context.env.sleep(2 * LOOK_EVERY).await;
+    }
+    Ok(())
+}
 
 /// Starts the commands. Many of them make no sense at their time, and are refused.
 pub(crate) fn start(world: &World) -> Task<()> {
@@ -47,7 +70,8 @@ pub(crate) fn start(world: &World) -> Task<()> {
                 NodeId(1 + u32::try_from(env.random_below(scenario.storage.into())).unwrap_or(0));
             let scope = [Scope::node(node), Scope::disk(node, DiskIndex(0))]
                 [usize::from(env.random_below(4) == 0)];
-            let command = match env.random_below(14) {
+            let command = match env.random_below(if scenario.changes_replicas { 18 } else { 14 }) {
+                more @ 14.. => Ok(with_replicas(scenario.replicas + u32::from(more % 2 == 0))),
                 0..4 => Ok(Goal::Drain(scope)),
                 4 => Ok(Goal::Rebalance),
                 5..9 => Err(JobChange::Undrain(scope)),
@@ -73,6 +97,13 @@ pub(crate) fn start(world: &World) -> Task<()> {
     })
 }
 
+fn with_replicas(count: u32) -> Goal {
+    Goal::Replicas {
+        table: TABLE,
+        count,
+    }
+}
+
 async fn ask<M: Rpc>(world: &World, request: &M::Request) -> Result<M::Response, String> {
     let answer = world
         .mgmtd
@@ -94,7 +125,12 @@ async fn until_idle(world: &World) -> Result<(), String> {
             .iter()
             .filter(|host| map.nodes.contains_key(&NodeId(host.id())));
         let stored = listed.filter_map(|host| Some(host.engine()?.targets()));
-        let stored: BTreeSet<TargetId> = stored.flatten().collect();
+        if let Some(others) = stored.clone().find(|targets| !targets.contains(&UNLISTED)) {
+            return Err(format!(
+                "the disk with {others:?} has deleted a target because the map lacks it"
+            ));
+        }
+        let stored: BTreeSet<TargetId> = stored.flatten().filter(|id| *id != UNLISTED).collect();
         let serving: BTreeSet<TargetId> = map
             .chains
             .values()
@@ -134,7 +170,13 @@ pub(crate) async fn finish(world: &mut World) -> Result<(), String> {
         }
     }
     ask::<ChangeJobs>(world, &JobChange::Resume(None)).await?;
+    if scenario.changes_replicas {
+        ask::<StartJob>(world, &with_replicas(scenario.replicas)).await?;
+    }
     until_idle(world).await?;
+    if scenario.operator == Operator::Undisturbed {
+        leave_last(world).await?;
+    }
     if scenario.storage > scenario.replicas {
         let index = usize::try_from(env.random_below(scenario.storage.into())).unwrap_or(0);
         let node = NodeId(world.hosts[index].id());
@@ -155,6 +197,72 @@ pub(crate) async fn finish(world: &mut World) -> Result<(), String> {
     Ok(())
 }
 
+/// Checks OP16: a node that leaves just after all others have died still counts as one that has all data.
+async fn leave_last(world: &mut World) -> Result<(), String> {
+    let env = world.context.env.clone();
+    // Without jobs, no target steps down for another reason.
+    ask::<ChangeJobs>(world, &JobChange::Pause(None)).await?;
+    env.sleep(2 * LOOK_EVERY).await;
+    world.wait_until_recovered().await?;
+    let before = world.routing.current();
+    world
+        .context
+        .log
+        .add(format_args!("storage 1 leaves, and all others have died"));
+    for host in &mut world.hosts[1..] {
+        host.end(End::Killed, Gone::Silent);
+    }
+    // Until their last heartbeats have arrived.
+    env.sleep(LOOK_EVERY).await;
+    world.hosts[0].leave().await;
+    let after = world.fresh_map(COMMAND_LIMIT).await.unwrap_or_default();
+    for own in before
+        .targets
+        .values()
+        .filter(|target| target.node == NodeId(1))
+    {
+        let holds_all = |map: &RoutingInfo| {
+            let state = map
+                .chains
+                .get(&own.chain)
+                .and_then(|chain| chain.state_of(own.id));
+            state.is_some_and(PublicState::holds_everything)
+        };
+        if holds_all(&before) && after.targets.contains_key(&own.id) && !holds_all(&after) {
+            return Err(format!(
+                "a chain was handed over to dead nodes: {:?}",
+                after.chains.get(&own.chain)
+            ));
+        }
+    }
+    world.hosts[0].end(End::Killed, Gone::Reset);
+    for host in &mut world.hosts {
+        host.start().await?;
+    }
+    world.wait_until_recovered().await?;
+    ask::<ChangeJobs>(world, &JobChange::Resume(None)).await?;
+    until_idle(world).await
+}
+
+/// Checks OP9: no disk gets more targets than it has space for.
+pub(crate) fn check_space(scenario: &Scenario, map: &RoutingInfo) -> Option<String> {
+    let has_all = |node: &&NodeId| {
+        map.targets
+            .values()
+            .filter(|target| target.node == **node)
+            .count()
+            > 2
+    };
+    let node = map
+        .nodes
+        .keys()
+        .find(has_all)
+        .filter(|_| scenario.operator == Operator::ShortOfSpace)?;
+    Some(format!(
+        "node {node} has got more targets than fit on its disk"
+    ))
+}
+
 /// Checks OP1 and OP3: a chain has at most one target more than it should, never fewer, and loses no replica for a move.
 pub(crate) fn check_replicas(
     scenario: &Scenario,
@@ -168,7 +276,7 @@ pub(crate) fn check_replicas(
             .chains
             .get(&chain.id)
             .map_or(0, |old| old.serving().count());
-        if count != wanted && count != wanted + 1 {
+        if !(wanted..=wanted + 1 + usize::from(scenario.changes_replicas)).contains(&count) {
             return Some(format!(
                 "a chain of {wanted} replicas has {count} targets: {chain:?}"
             ));

@@ -40,6 +40,10 @@ const MAPS_MAX: u32 = 2000;
 /// - `forget-floors`: the version number of a removed chunk is forgotten, so a late message about the chunk is accepted
 ///   (W12).
 /// - `hand-over-early`: a move takes the old target out of service before the new one serves (OP3).
+/// - `second-move`: a chain gets another move before its first one has ended (OP1).
+/// - `delete-unlisted`: a node deletes the targets that the map lacks (OP4).
+/// - `share-space`: two copies to one disk begin together, and their space is counted once (OP9).
+/// - `skip-heartbeat`: a chain continues without a target that has left, before another one was heard from (OP16).
 ///
 /// With files also:
 /// - `skip-recall`: a file is used although another client has its write lease (LE10).
@@ -50,13 +54,17 @@ const MAPS_MAX: u32 = 2000;
 /// - `skip-confirmation`: the removal of a key returns before the servers have confirmed it (AU4).
 ///
 /// The crash tests of the engine use one more, `reuse-early` (E5).
-pub const MISTAKES: [&str; 6] = [
+pub const MISTAKES: [&str; 10] = [
     "skip-lease",
     "acknowledge-early",
     "serve-pending",
     "forget-channels",
     "forget-floors",
     "hand-over-early",
+    "second-move",
+    "delete-unlisted",
+    "share-space",
+    "skip-heartbeat",
 ];
 
 /// The same for clients that use files.
@@ -187,6 +195,7 @@ async fn judge(seed: u64, env: &Env, scenario: Scenario) -> Report {
 
 /// Injects the faults, ends them, and proves that the cluster works again.
 async fn live(world: &mut World, faults: &mut Faults) -> Result<(), String> {
+    operator::prepare(world).await?;
     let stop = Shutdown::new();
     let share =
         world.scenario.operations_per_chunk * world.scenario.chunks / world.scenario.clients;
@@ -251,6 +260,7 @@ async fn look_at_maps(routing: &RoutingCache, context: &Context, scenario: &Scen
         let after = maps.borrow_and_update().clone();
         context.violated(chain_invariants::check(&before, &after));
         context.violated(operator::check_replicas(scenario, &before, &after));
+        context.violated(operator::check_space(scenario, &after));
         before = after;
     }
     format!("{MAPS_MAX} maps and no end: {:?}", before.chains)

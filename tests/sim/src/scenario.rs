@@ -32,6 +32,8 @@ pub enum Operator {
     DuringFaults,
     /// There are no faults. So no chain may lose a replica while it moves one.
     Undisturbed,
+    /// The same with three chains that are so large that no disk has space for all.
+    ShortOfSpace,
 }
 
 /// A cluster, its load, and its faults.
@@ -75,6 +77,10 @@ pub struct Scenario {
     pub protected: bool,
     /// Whether an operator takes part.
     pub operator: Operator,
+    /// The operator also adds a replica to each chain, and takes it away again.
+    pub changes_replicas: bool,
+    /// The number of racks; 0 if the nodes name none.
+    pub racks: u32,
 }
 
 impl Scenario {
@@ -119,6 +125,8 @@ impl Scenario {
             closes_early: false,
             protected: env.random_below(2) == 0,
             operator: Operator::Absent,
+            changes_replicas: false,
+            racks: 0,
         }
         .with_files(env)
         .with_operator(env)
@@ -143,9 +151,20 @@ impl Scenario {
             return self;
         }
         self.operator = Operator::DuringFaults;
-        if env.random_below(8) == 0 {
-            self.operator = Operator::Undisturbed;
-            (self.links, self.disk_bytes) = (LinkFaults::default(), 1 << 40);
+        self.changes_replicas = self.storage > self.replicas && env.random_below(4) == 0;
+        self.racks = [0, 0, 2, 3][usize::try_from(env.random_below(4)).unwrap_or(0)];
+        match env.random_below(16) {
+            0 | 1 => {
+                self.operator = Operator::Undisturbed;
+                (self.links, self.disk_bytes) = (LinkFaults::default(), 1 << 40);
+            }
+            2 if self.load == Load::Chunks => {
+                self.operator = Operator::ShortOfSpace;
+                (self.links, self.disk_bytes) = (LinkFaults::default(), 8 << 20);
+                (self.storage, self.chains, self.replicas) = (3, 3, 1);
+                (self.chunks, self.changes_replicas) = (self.chunks.min(3), false);
+            }
+            _ => {}
         }
         self
     }
@@ -155,7 +174,10 @@ impl Scenario {
     }
 
     pub(crate) fn is_calm(&self) -> bool {
-        self.operator == Operator::Undisturbed
+        matches!(
+            self.operator,
+            Operator::Undisturbed | Operator::ShortOfSpace
+        )
     }
 
     /// The settings of the managers.

@@ -8,11 +8,11 @@ use tests::{cluster::Cluster, joined, metrics, prober::Prober, process, quiet::Q
 
 use super::servers;
 
-const LIMIT: Duration = Duration::from_secs(90);
+pub(super) const LIMIT: Duration = Duration::from_secs(90);
 /// Shorter than the time after which the manager would notice a dead node. The goal is 0.2 s, but tests share their machine.
-const PAUSE_LIMIT: Duration = Duration::from_secs(2);
+pub(super) const PAUSE_LIMIT: Duration = Duration::from_secs(2);
 
-fn admin(cluster: &Cluster, line: &str) -> run::Ended {
+pub(super) fn admin(cluster: &Cluster, line: &str) -> run::Ended {
     cluster.command(
         &["admin"]
             .into_iter()
@@ -21,7 +21,7 @@ fn admin(cluster: &Cluster, line: &str) -> run::Ended {
     )
 }
 
-fn json(cluster: &Cluster, line: &str) -> Vec<Value> {
+pub(super) fn json(cluster: &Cluster, line: &str) -> Vec<Value> {
     let listed = admin(cluster, &format!("{line} --json")).expect_ok(line);
     serde_json::from_str(&listed.stdout).expect("an array")
 }
@@ -34,7 +34,7 @@ fn targets_on(cluster: &Cluster, node: u32) -> usize {
 }
 
 /// Starts a cluster whose managers have these settings for jobs, and writes a file that reaches all chains.
-fn start(shape: &str, settings: &[(&str, &str)]) -> (Cluster, Vec<u8>) {
+pub(super) fn start(shape: &str, settings: &[(&str, &str)]) -> (Cluster, Vec<u8>) {
     let cluster = Cluster::up(&shape.split(' ').collect::<Vec<_>>());
     if !settings.is_empty() {
         for manager in cluster.services().iter().filter(|it| it.kind == "mgmtd") {
@@ -54,7 +54,7 @@ fn start(shape: &str, settings: &[(&str, &str)]) -> (Cluster, Vec<u8>) {
 }
 
 /// Checks that the cluster becomes healthy, and that a new mount reads the file.
-fn expect_intact(cluster: &Cluster, content: &[u8]) {
+pub(super) fn expect_intact(cluster: &Cluster, content: &[u8]) {
     wait::until("the cluster to be healthy", LIMIT, || {
         let status = cluster.command(&["status"]);
         (status.code == Some(0)).then_some(()).ok_or(status.stdout)
@@ -64,7 +64,7 @@ fn expect_intact(cluster: &Cluster, content: &[u8]) {
 }
 
 /// Does something while a program writes and syncs, which must see no error.
-fn under_load(cluster: &Cluster, (name, limit): (&str, Duration), job: impl FnOnce()) {
+pub(super) fn under_load(cluster: &Cluster, (name, limit): (&str, Duration), job: impl FnOnce()) {
     let _quiet = Quiet::new();
     let (prober, begin) = (Prober::start(&cluster.mount().join("probe")), wait::now());
     job();
@@ -209,4 +209,99 @@ fn storage_nodes_are_restarted_one_after_the_other() {
         "{page}"
     );
     expect_intact(&cluster, &content);
+}
+
+#[test]
+fn a_table_gets_more_and_fewer_replicas() {
+    let (cluster, content) = start("--storage 3 --replicas 2", &[]);
+    let chains = cluster.chains().len();
+    admin(&cluster, "table replicas 1 4").expect_error(1, &["1 to 3 replicas"]);
+    admin(&cluster, "table replicas 1 1").expect_error(2, &["--fewer-replicas"]);
+    for (count, line) in [
+        (3, "table replicas 1 3"),
+        (1, "table replicas 1 1 --fewer-replicas"),
+    ] {
+        under_load(&cluster, (line, PAUSE_LIMIT), || {
+            admin(&cluster, line).expect_ok(line);
+        });
+        assert_eq!(json(&cluster, "target list").len(), count * chains);
+    }
+    expect_intact(&cluster, &content);
+}
+
+/// OP11.
+#[test]
+fn a_running_node_takes_a_replacement_and_an_additional_disk() {
+    let (cluster, content) = start("--storage 3 --replicas 3", &[]);
+    let (pid, data) = (
+        cluster.pid("storage-2"),
+        cluster.dir().join("storage-2/data"),
+    );
+    let [old, new] = ["disk-0", "disk-1"].map(|name| data.join(name));
+    under_load(&cluster, ("replace a disk", PAUSE_LIMIT), || {
+        fs::rename(&old, cluster.dir().join("lost")).expect("the disk can be taken away");
+        until_status(&cluster, "its mark is gone");
+        admin(
+            &cluster,
+            &format!("disk init {} --replace 0", old.display()),
+        )
+        .expect_ok("disk init");
+        cluster.wait_all_serving();
+    });
+    cluster.configure("storage-2", "disks", &format!("{:?}", [&old, &new]));
+    admin(&cluster, &format!("disk init {}", new.display())).expect_ok("disk init");
+    wait::until("the node to take the disk", LIMIT, || {
+        let disks = json(&cluster, "disk list");
+        let working = disks.iter().filter(|disk| disk["failure"].is_null());
+        (working.count() == 4)
+            .then_some(())
+            .ok_or(format!("{disks:?}"))
+    });
+    assert_eq!(cluster.pid("storage-2"), pid);
+    // Only the new disk has the data now.
+    cluster.kill("storage-1");
+    cluster.kill("storage-3");
+    cluster.remount();
+    assert!(fs::read(cluster.mount().join("data")).expect("it can be read") == content);
+}
+
+/// Waits until `penstock status` says something.
+pub(super) fn until_status(cluster: &Cluster, words: &str) {
+    wait::until(words, LIMIT, || {
+        let status = cluster.command(&["status"]).stdout;
+        status.contains(words).then_some(()).ok_or(status)
+    });
+}
+
+/// OP6, OP7 and OP9.
+#[test]
+fn a_full_cluster_says_why_a_drain_waits_and_uses_a_new_node_by_itself() {
+    let (cluster, content) = start("--storage 3 --replicas 2", &[]);
+    let used = json(&cluster, "disk list")
+        .into_iter()
+        .filter_map(|disk| disk["used_bytes"].as_u64());
+    let capacity = used.max().expect("there are disks") * 100 / 91;
+    for line in [
+        format!("storage.capacity_bytes {capacity}"),
+        "mgmtd.jobs.last_replica_ms 500".to_owned(),
+    ] {
+        admin(&cluster, &format!("config set {line}")).expect_ok("config set");
+    }
+    for name in ["storage-1", "storage-2", "storage-3"] {
+        cluster.kill(name);
+        cluster.start(name);
+    }
+    until_status(&cluster, "91 % full");
+    admin(&cluster, "node drain 1 --no-wait").expect_ok("node drain");
+    until_status(&cluster, "stays below 85 %");
+    admin(&cluster, "node undrain 1").expect_ok("node undrain");
+    let token = joined::invite(&cluster, "new", &["--node", "7"]);
+    let _node = joined::Node::spawn(&cluster.local("new"), &token, &[]);
+    admin(&cluster, "config set mgmtd.jobs.delete_after_ms 500").expect_ok("config set");
+    expect_intact(&cluster, &content);
+    assert!(
+        json(&cluster, "job list")
+            .iter()
+            .any(|job| job["goal"] == "relieve full disks")
+    );
 }

@@ -1,4 +1,4 @@
-//! The methods that every server has for measurements of the network (`crate::probe`).
+//! The methods that every server has for measurements of the network, and to tell its release (`crate::probe`).
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use super::server::Incoming;
 pub(crate) const BYTES: usize = 1 << 20;
 
 macro_rules! methods {
-    ($($(#[$doc:meta])* $name:ident = $number:literal;)*) => {$(
+    ($($(#[$doc:meta])* $name:ident = $number:literal, $response:ty, by $callers:expr;)*) => {$(
         $(#[$doc])*
         pub(crate) enum $name {}
 
@@ -23,18 +23,20 @@ macro_rules! methods {
             const SERVICE: Service = Service::Test;
             const METHOD: u16 = $number;
             const NAME: &'static str = concat!("probe.", stringify!($name));
-            const CALLERS: Roles = callers::ADMINS;
+            const CALLERS: Roles = $callers;
             type Request = ();
-            type Response = ();
+            type Response = $response;
         }
     )*};
 }
 
 methods! {
     /// Fills the destination, if there is one.
-    Fill = 100;
+    Fill = 100, (), by callers::ADMINS;
     /// Gets the source.
-    Take = 101;
+    Take = 101, (), by callers::ADMINS;
+    /// Returns the release of the server.
+    Release = 102, String, by callers::ALL;
 }
 
 /// Answers `Fill`.

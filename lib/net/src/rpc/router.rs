@@ -12,12 +12,13 @@ use futures::future::{BoxFuture, FutureExt};
 use types::{
     access::Roles,
     codec,
+    release::RELEASE,
     rpc::{BulkIndex, Rpc, Service},
     status::{Status, StatusCode},
 };
 
 use super::{
-    probe::{self, Fill, Take},
+    probe::{self, Fill, Release, Take},
     server::{Handler, Incoming},
 };
 
@@ -56,6 +57,7 @@ impl Router {
         Self::default()
             .on::<Fill, _, _>(move |(), incoming| probe::fill(pool.clone(), incoming))
             .on::<Take, _, _>(|(), incoming| probe::take(incoming))
+            .on::<Release, _, _>(|(), _| std::future::ready(Ok(RELEASE.to_owned())))
     }
 
     fn route(&self, service: Service, method: u16) -> Option<&Route> {

@@ -13,6 +13,7 @@ use crate::{
     },
     job::{Goal, JobChange, PlannedMove},
     node::NodeKind,
+    report::ServerReport,
     routing::RoutingInfo,
     routing_delta::RoutingDelta,
     rpc::{
@@ -28,6 +29,7 @@ use crate::{
         },
     },
     session::ClientSession,
+    setting::{Setting, SettingKey, SettingValues},
     target::LocalState,
     version::{ChainTableVersion, ChainVersion, HeartbeatNumber, RoutingVersion},
 };
@@ -105,6 +107,16 @@ methods! { Mgmtd:
     PlanRebalance = 38, "mgmtd.plan_rebalance", () => Vec<PlannedMove>, by VIEWERS;
     /// The health of the cluster, and its jobs.
     GetOverview = 39, "mgmtd.get_overview", () => Overview, by VIEWERS;
+    /// Takes the report of a server. Returns its settings.
+    SendReport = 40, "mgmtd.report", ServerReport => SettingValues, by SERVERS;
+    /// Sets a setting to a value, which is TOML, or removes it.
+    ChangeSetting = 41, "mgmtd.change_setting", (SettingKey, Option<String>) => (), by ADMINS;
+    /// The settings, and what the servers do with them.
+    ListSettings = 42, "mgmtd.list_settings", () => Vec<Setting>, by VIEWERS;
+    /// Raises the level of the cluster to that of this release. Servers cannot go back to an older release afterwards.
+    FinishUpgrade = 43, "mgmtd.finish_upgrade", () => (), by ADMINS;
+    /// Names the servers that a client cannot reach although they are alive.
+    ReportUnreachable = 44, "mgmtd.report_unreachable", (ClientId, Vec<NodeId>) => (), by CLIENTS;
 }
 
 /// The heartbeat of a node, sent every 500 ms (protocol M3).

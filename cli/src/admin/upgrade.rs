@@ -1,0 +1,325 @@
+//! `penstock admin upgrade`: says which server to upgrade next, and ends an upgrade (protocol OP20 to OP22).
+//!
+//! Each server is asked for its release directly, because the managers may still have the old one.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use anyhow::bail;
+use futures::{StreamExt as _, stream};
+use serde::Serialize;
+use types::{
+    access::without_key,
+    id::NodeId,
+    node::{Node, NodeKind, NodeStatus},
+    release::RELEASE,
+    routing::RoutingInfo,
+    rpc::mgmtd::FinishUpgrade,
+    target::PublicState,
+};
+
+use crate::{args::UpgradeVerb, cluster::Cluster, out};
+
+/// How many servers are asked at a time.
+const PARALLEL: usize = 64;
+/// The pause between two looks at the cluster.
+const POLL: Duration = Duration::from_millis(250);
+
+/// The release of each server that has answered.
+type Releases = BTreeMap<NodeId, String>;
+
+/// One server. The JSON form is a stable interface.
+#[derive(Debug, Serialize)]
+struct ServerLine<'a> {
+    id: NodeId,
+    kind: NodeKind,
+    host: &'a str,
+    release: Option<&'a str>,
+}
+
+impl<'a> ServerLine<'a> {
+    fn new(node: &'a Node, releases: &'a Releases) -> Self {
+        let address = node
+            .addresses
+            .first()
+            .map_or("", |address| without_key(address));
+        let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+        Self {
+            id: node.id,
+            kind: node.kind,
+            host: host.trim_matches(['[', ']']),
+            release: releases.get(&node.id).map(String::as_str),
+        }
+    }
+}
+
+/// Runs one verb.
+pub(super) async fn run(cluster: &Cluster, verb: UpgradeVerb, json: bool) -> anyhow::Result<()> {
+    match verb {
+        UpgradeVerb::List => list(cluster, json).await,
+        UpgradeVerb::Next { wait } => next(cluster, wait, json).await,
+        UpgradeVerb::Finish => finish(cluster, json).await,
+    }
+}
+
+async fn survey(cluster: &Cluster) -> anyhow::Result<(RoutingInfo, Releases)> {
+    let nodes = cluster.routing().await?.nodes.into_values();
+    let asked = stream::iter(nodes)
+        .map(|node| async move { Some((node.id, cluster.release_of(&node).await.ok()?)) });
+    let answers: Vec<_> = asked.buffer_unordered(PARALLEL).collect().await;
+    // A map from before the answers may not show yet that a server was restarted.
+    Ok((
+        cluster.routing().await?,
+        answers.into_iter().flatten().collect(),
+    ))
+}
+
+async fn list(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
+    let (routing, releases) = survey(cluster).await?;
+    let lines = routing
+        .nodes
+        .values()
+        .map(|node| ServerLine::new(node, &releases));
+    if json {
+        return out::json(&lines.collect::<Vec<_>>());
+    }
+    let rows = lines.map(|it| {
+        let release = it.release.unwrap_or("does not answer").escape_debug();
+        vec![
+            it.id.to_string(),
+            it.kind.word().to_owned(),
+            it.host.to_owned(),
+            release.to_string(),
+        ]
+    });
+    out::table(&["ID", "KIND", "HOST", "RELEASE"], rows.collect());
+    Ok(())
+}
+
+async fn next(cluster: &Cluster, waits: bool, json: bool) -> anyhow::Result<()> {
+    let mut shown = String::new();
+    loop {
+        let reason = match survey(cluster).await {
+            Ok((routing, releases)) => match choose(&routing, &releases) {
+                Ok(node) => {
+                    return print_next(node.map(|node| ServerLine::new(node, &releases)), json);
+                }
+                Err(reason) => reason,
+            },
+            // The only manager may just be starting.
+            Err(error) => format!("{error:#}"),
+        };
+        if !waits {
+            bail!("no server can be upgraded now: {reason}");
+        }
+        if reason != shown {
+            out::progress(&format!("waiting: {reason}"));
+            shown = reason;
+        }
+        cluster.pause(POLL).await;
+    }
+}
+
+fn print_next(next: Option<ServerLine<'_>>, json: bool) -> anyhow::Result<()> {
+    match next {
+        _ if json => return out::json(&next),
+        // A script passes the host to ssh, and a stolen server can announce any text as its address.
+        Some(it)
+            if it.host.starts_with('-')
+                || !it
+                    .host
+                    .chars()
+                    .all(|c| c.is_ascii_alphanumeric() || ".:-_".contains(c)) =>
+        {
+            bail!("node {} announces {:?}, which is no host", it.id, it.host)
+        }
+        Some(it) => out::say(&format!("{} {} {}", it.id, it.kind.word(), it.host)),
+        None => out::progress(&format!(
+            "all servers have release {RELEASE}; `penstock admin upgrade finish` ends the upgrade"
+        )),
+    }
+    Ok(())
+}
+
+/// The server to upgrade next; `None` if all have this release.
+///
+/// # Errors
+/// Why none can be restarted now.
+fn choose<'a>(routing: &'a RoutingInfo, releases: &Releases) -> Result<Option<&'a Node>, String> {
+    let is_away =
+        |node: &&Node| node.status != NodeStatus::Alive || !releases.contains_key(&node.id);
+    let away = |node: &Node| {
+        format!(
+            "{} node {} is away; start it, or remove it",
+            node.kind.word(),
+            node.id
+        )
+    };
+    // A storage node that has failed holds up only the nodes with which it shares a chain.
+    let mut blocking = routing.nodes.values().filter(is_away);
+    if let Some(node) =
+        blocking.find(|node| (node.kind, node.status) != (NodeKind::Storage, NodeStatus::Failed))
+    {
+        return Err(away(node));
+    }
+    let mut obstacle = None;
+    for kind in NodeKind::ALL {
+        let is_old = |node: &&Node| {
+            node.kind == kind
+                && releases
+                    .get(&node.id)
+                    .is_some_and(|release| release != RELEASE)
+        };
+        for node in routing.nodes.values().filter(is_old) {
+            match check_chains(routing, node.id) {
+                Ok(()) => return Ok(Some(node)),
+                Err(reason) => obstacle = obstacle.or(Some(reason)),
+            }
+        }
+    }
+    obstacle
+        .or_else(|| routing.nodes.values().find(is_away).map(away))
+        .map_or(Ok(None), Err)
+}
+
+/// Checks that all other targets in the chains of a node serve.
+fn check_chains(routing: &RoutingInfo, node: NodeId) -> Result<(), String> {
+    for own in routing
+        .targets
+        .values()
+        .filter(|target| target.node == node)
+    {
+        let mut members = routing
+            .chains
+            .get(&own.chain)
+            .into_iter()
+            .flat_map(|chain| &chain.targets);
+        if let Some(other) = members.find(|it| it.id != own.id && it.state != PublicState::Serving)
+        {
+            return Err(format!(
+                "target {} of chain {} does not serve",
+                other.id, own.chain
+            ));
+        }
+    }
+    Ok(())
+}
+
+async fn finish(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
+    let (_, releases) = survey(cluster).await?;
+    if let Some((id, release)) = releases.iter().find(|(_, release)| *release != RELEASE) {
+        bail!(
+            "node {id} has release {}, and this program has {RELEASE}; see `penstock admin upgrade --help`",
+            release.escape_debug()
+        );
+    }
+    cluster.ask::<FinishUpgrade>(&()).await?;
+    if json {
+        return out::json(&());
+    }
+    out::say(&format!(
+        "the upgrade to {RELEASE} is finished. Servers cannot go back to an older release any more"
+    ));
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use types::{
+        chain::{Chain, ChainTarget},
+        id::{ChainId, DiskIndex, TargetId},
+        target::Target,
+        version::ChainVersion,
+    };
+
+    use super::*;
+
+    /// Storage nodes 1 to 4, a metadata server and a manager, all with an old release. Nodes 1 and 2 share a chain.
+    fn old_cluster() -> (RoutingInfo, Releases) {
+        let (mut routing, chain) = (RoutingInfo::default(), ChainId(1));
+        for (id, kind) in (1..).map(NodeId).zip(
+            [
+                [NodeKind::Storage; 4].as_slice(),
+                &[NodeKind::Meta, NodeKind::Mgmtd],
+            ]
+            .concat(),
+        ) {
+            let (addresses, tags, status) = (Vec::new(), Vec::new(), NodeStatus::Alive);
+            routing.nodes.insert(
+                id,
+                Node {
+                    id,
+                    kind,
+                    addresses,
+                    tags,
+                    status,
+                },
+            );
+        }
+        let targets = [1, 2].map(|node| {
+            let id = TargetId(node.into());
+            routing.targets.insert(
+                id,
+                Target {
+                    id,
+                    node: NodeId(node),
+                    disk: DiskIndex(0),
+                    chain,
+                    opened_on: None,
+                },
+            );
+            ChainTarget {
+                id,
+                state: PublicState::Serving,
+            }
+        });
+        let (version, targets, preferred) = (ChainVersion(1), targets.into(), Vec::new());
+        routing.chains.insert(
+            chain,
+            Chain {
+                id: chain,
+                version,
+                targets,
+                preferred,
+            },
+        );
+        let releases = routing
+            .nodes
+            .keys()
+            .map(|id| (*id, "old".to_owned()))
+            .collect();
+        (routing, releases)
+    }
+
+    fn upgrade_all(routing: &RoutingInfo, releases: &mut Releases) -> Vec<u32> {
+        let next = || {
+            let id = choose(routing, releases).ok()??.id;
+            releases.insert(id, RELEASE.to_owned());
+            Some(id.0)
+        };
+        std::iter::from_fn(next).collect()
+    }
+
+    /// OP20 and OP22.
+    #[test]
+    fn managers_come_first_and_a_dead_node_holds_up_only_its_neighbours() {
+        let (mut routing, mut releases) = old_cluster();
+        assert_eq!(
+            upgrade_all(&routing, &mut releases.clone()),
+            [6, 5, 1, 2, 3, 4]
+        );
+        releases.remove(&NodeId(2));
+        assert!(
+            choose(&routing, &releases)
+                .unwrap_err()
+                .contains("node 2 is away")
+        );
+        routing.nodes.get_mut(&NodeId(2)).unwrap().status = NodeStatus::Failed;
+        routing.chains.get_mut(&ChainId(1)).unwrap().targets[1].state = PublicState::Offline;
+        assert_eq!(upgrade_all(&routing, &mut releases), [6, 5, 3, 4]);
+        assert!(
+            choose(&routing, &releases)
+                .unwrap_err()
+                .contains("does not serve")
+        );
+    }
+}

@@ -1,0 +1,105 @@
+//! The task that sends the reports of a server, and follows its settings.
+
+use std::time::Duration;
+
+use common::{config, env::Env, logging};
+use types::{
+    release::{LEVEL, RELEASE},
+    report::ServerReport,
+    setting::{Effect, SettingValues},
+};
+
+use crate::{
+    reports::Reports,
+    role::Role,
+    settings::{self, Settings},
+};
+
+/// The time from one report to the next.
+const INTERVAL: Duration = Duration::from_secs(2);
+/// A changed file is read a second time after this pause, because a program may just be writing it.
+const SETTLE: Duration = Duration::from_millis(200);
+
+/// Sends reports and follows the settings, until it is dropped.
+pub(crate) async fn run<R: Role>(reports: Reports, env: Env, mut settings: Settings<R>) {
+    let (mut applied, mut kept) = (settings.merged.clone(), settings.accepted.clone());
+    loop {
+        let (due, reported) = (env.now() + INTERVAL, settings.states.clone());
+        let report = ServerReport {
+            node: reports.identity.0,
+            kind: reports.identity.1,
+            release: RELEASE.to_owned(),
+            level: LEVEL,
+            settings: reported.clone(),
+            measured: (reports.measure)(),
+        };
+        match (reports.send)(report, due).await {
+            Ok(values) if values != settings.delivered => take_values(&mut settings, values),
+            Ok(_) => {}
+            Err(status) => tracing::debug!(%status, "the report was not answered"),
+        }
+        read_again(&env, &mut settings).await;
+        if settings.merged != applied {
+            applied = settings.merged.clone();
+            if let Ok(config) = config::from_table::<R>(applied.clone()) {
+                logging::change_filter(config.logging().0);
+            }
+            (reports.apply)(applied.clone());
+        }
+        if settings.accepted != kept {
+            let (data, accepted) = (settings.data.clone(), settings.accepted.clone());
+            if let Err(error) = env.blocking(move || settings::keep(&data, &accepted)).await {
+                tracing::warn!(%error, "cannot store the settings of the managers in the data directory; the next start will not have them");
+            }
+            kept = settings.accepted.clone();
+        }
+        // An operator waits for the effect of a change.
+        if settings.states == reported {
+            env.sleep_until(due).await;
+        }
+    }
+}
+
+fn take_values<R: Role>(settings: &mut Settings<R>, values: SettingValues) {
+    tracing::info!(
+        ?values,
+        "the managers have changed the settings of this server"
+    );
+    settings.delivered = values;
+    settings.merge();
+    for state in &settings.states {
+        if let Effect::Refused(reason) = &state.effect {
+            tracing::warn!(
+                key = state.name,
+                reason,
+                "a setting of the managers is refused"
+            );
+        }
+    }
+}
+
+/// Takes the changes of the configuration file.
+async fn read_again<R: Role>(env: &Env, settings: &mut Settings<R>) {
+    let Some(file) = settings.file.clone() else {
+        return;
+    };
+    let read = async || {
+        let file = file.clone();
+        env.blocking(move || config::read(&file).ok()).await
+    };
+    let Some(text) = read().await.filter(|text| *text != settings.text) else {
+        return;
+    };
+    env.sleep(SETTLE).await;
+    if read().await.as_ref() != Some(&text) {
+        return;
+    }
+    match settings.take_text(text) {
+        Ok(()) => {
+            tracing::info!(file = %file.display(), "the configuration has changed; most of its keys apply after a restart")
+        }
+        Err(reason) => {
+            tracing::warn!(file = %file.display(), reason, "the changed configuration is not valid, and is ignored")
+        }
+    }
+}

@@ -1,0 +1,12 @@
+//! The release of this program, and what it can write (protocol OP20, OP21).
+
+/// The name of this release.
+pub const RELEASE: &str = env!("CARGO_PKG_VERSION");
+
+/// The highest level that this release knows. A cluster writes only what all releases with its level can read.
+///
+/// | level | first release | what it allows |
+/// | --- | --- | --- |
+/// | 0 | 0.1.0 | |
+/// | 1 | 0.2.0 | settings in the managers' log, and jobs that change the number of replicas or relieve full disks |
+pub const LEVEL: u16 = 1;

@@ -1,0 +1,51 @@
+//! What servers tell the leading manager besides their heartbeats (protocol OP24, OP29). No lease depends on it.
+
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    chunk::ChunkId,
+    id::{DiskIndex, NodeId},
+    node::NodeKind,
+    setting::SettingState,
+};
+
+/// The report of a server, sent every 2 s.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServerReport {
+    /// The server.
+    pub node: NodeId,
+    /// Its role.
+    pub kind: NodeKind,
+    /// Its `release::RELEASE`.
+    pub release: String,
+    /// Its `release::LEVEL`.
+    pub level: u16,
+    /// The settings that it has got from the managers.
+    pub settings: Vec<SettingState>,
+    /// What depends on its role.
+    pub measured: Measurements,
+}
+
+/// What a server has measured.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Measurements {
+    /// The shortest of the last round trips to each storage node to which it forwards updates, in microseconds.
+    pub round_trips: Vec<(NodeId, u64)>,
+    /// Some of the damaged chunks that it could not repair from another replica.
+    pub damaged: Vec<ChunkId>,
+    /// What clients read and write on each disk.
+    pub traffic: Vec<Traffic>,
+    /// The age of the newest backup of the namespace.
+    pub backup_age_seconds: Option<u64>,
+}
+
+/// The bytes per second that clients ask of a disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Traffic {
+    /// The disk.
+    pub disk: DiskIndex,
+    /// Reads.
+    pub read: u64,
+    /// Writes, including those that other replicas forward.
+    pub written: u64,
+}

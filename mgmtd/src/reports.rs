@@ -1,0 +1,118 @@
+//! The leader's memory of what servers and clients report besides heartbeats (protocol OP24). It only informs operators.
+//!
+//! Reports are cut to a fixed size and expire, so that no sender fills the memory.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use common::env::Instant;
+use types::{
+    id::{ClientId, NodeId},
+    node::NodeStatus,
+    report::ServerReport,
+    routing::RoutingInfo,
+    setting::Effect,
+};
+
+/// A report of a server counts for this long. Servers send one every 2 s.
+const SERVER_EXPIRY: Duration = Duration::from_secs(7);
+/// The same for a client, which sends one every 10 s.
+const CLIENT_EXPIRY: Duration = Duration::from_secs(25);
+/// The most entries of each list in the report of a server.
+const ENTRIES_MAX: usize = 256;
+/// The most clients whose reports are kept, and the most servers in each.
+const CLIENTS_MAX: usize = 64;
+/// The longest text, in characters.
+const TEXT_MAX: usize = 512;
+
+/// The last report of each server.
+pub(crate) type ServerReports = BTreeMap<NodeId, Arc<ServerReport>>;
+
+/// See the module documentation.
+#[derive(Debug, Default)]
+pub(crate) struct Reports {
+    servers: BTreeMap<NodeId, (Instant, Arc<ServerReport>)>,
+    /// The description of each client, and the servers that it cannot reach.
+    clients: BTreeMap<ClientId, (Instant, String, Vec<NodeId>)>,
+}
+
+/// Makes a text of another machine fit for a terminal.
+fn clean(text: &mut String) {
+    *text = text
+        .chars()
+        .filter(|letter| !letter.is_control())
+        .take(TEXT_MAX)
+        .collect();
+}
+
+fn cut<T>(list: &mut Vec<T>, length: usize) {
+    list.truncate(length);
+    list.shrink_to_fit();
+}
+
+impl Reports {
+    /// Takes the report of a server that is in the map.
+    pub(crate) fn take(&mut self, now: Instant, mut report: ServerReport) {
+        clean(&mut report.release);
+        cut(&mut report.settings, ENTRIES_MAX);
+        cut(&mut report.measured.round_trips, ENTRIES_MAX);
+        cut(&mut report.measured.damaged, ENTRIES_MAX);
+        cut(&mut report.measured.traffic, ENTRIES_MAX);
+        for state in &mut report.settings {
+            clean(&mut state.name);
+            state.value.iter_mut().for_each(clean);
+            if let Effect::Refused(reason) = &mut state.effect {
+                clean(reason);
+            }
+        }
+        self.servers.insert(report.node, (now, Arc::new(report)));
+    }
+
+    /// Takes the servers that a client cannot reach.
+    pub(crate) fn take_unreachable(
+        &mut self,
+        now: Instant,
+        (client, mut description): (ClientId, String),
+        mut nodes: Vec<NodeId>,
+    ) {
+        self.clients.remove(&client);
+        if !nodes.is_empty() && self.clients.len() < CLIENTS_MAX {
+            clean(&mut description);
+            cut(&mut nodes, CLIENTS_MAX);
+            self.clients.insert(client, (now, description, nodes));
+        }
+    }
+
+    /// The reports of the servers that are alive.
+    pub(crate) fn servers(&mut self, now: Instant, routing: &RoutingInfo) -> ServerReports {
+        self.servers
+            .retain(|id, (at, _)| now < *at + SERVER_EXPIRY && routing.nodes.contains_key(id));
+        let alive = self
+            .servers
+            .iter()
+            .filter(|(id, _)| is_alive(routing, **id));
+        alive
+            .map(|(id, (_, report))| (*id, report.clone()))
+            .collect()
+    }
+
+    /// The descriptions of clients, each with a server that is alive and that it cannot reach.
+    pub(crate) fn unreachable(
+        &mut self,
+        now: Instant,
+        routing: &RoutingInfo,
+    ) -> Vec<(String, NodeId)> {
+        self.clients.retain(|_, (at, ..)| now < *at + CLIENT_EXPIRY);
+        let links = self.clients.values().flat_map(|(_, client, nodes)| {
+            let alive = nodes.iter().filter(|id| is_alive(routing, **id));
+            alive.map(|id| (client.clone(), *id))
+        });
+        links.collect()
+    }
+}
+
+fn is_alive(routing: &RoutingInfo, id: NodeId) -> bool {
+    routing
+        .nodes
+        .get(&id)
+        .is_some_and(|node| node.status == NodeStatus::Alive)
+}
