@@ -10,6 +10,7 @@
 
 mod alone;
 mod holds;
+mod table;
 
 use std::{
     collections::BTreeMap,
@@ -36,6 +37,7 @@ use types::{
 };
 
 use self::alone::Lent;
+pub(crate) use self::table::OpenFiles;
 use super::write_buffer::WriteBuffer;
 
 /// See the module documentation.
@@ -642,78 +644,6 @@ fn age(inode: &Inode) -> Age {
         _ => None,
     };
     (version, inode.length(), inode.times.ctime_ns)
-}
-
-/// All files that are open here.
-#[derive(Debug, Default)]
-pub(crate) struct OpenFiles {
-    files: Mutex<BTreeMap<InodeId, Slot>>,
-    handover: Handover,
-}
-
-#[derive(Debug)]
-struct Slot {
-    file: Arc<OpenFile>,
-    references: u64,
-}
-
-impl OpenFiles {
-    pub(crate) fn new(handover: &Handover) -> Self {
-        Self {
-            files: Mutex::default(),
-            handover: handover.clone(),
-        }
-    }
-
-    /// Counts one more use of the file. `None` when the inode is no file.
-    pub(crate) fn acquire(&self, inode: &Inode) -> Option<Arc<OpenFile>> {
-        let layout = inode.layout()?;
-        let mut files = self.files.lock();
-        let slot = files.entry(inode.id).or_insert_with(|| Slot {
-            file: Arc::new(OpenFile::new(inode, layout.clone(), &self.handover)),
-            references: 0,
-        });
-        slot.references += 1;
-        slot.file.learn(inode);
-        Some(slot.file.clone())
-    }
-
-    /// Ends one use of the file. After the last, returns the sessions that held its content.
-    pub(crate) fn release(&self, inode: InodeId) -> Vec<KeptSession> {
-        let mut files = self.files.lock();
-        let Some(slot) = files.get_mut(&inode) else {
-            return Vec::new();
-        };
-        slot.references -= 1;
-        if slot.references > 0 {
-            return Vec::new();
-        }
-        let held = std::mem::take(&mut slot.file.view.lock().holds);
-        files.remove(&inode);
-        held
-    }
-
-    pub(crate) fn get(&self, inode: InodeId) -> Option<Arc<OpenFile>> {
-        self.files.lock().get(&inode).map(|slot| slot.file.clone())
-    }
-
-    /// Whether no file is open here.
-    pub(crate) fn is_empty(&self) -> bool {
-        self.files.lock().is_empty()
-    }
-
-    /// Whether there are writes that other clients cannot see completely.
-    pub(crate) fn are_dirty(&self) -> bool {
-        let files = self.files.lock();
-        files.values().any(|slot| slot.file.is_dirty())
-    }
-
-    /// The files whose length on the chains is not reported.
-    pub(crate) fn unreported(&self) -> Vec<Arc<OpenFile>> {
-        let files = self.files.lock();
-        let all = files.values().map(|slot| &slot.file);
-        all.filter(|file| file.has_unreported()).cloned().collect()
-    }
 }
 
 #[cfg(test)]

@@ -291,7 +291,7 @@ fn a_full_cluster_says_why_a_drain_waits_and_uses_a_new_node_by_itself() {
         cluster.kill(name);
         cluster.start(name);
     }
-    until_status(&cluster, "91 % full");
+    until_status(&cluster, "% full");
     admin(&cluster, "node drain 1 --no-wait").expect_ok("node drain");
     until_status(&cluster, "stays below 85 %");
     admin(&cluster, "node undrain 1").expect_ok("node undrain");

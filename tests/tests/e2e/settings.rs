@@ -1,6 +1,6 @@
 //! Settings reach the servers through the managers, and the reports of servers reach operators (protocol OP24, OP29).
 
-use std::{fs, os::unix::fs::FileExt as _};
+use std::{fs, os::unix::fs::FileExt as _, path::PathBuf};
 
 use tests::{cluster::Cluster, metrics, wait};
 use types::release::RELEASE;
@@ -98,9 +98,12 @@ fn operators_see_releases_backups_and_damage() {
     let file = cluster.mount().join("file");
     fs::write(&file, vec![0xa5; 1 << 20]).expect("a file can be written");
     cluster.remount();
-    let groups =
-        fs::read_dir(cluster.dir().join("storage-1/data/disk-0/groups")).expect("there are groups");
-    for group in groups.map(|entry| entry.expect("an entry").path()) {
+    let entries = |dir: PathBuf| {
+        fs::read_dir(dir)
+            .expect("it can be listed")
+            .map(|entry| entry.expect("an entry").path())
+    };
+    for group in entries(cluster.dir().join("storage-1/data/disk-0/groups")).flat_map(entries) {
         let group = fs::OpenOptions::new()
             .write(true)
             .open(group)

@@ -1,3 +1,5 @@
+//! Settings of a role that exists only here.
+
 use common::{config::Config, data_dir::DataDir, env::Env, logging::LogFormat, shutdown::Shutdown};
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};

@@ -1,0 +1,81 @@
+//! The table of all files that are open in this process.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use common::sync::Mutex;
+use handover::Handover;
+use types::{id::InodeId, inode::Inode};
+
+use super::{KeptSession, OpenFile};
+
+/// All files that are open here.
+#[derive(Debug, Default)]
+pub(crate) struct OpenFiles {
+    pub(super) files: Mutex<BTreeMap<InodeId, Slot>>,
+    handover: Handover,
+}
+
+#[derive(Debug)]
+pub(super) struct Slot {
+    pub(super) file: Arc<OpenFile>,
+    references: u64,
+}
+
+impl OpenFiles {
+    pub(crate) fn new(handover: &Handover) -> Self {
+        Self {
+            files: Mutex::default(),
+            handover: handover.clone(),
+        }
+    }
+
+    /// Counts one more use of the file. `None` when the inode is no file.
+    pub(crate) fn acquire(&self, inode: &Inode) -> Option<Arc<OpenFile>> {
+        let layout = inode.layout()?;
+        let mut files = self.files.lock();
+        let slot = files.entry(inode.id).or_insert_with(|| Slot {
+            file: Arc::new(OpenFile::new(inode, layout.clone(), &self.handover)),
+            references: 0,
+        });
+        slot.references += 1;
+        slot.file.learn(inode);
+        Some(slot.file.clone())
+    }
+
+    /// Ends one use of the file. After the last, returns the sessions that held its content.
+    pub(crate) fn release(&self, inode: InodeId) -> Vec<KeptSession> {
+        let mut files = self.files.lock();
+        let Some(slot) = files.get_mut(&inode) else {
+            return Vec::new();
+        };
+        slot.references -= 1;
+        if slot.references > 0 {
+            return Vec::new();
+        }
+        let held = std::mem::take(&mut slot.file.view.lock().holds);
+        files.remove(&inode);
+        held
+    }
+
+    pub(crate) fn get(&self, inode: InodeId) -> Option<Arc<OpenFile>> {
+        self.files.lock().get(&inode).map(|slot| slot.file.clone())
+    }
+
+    /// Whether no file is open here.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.files.lock().is_empty()
+    }
+
+    /// Whether there are writes that other clients cannot see completely.
+    pub(crate) fn are_dirty(&self) -> bool {
+        let files = self.files.lock();
+        files.values().any(|slot| slot.file.is_dirty())
+    }
+
+    /// The files whose length on the chains is not reported.
+    pub(crate) fn unreported(&self) -> Vec<Arc<OpenFile>> {
+        let files = self.files.lock();
+        let all = files.values().map(|slot| &slot.file);
+        all.filter(|file| file.has_unreported()).cloned().collect()
+    }
+}
