@@ -141,6 +141,11 @@ impl Subject {
         })
     }
 
+    /// RDMA between processes that know each other's keys.
+    pub(crate) async fn identified_rdma() -> Result<Self, String> {
+        Ok(Self::rdma().await?.protected(Afterwards::Plain))
+    }
+
     /// A network inside the process.
     pub(crate) fn mem() -> Self {
         Self {
@@ -148,6 +153,26 @@ impl Subject {
             listen: "mem://server".to_owned(),
             dead: "mem://unused".to_owned(),
         }
+    }
+}
+
+/// Managers and metadata servers encrypt everything (protocol AU16).
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_server_that_encrypts_declines_rdma() {
+    for (afterwards, expected) in [(Afterwards::Plain, "rdma"), (Afterwards::Encrypted, "tcp")] {
+        let Some(subject) = crate::unless_skipped(Subject::rdma().await) else {
+            return;
+        };
+        let (env, shutdown) = (Env::real(), Shutdown::new());
+        let subject = subject.protected(afterwards);
+        let [server, client] = [(); 2].map(|()| {
+            let (transports, pool) = (subject.transports.clone(), BufPool::new(0));
+            Endpoint::new(&env, transports, pool, NetConfig::default())
+        });
+        let served = server.serve(&subject.listen, Arc::new(Router::new()), shutdown.signal());
+        let address = served.await.expect("the port is free").address();
+        let transport = client.transport_to(&address, env.now() + Duration::from_secs(20));
+        assert_eq!(transport.await, Ok(expected));
     }
 }
 

@@ -7,19 +7,23 @@ use conformance::Subject;
 
 /// On hosts without an RDMA card, the tests for RDMA are skipped, unless `REQUIRE_RDMA` is set. tests/rdma/run has a
 /// virtual machine with such cards.
+fn unless_skipped(subject: Result<Subject, String>) -> Option<Subject> {
+    let skip = |reason: &String| {
+        assert!(std::env::var_os("REQUIRE_RDMA").is_none(), "{reason}");
+        eprintln!("skipped: {reason}");
+    };
+    subject.inspect_err(skip).ok()
+}
+
 macro_rules! claims {
-    (rdma: $($claim:ident)*) => {
-        mod rdma {
-            use super::{Subject, conformance};
+    (with cards $transport:ident: $($claim:ident)*) => {
+        mod $transport {
+            use super::{Subject, conformance, unless_skipped};
             $(
                 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
                 async fn $claim() {
-                    match Subject::rdma().await {
-                        Ok(subject) => conformance::$claim(subject).await,
-                        Err(reason) => {
-                            assert!(std::env::var_os("REQUIRE_RDMA").is_none(), "{reason}");
-                            eprintln!("skipped: {reason}");
-                        }
+                    if let Some(subject) = unless_skipped(Subject::$transport().await) {
+                        conformance::$claim(subject).await;
                     }
                 }
             )*
@@ -45,7 +49,8 @@ macro_rules! every_transport {
         claims!(identified: $($claims)*);
         claims!(shm: $($claims)*);
         claims!(identified_shm: $($claims)*);
-        claims!(rdma: $($claims)*);
+        claims!(with cards rdma: $($claims)*);
+        claims!(with cards identified_rdma: $($claims)*);
         claims!(mem: $($claims)*);
     };
 }

@@ -12,6 +12,7 @@
 //! | `attempts` | when a client tries RDMA again after it has failed |
 //! | `setup` | making and connecting queue pairs |
 //! | `queues` | the requests of a queue pair, and the memory that they use |
+//! | `seal` | keyed hashes for messages, in a protected cluster |
 //! | `socket` | the stream of bytes, and transfers between the buffers of both sides |
 //!
 //! **A late WRITE must not change memory that is used for something else.** So buffers that the server may access are
@@ -27,6 +28,7 @@
 mod attempts;
 mod cards;
 mod queues;
+mod seal;
 mod setup;
 mod socket;
 #[cfg(test)]
@@ -37,6 +39,7 @@ use std::sync::Arc;
 pub use self::cards::{CardAddress, Rdma};
 pub(crate) use self::{
     cards::{Candidate, Path},
+    seal::Seal,
     setup::Prepared,
     socket::RdmaSocket,
 };
@@ -48,6 +51,8 @@ pub(crate) enum RdmaError {
     PeerClosed,
     #[error("the connection is closed")]
     Closed,
+    #[error("a message over RDMA has a wrong hash: another process may have sent it")]
+    Forged,
     #[error("{0}")]
     Request(#[from] rdma::RequestError),
     /// The message of the card, its driver or the kernel.

@@ -241,7 +241,7 @@ pub(super) async fn greet_client(
         ends_encryption: prefers_plain && !encrypts_all,
     };
     let key = begun.key();
-    // RDMA cannot be encrypted, and each local user of a machine can send on its connections.
+    // RDMA cannot be encrypted.
     let path = path.filter(|_| !encrypts_all && (prefers_plain || key.is_none()));
     let greeted = answer_client(context, memories, begun, path, (hello, answer)).await?;
     let depends = hello.rdma.is_some() || prefers_plain && greeted.memory.is_none();
@@ -274,7 +274,7 @@ async fn answer_client(
         }
     }
     if let (Some(client), Some(path), Some(_)) = (hello.rdma, path, &context.rdma) {
-        match queue_pairs::answer(context, path, client).await {
+        match queue_pairs::answer(context, path, client, begun.seal()?).await {
             Ok(connected) => {
                 return queue_pairs::meet_client(context, begun, (hello, answer), connected).await;
             }

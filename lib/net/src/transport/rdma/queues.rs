@@ -7,6 +7,8 @@
 //! RECV for it. Each message tells how many RECVs its sender has posted again. If there is nothing to send, an empty
 //! message does this. There are RECVs for empty messages as well: a side sends the next one only after the other has
 //! sent `RETURNED_AT_ONCE` more messages, and so has received the one before.
+//!
+//! With a `Seal`, each message that is not empty ends with a hash. None of its bytes is used before that was checked.
 
 use std::{collections::VecDeque, io::IoSlice, mem, sync::Arc};
 
@@ -20,7 +22,10 @@ use rdma::{
 };
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
-use super::RdmaError;
+use super::{
+    RdmaError,
+    seal::{HASH_BYTES, Seal},
+};
 use crate::transport::PushPermit;
 
 /// The longest message. Most requests and replies are much shorter.
@@ -167,13 +172,19 @@ pub(super) struct Queues {
     returned: u32,
     empty_messages: usize,
     arrived: VecDeque<Arrived>,
+    seal: Option<Seal>,
     /// Why the connection has ended.
     pub(super) end: Option<RdmaError>,
 }
 
 impl Queues {
     /// `credits` is how many messages the peer can receive.
-    pub(super) fn new(accessed: Accessed, free: Vec<RegisteredBuf>, credits: u32) -> Self {
+    pub(super) fn new(
+        accessed: Accessed,
+        free: Vec<RegisteredBuf>,
+        credits: u32,
+        seal: Option<Seal>,
+    ) -> Self {
         Self {
             accessed: Some(accessed),
             next_id: 0,
@@ -185,6 +196,7 @@ impl Queues {
             returned: 0,
             empty_messages: 0,
             arrived: VecDeque::with_capacity(RECEIVES),
+            seal,
             end: None,
         }
     }
@@ -233,11 +245,12 @@ impl Queues {
     /// Sends as many bytes as possible, and returns their number.
     pub(super) fn send(&mut self, mut slices: &[IoSlice<'_>]) -> Result<usize, RdmaError> {
         let (mut offset, mut sent) = (0, 0);
+        let space = MESSAGE_BYTES - self.seal.as_ref().map_or(0, |_| HASH_BYTES);
         while self.can_send() {
             let Some(mut buf) = self.free.pop() else {
                 break;
             };
-            let length = gather(&mut slices, &mut offset, &mut buf);
+            let length = gather(&mut slices, &mut offset, &mut buf[..space]);
             if length == 0 {
                 self.free.push(buf);
                 break;
@@ -245,7 +258,9 @@ impl Queues {
             let Some(accessed) = &self.accessed else {
                 return Err(RdmaError::Closed);
             };
-            let segments = [segment(&accessed.messages, buf.region_offset(), length)?];
+            let seal = self.seal.as_mut();
+            let whole = seal.map_or(length, |seal| seal.append(&mut buf, length));
+            let segments = [segment(&accessed.messages, buf.region_offset(), whole)?];
             let operation = self.message();
             self.credits -= 1;
             self.post((operation, &segments), Sent::Message(buf))?;
@@ -350,6 +365,8 @@ impl Queues {
             if length == 0 {
                 return accessed.receive(buf);
             }
+            let seal = self.seal.as_mut();
+            let length = seal.map_or(Ok(length), |seal| seal.check(&buf[..length]))?;
             self.arrived.push_back(Arrived {
                 buf,
                 read: 0,

@@ -13,6 +13,7 @@ use super::{
     queues::{
         Accessed, Kept, MESSAGE_BYTES, MESSAGES, Queues, RECEIVES, SEND_REQUESTS, SENDS, TRANSFERS,
     },
+    seal::Seal,
     socket::RdmaSocket,
 };
 use crate::frame::RdmaAddress;
@@ -103,7 +104,11 @@ impl Prepared {
     }
 
     /// Connects to the queue pair of the other side. It must do the same before this side sends something.
-    pub(crate) fn connect(self, peer: &RdmaAddress) -> Result<Arc<RdmaSocket>, RdmaError> {
+    pub(crate) fn connect(
+        self,
+        peer: &RdmaAddress,
+        seal: Option<Seal>,
+    ) -> Result<Arc<RdmaSocket>, RdmaError> {
         let Candidate { card, port, gid } = &self.candidate;
         let mtu = Mtu::of_code(peer.mtu).unwrap_or(Mtu::Bytes256);
         let endpoint = Endpoint {
@@ -122,7 +127,7 @@ impl Prepared {
             ..Connection::new(endpoint, self.packet_sequence, gid.index, mtu)
         };
         self.accessed.queue_pair.connect(&connection)?;
-        let queues = Queues::new(self.accessed, self.free, peer.messages.into());
+        let queues = Queues::new(self.accessed, self.free, peer.messages.into(), seal);
         let transfer_bytes_max = (port.message_bytes_max as usize).max(MESSAGE_BYTES);
         Ok(RdmaSocket::new(
             card.clone(),

@@ -17,7 +17,7 @@ use types::{
 use super::*;
 use crate::{
     Bulk, Endpoint, NetConfig, RemoteBuf, Router, Transports,
-    transport::{OwnMemory as _, PushPermit},
+    transport::{OwnMemory as _, PushPermit, write_all},
 };
 
 const SOON: Duration = Duration::from_secs(20);
@@ -37,7 +37,12 @@ async fn cards(env: &Env) -> Option<(Rdma, Vec<CardAddress>)> {
 }
 
 /// A client and a server whose queue pairs are connected. Neither notices the end of the other.
-async fn connected(env: &Env, rdma: &Rdma, addresses: &[CardAddress]) -> [Arc<RdmaSocket>; 2] {
+async fn connected(
+    env: &Env,
+    rdma: &Rdma,
+    addresses: &[CardAddress],
+    [of_client, of_server]: [Option<Seal>; 2],
+) -> [Arc<RdmaSocket>; 2] {
     let ends = [addresses[0].ip, addresses[addresses.len() - 1].ip];
     let prepare = |local, peer, is_client| {
         let path = Path { local, peer };
@@ -50,7 +55,10 @@ async fn connected(env: &Env, rdma: &Rdma, addresses: &[CardAddress]) -> [Arc<Rd
     let client = prepare(ends[0], ends[1], true).await;
     let server = prepare(ends[1], ends[0], false).await;
     let addresses = [client.address(), server.address()];
-    let sockets = [client.connect(&addresses[1]), server.connect(&addresses[0])];
+    let sockets = [
+        client.connect(&addresses[1], of_client),
+        server.connect(&addresses[0], of_server),
+    ];
     sockets.map(|socket| {
         let socket = socket.unwrap();
         let run = socket
@@ -89,7 +97,7 @@ async fn memory_is_used_again_only_when_a_late_write_cannot_reach_it() {
     let Some((rdma, addresses)) = cards(&env).await else {
         return;
     };
-    let [client, server] = connected(&env, &rdma, &addresses).await;
+    let [client, server] = connected(&env, &rdma, &addresses, [None, None]).await;
     let (halves, server_halves) = (client.split(), server.split());
     let (pool, data) = (BufPool::new(64 << 20), BufPool::new(64 << 20));
     let destination = pool.allocate_zeroed(BYTES);
@@ -124,6 +132,26 @@ async fn memory_is_used_again_only_when_a_late_write_cannot_reach_it() {
     }
     assert!(again.iter().all(|byte| *byte == 0xee), "a late WRITE");
     drop(server_halves);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_message_without_the_right_hash_ends_the_connection() {
+    let env = Env::real();
+    let Some((rdma, addresses)) = cards(&env).await else {
+        return;
+    };
+    let seal = |key| Some(Seal::new([key; 32], [key; 32]));
+    for (of_client, is_accepted) in [(seal(1), true), (seal(2), false), (None, false)] {
+        let [client, server] = connected(&env, &rdma, &addresses, [of_client, seal(1)]).await;
+        let ((_, writer), (mut reader, _writer)) = (client.split(), server.split());
+        write_all(&*writer, &[7; 100]).await.unwrap();
+        let read = reader.read(&mut [0; 200]).await;
+        let expected = match is_accepted {
+            true => Ok(100),
+            false => Err(RdmaError::Forged.to_string()),
+        };
+        assert_eq!(read.map_err(|error| error.to_string()), expected);
+    }
 }
 
 enum Length {}

@@ -10,7 +10,7 @@ use crate::{
     connection::framed::{CloseReason, Context, reader::FrameReader},
     frame::{Kind, MAGIC},
     protection::{Identified, Protection, peer_key},
-    transport::{ReadHalf, WriteHalf, tcp, tls::TlsSocket, write_all},
+    transport::{ReadHalf, WriteHalf, rdma::Seal, tcp, tls::TlsSocket, write_all},
 };
 
 /// A connection on which both sides can greet each other.
@@ -95,6 +95,14 @@ impl Begun {
     /// The key that the peer has shown.
     pub(super) fn key(&self) -> Option<PublicKey> {
         self.tls.as_ref()?.session(peer_key)
+    }
+
+    /// The keys for messages over RDMA, if the connection has begun with TLS.
+    pub(super) fn seal(&self) -> Result<Option<Seal>, CloseReason> {
+        let what = "the session of TLS has no keys for RDMA";
+        let seal = self.tls.as_ref().map(|tls| tls.session(Seal::of));
+        let seal = seal.map(|seal| seal.ok_or(CloseReason::NoKey { what }));
+        seal.transpose()
     }
 
     fn without_tls(context: &Context, stream: TcpStream) -> Result<Self, CloseReason> {

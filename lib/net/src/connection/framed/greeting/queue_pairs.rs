@@ -18,12 +18,12 @@ use crate::{
     frame::{FrameError, Hello, Lane, RdmaAddress},
     transport::{
         ClientMemory, OwnMemory, WriteHalf,
-        rdma::{Candidate, Path, Prepared, RdmaError, RdmaSocket},
+        rdma::{Candidate, Path, Prepared, RdmaError, RdmaSocket, Seal},
         write_all,
     },
 };
 
-/// The first message of both sides over RDMA.
+/// The first bytes of both sides over RDMA. With or without a hash, they fill the longest message.
 const FIRST_MESSAGE: [u8; 4096] = [1; 4096];
 
 /// A connected queue pair, its address, and a description for the log.
@@ -55,7 +55,10 @@ pub(super) async fn greet_server(
         let ends_encryption = hello.ends_encryption;
         return Ok(Greeted::on_tcp(begun, hello, lane, ends_encryption));
     };
-    let connected = context.env.blocking(move || prepared.connect(&server));
+    let seal = begun.seal()?;
+    let connected = context
+        .env
+        .blocking(move || prepared.connect(&server, seal));
     let rdma = connected.await?;
     let (mut reader, writer) = start(context, &rdma, begun);
     write_all(&*writer, &FIRST_MESSAGE).await?;
@@ -75,6 +78,7 @@ pub(super) async fn answer(
     context: &Context,
     path: Path,
     client: RdmaAddress,
+    seal: Option<Seal>,
 ) -> Result<Connected, RdmaError> {
     let Some(rdma) = context.rdma.clone() else {
         return Err(RdmaError::Card("this process does not use RDMA".into()));
@@ -85,7 +89,7 @@ pub(super) async fn answer(
         let own = candidate.to_string();
         let prepared = Prepared::new(candidate, false, random)?;
         let address = prepared.address();
-        Ok((prepared.connect(&client)?, address, own))
+        Ok((prepared.connect(&client, seal)?, address, own))
     };
     context.env.blocking(connect).await
 }
