@@ -5,6 +5,7 @@
 
 use std::{
     io,
+    mem::MaybeUninit,
     os::fd::BorrowedFd,
     ptr::{NonNull, null_mut},
     sync::atomic::{AtomicU8, AtomicU32, AtomicU64},
@@ -32,6 +33,18 @@ type Transfer = unsafe extern "C" fn(
     libc::c_ulong,
     libc::c_ulong,
 ) -> libc::ssize_t;
+
+/// How often this thread has slept in the kernel, for example because a page of a mapping was not available. Losing the processor
+/// to another thread does not count.
+pub fn thread_sleeps() -> u64 {
+    let mut usage = MaybeUninit::<libc::rusage>::zeroed();
+    // SAFETY: the kernel writes only to `usage`. It consists of numbers, so it is also valid if the call fails.
+    let usage = unsafe {
+        libc::getrusage(libc::RUSAGE_THREAD, usage.as_mut_ptr());
+        usage.assume_init()
+    };
+    u64::try_from(usage.ru_nvcsw).unwrap_or(0)
+}
 
 /// A mapped file.
 #[derive(Debug)]

@@ -13,7 +13,10 @@ use futures::{StreamExt as _, stream::FuturesUnordered};
 use ring::Direction;
 use rustix::io::Errno;
 
-use crate::{failure::Failure, memory::Memory, metrics, open_file::OpenFile, shared::RingSessions};
+use crate::{
+    failure::Failure, memory::Memory, metrics, open_file::OpenFile, shared::RingSessions,
+    stalls::UserStalls,
+};
 
 /// The longest small I/O. For these, a wake-up costs more than the rest.
 const SMALL_BYTES: u64 = 64 << 10;
@@ -28,6 +31,7 @@ const PIECES_MAX: usize = 16;
 #[derive(Debug)]
 pub(crate) struct Kind {
     pub(crate) user: u32,
+    pub(crate) stalls: Arc<UserStalls>,
     pub(crate) direction: Direction,
     pub(crate) priority: i32,
     /// Whether a read fails if a part of the range was never written.
@@ -166,7 +170,9 @@ impl Io {
             return Err(Errno::NODATA.into());
         }
         let bytes = bytes.as_deref().unwrap_or_default();
-        self.memory.write(self.memory_offset + part.start, bytes)?;
+        let (offset, stalls) = (self.memory_offset + part.start, &self.kind.stalls);
+        stalls.until_allowed().await;
+        stalls.watch(|| self.memory.write(offset, bytes))?;
         Ok(bytes.len() as u64)
     }
 
@@ -174,8 +180,9 @@ impl Io {
         let (files, handle) = (&self.shared.files, self.file.open.handle);
         let length = usize::try_from(part.end - part.start).map_err(|_| Errno::INVAL)?;
         let mut bytes = files.buffers().allocate(length);
-        self.memory
-            .read(self.memory_offset + part.start, &mut bytes)?;
+        let (offset, stalls) = (self.memory_offset + part.start, &self.kind.stalls);
+        stalls.until_allowed().await;
+        stalls.watch(|| self.memory.read(offset, &mut bytes))?;
         let options = WriteOptions {
             appends: false,
             is_durable: self.file.is_synchronous,

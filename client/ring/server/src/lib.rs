@@ -6,8 +6,9 @@
 //! memory that programs register with symbolic links.
 //!
 //! Invariants: programs are not trusted. Whatever a program writes to its memory and sockets, it reaches only files
-//! that it has registered with open descriptors and memory of its user. The daemon never waits for a program, lets only
-//! the kernel touch its memory (`ring::protocol::data`), and bounds what each user can make it keep (`quota`) and do at
+//! that it has registered with open descriptors and memory of its user. The daemon pauses a user whose memory blocks its threads
+//! (`stalls`), lets only the kernel touch memory for data (`ring::protocol::data`),
+//! and bounds what each user can make it keep (`quota`) and do at
 //! a time (`budget`, `FileSystem::admit`).
 //!
 //! # The path of a small read
@@ -35,6 +36,7 @@ mod running;
 mod server;
 mod session;
 mod shared;
+mod stalls;
 mod tables;
 
 pub use crate::{

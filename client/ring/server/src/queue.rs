@@ -2,6 +2,7 @@
 
 use std::{
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll, ready},
 };
 
@@ -18,12 +19,13 @@ use tokio::{
     net::UnixStream,
 };
 
-use crate::kept::RESULT;
+use crate::{kept::RESULT, stalls::UserStalls};
 
 /// See the module documentation.
 #[derive(Debug)]
 pub(crate) struct Queue {
     memory: RingMemory,
+    stalls: Arc<UserStalls>,
     socket: UnixStream,
     entries: u32,
     /// How many requests were taken and completed since the start of the ring. Both overflow.
@@ -41,9 +43,14 @@ fn is_before(count: u32, other: u32) -> bool {
 pub(crate) struct TooManyRequests;
 
 impl Queue {
-    pub(crate) fn new(memory: RingMemory, socket: UnixStream, entries: u32) -> Self {
+    pub(crate) fn new(
+        (memory, stalls): (RingMemory, Arc<UserStalls>),
+        socket: UnixStream,
+        entries: u32,
+    ) -> Self {
         Self {
             memory,
+            stalls,
             socket,
             entries,
             taken: 0,
@@ -52,13 +59,24 @@ impl Queue {
     }
 
     /// Continues the ring of a previous process. Its counts are in the memory.
-    pub(crate) fn resume(memory: RingMemory, socket: UnixStream, entries: u32) -> Self {
-        let (taken, completed) = (memory.taken(), memory.completed());
-        Self {
-            taken,
-            completed,
-            ..Self::new(memory, socket, entries)
-        }
+    pub(crate) fn resume(
+        memory: (RingMemory, Arc<UserStalls>),
+        socket: UnixStream,
+        entries: u32,
+    ) -> Self {
+        let mut queue = Self::new(memory, socket, entries);
+        let counts = queue.access(|memory| (memory.taken(), memory.completed()));
+        (queue.taken, queue.completed) = counts;
+        queue
+    }
+
+    fn access<T>(&self, access: impl FnOnce(&RingMemory) -> T) -> T {
+        self.stalls.watch(|| access(&self.memory))
+    }
+
+    /// Ends the ring. Unmapping its memory can block like an access.
+    pub(crate) fn close(self) {
+        self.stalls.watch(|| drop(self.memory));
     }
 
     /// Whether the previous process has returned the result of an I/O, or has not taken its request. `note` is the first
@@ -97,7 +115,7 @@ impl Queue {
 
     /// How many requests wait.
     pub(crate) fn waiting(&self) -> Result<u32, TooManyRequests> {
-        let waiting = self.memory.submitted().wrapping_sub(self.taken);
+        let waiting = self.access(RingMemory::submitted).wrapping_sub(self.taken);
         let under_way = self.taken.wrapping_sub(self.completed);
         match waiting <= self.entries - under_way {
             true => Ok(waiting),
@@ -113,26 +131,26 @@ impl Queue {
     ) -> Vec<(Request, Kept)> {
         let requests = (0..count).map(|next| {
             let number = self.taken.wrapping_add(next);
-            let request = self.memory.read_request(number);
+            let request = self.access(|memory| memory.read_request(number));
             let kept = keep(number, &request);
             (request, kept)
         });
         let requests = requests.collect();
         self.taken = self.taken.wrapping_add(count);
-        self.memory.publish_taken(self.taken);
+        self.access(|memory| memory.publish_taken(self.taken));
         requests
     }
 
     /// Adds a result. The program sees it after `publish`, and the record of the I/O must be kept until then.
     pub(crate) fn complete(&mut self, completion: &Completion, kept: &Kept) {
         kept.note(0, RESULT + u64::from(self.completed));
-        self.memory.write_completion(self.completed, completion);
+        self.access(|memory| memory.write_completion(self.completed, completion));
         self.completed = self.completed.wrapping_add(1);
     }
 
     /// Shows the program the results, and wakes it if it waits for them.
     pub(crate) fn publish(&self) {
-        if self.memory.publish_completions(self.completed) {
+        if self.access(|memory| memory.publish_completions(self.completed)) {
             // If this fails, the program has closed the ring, and `poll_woken` says so.
             self.wake();
         }
@@ -140,13 +158,13 @@ impl Queue {
 
     /// The program need not wake this task while it runs.
     pub(crate) fn awake(&self) {
-        self.memory.daemon_is_awake();
+        self.access(RingMemory::daemon_is_awake);
     }
 
     /// Asks the program for a wake-up with its next request. Returns false if there are more than `waiting` requests
     /// already.
     pub(crate) fn sleeps(&self, waiting: u32) -> bool {
-        self.memory.daemon_sleeps(self.taken.wrapping_add(waiting))
+        self.access(|memory| memory.daemon_sleeps(self.taken.wrapping_add(waiting)))
     }
 
     /// Ready with true after a wake-up, and with false when the program has closed the ring.
@@ -160,7 +178,10 @@ impl Queue {
 
 #[cfg(test)]
 mod tests {
+    use common::env::Env;
+
     use super::*;
+    use crate::stalls::Stalls;
 
     fn take(queue: &mut Queue, count: u32) -> Vec<Request> {
         let taken = queue.take(count, |_, _| Kept::default());
@@ -171,7 +192,8 @@ mod tests {
         let (memory, file) = RingMemory::create(entries).unwrap();
         let program = RingMemory::open(std::os::fd::AsFd::as_fd(&file), entries).unwrap();
         let (socket, _) = UnixStream::pair().unwrap();
-        (Queue::new(memory, socket, entries), program)
+        let stalls = Stalls::default().of(&Env::real(), 1);
+        (Queue::new((memory, stalls), socket, entries), program)
     }
 
     #[tokio::test]
@@ -206,7 +228,7 @@ mod tests {
         queue.publish();
         queue.complete(&Completion::default(), &Kept::default());
         let (socket, _) = UnixStream::pair().unwrap();
-        let queue = Queue::resume(queue.memory, socket, 4);
+        let queue = Queue::resume((queue.memory, queue.stalls), socket, 4);
         assert_eq!(queue.under_way(), 2);
         assert_eq!(
             [0, RESULT + 3, RESULT + 4].map(|note| queue.rest(note)),

@@ -2,14 +2,15 @@
 //! of programs, and the bounds are far above what these need.
 //!
 //! They are for all users together, and a user can never have more than is left for all others. So one user cannot use
-//! up what others need, and many users cannot use up what the daemon needs.
+//! up what others need, and many users cannot use up what the daemon needs. A user can have many ids, so a part is
+//! reserved for root and the user who has mounted the file system.
 
 use std::{collections::BTreeMap, fs, sync::Arc};
 
 use common::sync::Mutex;
 use rustix::{
     io::Errno,
-    process::{Resource as Limit, getrlimit},
+    process::{Resource as Limit, geteuid, getrlimit},
 };
 
 /// What is counted.
@@ -41,6 +42,9 @@ pub(crate) enum Resource {
 
 const RESOURCES: usize = 10;
 
+/// Root and the user who has mounted can each have one part in so many of a resource, even if others have taken all of it.
+const RESERVED_PARTS: u64 = 32;
+
 /// Used where the size of the machine's memory is unknown.
 const MEMORY_BYTES: u64 = 1 << 40;
 
@@ -51,6 +55,8 @@ pub(crate) struct Quotas {
     memory_bytes: u64,
     /// How many descriptors this process may have.
     descriptors: u64,
+    /// The user who has mounted the file system.
+    owner: u32,
     used: Mutex<Used>,
 }
 
@@ -66,6 +72,7 @@ impl Default for Quotas {
         Self {
             memory_bytes: total_memory(&text).unwrap_or(MEMORY_BYTES),
             descriptors: getrlimit(Limit::Nofile).current.unwrap_or(u64::MAX),
+            owner: geteuid().as_raw(),
             used: Mutex::default(),
         }
     }
@@ -89,7 +96,7 @@ pub(crate) struct Share {
 
 impl Quotas {
     /// The most that all users together can have. The usual limits of a process are 524,288 descriptors and 65,530
-    /// mappings. Sessions and rings take one descriptor each, and memory up to three. So the mount keeps three eighths of a
+    /// mappings. A session takes two descriptors, a ring one, and memory up to three. So the mount keeps a fifth of a
     /// lower limit for its connections.
     fn max(&self, resource: Resource) -> u64 {
         match resource {
@@ -125,7 +132,9 @@ impl Quotas {
         let known = used.by_user.get(&user);
         let by_user = known.map_or(0, |used| used[resource as usize]);
         let by_user = by_user.saturating_add(amount);
-        if by_user > self.max(resource).saturating_sub(by_all) {
+        let max = self.max(resource);
+        let is_reserved = (user == 0 || user == self.owner) && by_user <= max / RESERVED_PARTS;
+        if by_user > max.saturating_sub(by_all) && !is_reserved {
             return Err(Errno::MFILE);
         }
         used.by_all[resource as usize] = by_all;
@@ -176,6 +185,47 @@ mod tests {
         drop(second);
         let used = quotas.used.lock();
         assert!(used.by_user.is_empty() && used.by_all == [0; RESOURCES]);
+    }
+
+    /// Takes what a user gets.
+    fn take_all(quotas: &Arc<Quotas>, user: u32, resource: Resource) -> Vec<Share> {
+        std::iter::from_fn(|| quotas.take(user, resource, 1).ok()).collect()
+    }
+
+    #[test]
+    fn many_users_leave_something_for_root_and_the_owner_of_the_mount() {
+        let quotas = Arc::new(Quotas {
+            owner: 1000,
+            ..Quotas::default()
+        });
+        let take = |user| take_all(&quotas, user, Resource::Sessions);
+        let others: Vec<_> = (1..100).map(take).collect();
+        assert!(others[98].is_empty());
+        assert!([1000, 0].map(take).iter().all(|taken| !taken.is_empty()));
+    }
+
+    #[test]
+    fn programs_leave_descriptors_for_the_mount() {
+        let limit = getrlimit(Limit::Nofile).current;
+        assert_eq!(Quotas::default().descriptors, limit.unwrap_or(u64::MAX));
+        for descriptors in [1024, 20_000] {
+            let quotas = Arc::new(Quotas {
+                descriptors,
+                ..Quotas::default()
+            });
+            let each = [
+                (Resource::Sessions, 2),
+                (Resource::Rings, 1),
+                (Resource::Memories, 3),
+            ];
+            let used = each.map(|(resource, each)| {
+                let all: Vec<_> = (0..20)
+                    .flat_map(|user| take_all(&quotas, user, resource))
+                    .collect();
+                all.len() as u64 * each
+            });
+            assert!(used.iter().sum::<u64>() <= descriptors * 4 / 5, "{used:?}");
+        }
     }
 
     #[test]

@@ -6,7 +6,7 @@
 use std::{
     pin::{Pin, pin},
     sync::Arc,
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
 };
 
 use common::shutdown::ShutdownSignal;
@@ -38,7 +38,6 @@ const LOOKS_MAX: u32 = 16;
 const UNDER_WAY_MAX: usize = 256;
 
 /// See the module documentation.
-#[derive(Debug)]
 pub(crate) struct RingTask {
     pub(crate) shared: Arc<RingSessions>,
     pub(crate) tables: Arc<Tables>,
@@ -49,6 +48,10 @@ pub(crate) struct RingTask {
     pub(crate) rest: u32,
     /// No more I/Os can start before one of those under way has ended.
     pub(crate) is_full: bool,
+    /// Results that are not in the ring yet.
+    pub(crate) done: Vec<(Completion, Kept)>,
+    /// Ends when the ring may be accessed again (`stalls`).
+    pub(crate) pause: Option<BoxFuture<'static, ()>>,
     pub(crate) _shares: [Share; 2],
     /// The record of the ring, by whose number the I/Os know it.
     pub(crate) left: Left,
@@ -82,7 +85,7 @@ impl RingTask {
             let mut ended = pin!(ended.wait());
             loop {
                 let next = poll_fn(|context| {
-                    self.poll_results(&mut running, context);
+                    ready!(self.poll_results(&mut running, context));
                     let next = match ended.as_mut().poll(context) {
                         Poll::Ready(()) => Poll::Ready(Next::End),
                         // The next result wakes this task.
@@ -125,10 +128,31 @@ impl RingTask {
                 }
             }
         }
-        while let Some((completion, kept)) = running.next().await {
-            self.queue.complete(&completion, &kept);
-            self.queue.publish();
+        self.finish(running).await;
+    }
+
+    /// Returns the results of the I/Os under way, and ends the ring.
+    async fn finish<F: Future<Output = (Completion, Kept)>>(mut self, mut running: Running<F>) {
+        let finished = poll_fn(|context| {
+            ready!(self.poll_results(&mut running, context));
+            match running.len() {
+                0 => Poll::Ready(()),
+                _ => Poll::Pending,
+            }
+        });
+        finished.await;
+        self.queue.close();
+    }
+
+    /// Ready when the ring may be accessed.
+    fn poll_allowed(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        if self.kind.stalls.is_paused() {
+            let stalls = self.kind.stalls.clone();
+            let wait = || async move { stalls.until_allowed().await }.boxed();
+            ready!(self.pause.get_or_insert_with(wait).poll_unpin(context));
         }
+        self.pause = None;
+        Poll::Ready(())
     }
 
     /// Takes requests out of the ring.
@@ -152,22 +176,29 @@ impl RingTask {
         first.into_iter().chain(more).take(most).collect()
     }
 
-    /// Lets the I/Os continue, and returns all results that are there.
+    /// Lets the I/Os continue, and returns all results that are there. Pending while the ring may not be accessed. The I/Os
+    /// continue even then, because they can hold locks that other users need.
     fn poll_results<F: Future<Output = (Completion, Kept)>>(
         &mut self,
         running: &mut Running<F>,
         context: &mut Context<'_>,
-    ) {
-        self.queue.awake();
-        let mut done = Vec::new();
-        while let Poll::Ready((completion, kept)) = running.poll_next(context) {
-            self.queue.complete(&completion, &kept);
-            done.push(kept);
+    ) -> Poll<()> {
+        if !self.kind.stalls.is_paused() {
+            self.queue.awake();
         }
-        if !done.is_empty() {
+        while let Poll::Ready(result) = running.poll_next(context) {
+            self.done.push(result);
+        }
+        ready!(self.poll_allowed(context));
+        if !self.done.is_empty() {
+            for (completion, kept) in &self.done {
+                self.queue.complete(completion, kept);
+            }
             self.is_full = false;
             self.queue.publish();
+            self.done.clear();
         }
+        self.poll_allowed(context)
     }
 
     fn poll_requests(&mut self, patience: &mut Patience, context: &mut Context<'_>) -> Poll<Next> {
@@ -175,6 +206,7 @@ impl RingTask {
             return Poll::Ready(Next::Start(self.rest));
         }
         for _ in 0..LOOKS_MAX {
+            ready!(self.poll_allowed(context));
             let waiting = match self.queue.waiting() {
                 Ok(waiting) => waiting,
                 Err(TooManyRequests) => return Poll::Ready(Next::GiveUp),
@@ -275,7 +307,10 @@ impl RingTask {
 #[cfg(test)]
 mod tests {
     use std::{
-        os::{fd::AsFd as _, unix::net::UnixStream as StdStream},
+        os::{
+            fd::{AsFd as _, OwnedFd},
+            unix::net::UnixStream as StdStream,
+        },
         sync::atomic::{AtomicBool, Ordering},
         time::Duration,
     };
@@ -290,6 +325,7 @@ mod tests {
         RingOptions,
         protocol::{layout::RingMemory, socket::wake},
     };
+    use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, ftruncate, memfd_create};
     use tokio::net::UnixStream;
     use types::id::ClientId;
 
@@ -334,8 +370,14 @@ mod tests {
     }
 
     fn ring(env: &Env, depth: i32, timeout: Duration) -> (RingTask, Program) {
+        let (_, file) = RingMemory::create(ENTRIES).unwrap();
+        ring_in(&file, env, depth, timeout)
+    }
+
+    fn ring_in(file: &OwnedFd, env: &Env, depth: i32, timeout: Duration) -> (RingTask, Program) {
         let shared = Arc::new(RingSessions::new(files(env)));
-        let (memory, file) = RingMemory::create(ENTRIES).unwrap();
+        let stalls = shared.stalls.of(env, USER);
+        let memory = RingMemory::open(file.as_fd(), ENTRIES).unwrap();
         let (here, there) = UnixStream::pair().unwrap();
         let program = Program {
             ring: RingMemory::open(file.as_fd(), ENTRIES).unwrap(),
@@ -343,6 +385,7 @@ mod tests {
         };
         let kind = Kind {
             user: USER,
+            stalls: stalls.clone(),
             direction: Direction::Read,
             priority: 0,
             forbids_holes: false,
@@ -357,10 +400,12 @@ mod tests {
             _shares: [share(Resource::Rings), share(Resource::RingBytes)],
             tables: Arc::default(),
             kind: Arc::new(kind),
-            queue: Queue::new(memory, here, ENTRIES),
+            queue: Queue::new((memory, stalls), here, ENTRIES),
             batching: Batching::new(&options),
             rest: 0,
             is_full: false,
+            done: Vec::new(),
+            pause: None,
             shared,
             left: Left::default(),
             begun: Vec::new(),
@@ -408,6 +453,53 @@ mod tests {
             env.sleep(Duration::from_millis(1)).await;
         }
         drop(all);
+    }
+
+    #[tokio::test]
+    async fn a_user_who_punches_holes_into_a_ring_is_paused() {
+        // A hole takes long here because it is large. A program would map its ring very often instead.
+        const BYTES: u64 = 256 << 20;
+        let (env, shutdown) = (Env::real(), Shutdown::new());
+        let file = memfd_create("ring", MemfdFlags::CLOEXEC).unwrap();
+        ftruncate(&file, BYTES).unwrap();
+        let (task, program) = ring_in(&file, &env, 0, Duration::ZERO);
+        let (stalls, limit) = (
+            task.kind.stalls.clone(),
+            env.now() + Duration::from_secs(60),
+        );
+        let _ring = env.spawn("ring", task.run(shutdown.signal()));
+        let (clock, hole) = (
+            env.clone(),
+            FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE,
+        );
+        let over = shutdown.signal();
+        let attacker = env.spawn_thread("attacker", move || {
+            while !over.is_triggered() && clock.now() < limit {
+                for flags in [FallocateFlags::empty(), hole] {
+                    fallocate(&file, flags, 0, BYTES).unwrap();
+                }
+            }
+        });
+        while !stalls.is_paused() {
+            assert!(env.now() < limit, "the user is never paused");
+            wake(&program.socket).unwrap();
+            yield_now().await;
+        }
+        shutdown.trigger();
+        attacker.unwrap().join().unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_ring_is_not_accessed_during_a_pause() {
+        let (env, shutdown) = (Env::real(), Shutdown::new());
+        let (task, program) = ring(&env, 0, Duration::ZERO);
+        task.kind.stalls.was_slow(Duration::from_millis(50), true);
+        let _ring = env.spawn("ring", task.run(shutdown.signal()));
+        program.publish(3);
+        for (milliseconds, done) in [(990, 0), (20, 3)] {
+            env.sleep(Duration::from_millis(milliseconds)).await;
+            assert_eq!([program.ring.taken(), program.ring.completed()], [done; 2]);
+        }
     }
 
     #[tokio::test(start_paused = true)]

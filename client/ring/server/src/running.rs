@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 
 use futures::{
     StreamExt as _,
-    future::{Either, Pending, pending, poll_fn},
+    future::{Either, Pending, pending},
     stream::FuturesUnordered,
 };
 
@@ -38,14 +38,6 @@ impl<F: Future> Running<F> {
             Poll::Ready(None) | Poll::Pending => Poll::Pending,
         }
     }
-
-    /// Waits for the next result. `None` when no I/O is under way.
-    pub(crate) async fn next(&mut self) -> Option<F::Output> {
-        match self.len() {
-            0 => None,
-            _ => Some(poll_fn(|context| self.poll_next(context)).await),
-        }
-    }
 }
 
 #[cfg(test)]
@@ -73,8 +65,8 @@ mod tests {
         }
     }
 
-    #[tokio::test]
-    async fn an_io_wakes_its_ring_only_when_it_can_continue() {
+    #[test]
+    fn an_io_wakes_its_ring_only_when_it_can_continue() {
         let (count, mut running) = (Arc::new(Count::default()), Running::new());
         let waker = Waker::from(count.clone());
         let mut context = Context::from_waker(&waker);
@@ -96,8 +88,9 @@ mod tests {
             );
             end.send(7).unwrap();
             assert_eq!(count.0.load(Ordering::Relaxed), before + 1);
-            assert_eq!(running.next().await, Some(Completion { id, result: 7 }));
-            assert_eq!(running.next().await, None);
+            let result = running.poll_next(&mut context);
+            assert_eq!(result, Poll::Ready(Completion { id, result: 7 }));
+            assert_eq!(running.len(), 0);
         }
     }
 }

@@ -149,6 +149,7 @@ impl RingServer {
     /// other I/Os. Call this before `FileSystem::disconnect`.
     pub async fn end(&self) {
         self.shutdown.trigger();
+        self.shared.stalls.end();
         let Some((alive, mut ended)) = self.running.lock().take() else {
             return;
         };

@@ -41,6 +41,7 @@ use crate::{
     quota::{Resource, Share},
     ring_task::RingTask,
     shared::RingSessions,
+    stalls::UserStalls,
     tables::Tables,
 };
 
@@ -53,6 +54,7 @@ pub(crate) struct Session {
     shared: Arc<RingSessions>,
     tables: Arc<Tables>,
     user: u32,
+    stalls: Arc<UserStalls>,
     process: Option<i32>,
     /// Identifies the session for `RingServer::control`.
     id: SessionId,
@@ -150,6 +152,7 @@ impl Session {
             return None;
         };
         Some(Self {
+            stalls: shared.stalls.of(shared.files.env(), user),
             shared,
             tables: Arc::default(),
             user,
@@ -303,6 +306,7 @@ impl Session {
         let socket = socket
             .set_nonblocking(true)
             .and_then(|()| UnixStream::from_std(socket));
+        let memory = (memory, self.stalls.clone());
         let queue = Queue::resume(memory, socket.map_err(|_| Errno::IO)?, options.entries);
         let begun = ios.into_iter();
         let begun = begun.filter(|io| !queue.is_past(io.content.count, io.notes[0]));
@@ -430,7 +434,7 @@ impl Session {
             kept: handover.keep(Kind::Ring, &ring),
             _held: held,
         };
-        let queue = Queue::new(memory, here, options.entries);
+        let queue = Queue::new((memory, self.stalls.clone()), here, options.entries);
         self.start_ring(options, queue, (left, Vec::new()))?;
         Ok((Answer::default(), vec![Arc::new(file), Arc::new(there)]))
     }
@@ -453,6 +457,7 @@ impl Session {
             tables: self.tables.clone(),
             kind: Arc::new(IoKind {
                 user: self.user,
+                stalls: self.stalls.clone(),
                 direction: options.direction,
                 priority: options.priority,
                 forbids_holes: options.flags & FORBID_HOLES != 0,
@@ -460,6 +465,8 @@ impl Session {
             queue,
             batching: Batching::new(options),
             is_full: false,
+            done: Vec::new(),
+            pause: None,
             _shares: shares,
             left,
             begun,

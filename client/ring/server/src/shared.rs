@@ -8,7 +8,7 @@ use common::{
 };
 use files::FileSystem;
 
-use crate::{budget::Budget, memories::Memories, quota::Quotas, tables::Tables};
+use crate::{budget::Budget, memories::Memories, quota::Quotas, stalls::Stalls, tables::Tables};
 
 /// Lines about programs that break the rules, in each period. A program can cause as many as it likes.
 const LINES_MAX: u32 = 10;
@@ -23,6 +23,7 @@ pub(crate) struct RingSessions {
     pub(crate) files: FileSystem,
     pub(crate) budget: Arc<Budget>,
     pub(crate) quotas: Arc<Quotas>,
+    pub(crate) stalls: Stalls,
     pub(crate) memories: Arc<Memories>,
     /// The sessions that can register files, by their secret ids.
     pub(crate) sessions: Mutex<Sessions>,
@@ -35,6 +36,7 @@ impl RingSessions {
             files,
             budget: Arc::default(),
             quotas: Arc::default(),
+            stalls: Stalls::default(),
             memories: Arc::default(),
             sessions: Mutex::default(),
             lines: LineLimit::new(LINES_MAX, LINES_PERIOD),

@@ -2,12 +2,13 @@
 //!
 //! At any time, a program can change this memory, make its file shorter, or keep the locks of the file. So the daemon
 //! does not touch the mapped pages itself: a missing page would kill it. It does not read or write the file either,
-//! because write(2) waits for a lock. The kernel copies the bytes between the mapping and a buffer of the daemon, takes
-//! no lock that a program can keep, and reports missing pages as an error.
+//! because write(2) waits for a lock. The kernel copies the bytes between the mapping and a buffer of the daemon, and
+//! reports missing pages as an error. It waits only while a program punches a hole into the range.
 
 use std::os::fd::BorrowedFd;
 
 use mapping::Mapping;
+pub use mapping::thread_sleeps;
 use rustix::io::Errno;
 
 /// See the module documentation.

@@ -1,0 +1,171 @@
+//! Bounds the share of time for which the memory of a user blocks threads of the daemon.
+//!
+//! A thread that uses a page of shared memory sleeps while a program punches a hole there. The program decides how long that
+//! takes, by mapping the memory very often. Seals cannot forbid it: they would also keep a successor of this process from
+//! mapping a ring, and files in `/dev/shm` have none. So each access is timed. After one that has slept for long, no memory of
+//! this user is accessed for a multiple of that time.
+//!
+//! An access is also slow if its thread has lost the processor, which is no fault of the user. Only the kernel knows the
+//! difference, and asking it takes a system call before the access. So it is asked only for a while after a slow access.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use common::{
+    env::{Env, Instant},
+    shutdown::Shutdown,
+    sync::Mutex,
+};
+use ring::protocol::data::thread_sleeps;
+
+/// An access that takes this long is slow. Copying the largest piece of an I/O takes about 1 ms.
+const SLOW: Duration = Duration::from_millis(5);
+/// A pause is this many times as long as the access that has caused it.
+const PAUSE_FACTOR: u32 = 20;
+/// The longest pause. An access also sleeps while this process is suspended.
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// How long the kernel is asked after a slow access.
+const WATCHED: Duration = Duration::from_secs(120);
+
+/// The accounts of all users.
+#[derive(Debug, Default)]
+pub(crate) struct Stalls {
+    users: Mutex<BTreeMap<u32, Arc<UserStalls>>>,
+    ended: Shutdown,
+}
+
+/// The account of one user.
+#[derive(Debug)]
+pub(crate) struct UserStalls {
+    env: Env,
+    user: u32,
+    began: Instant,
+    /// Both are nanoseconds since `began`.
+    watched_until: AtomicU64,
+    paused_until: AtomicU64,
+    ended: Shutdown,
+}
+
+impl Stalls {
+    /// The account of a user. It outlasts the sessions of the user while it has an effect.
+    pub(crate) fn of(&self, env: &Env, user: u32) -> Arc<UserStalls> {
+        let mut users = self.users.lock();
+        if let Some(known) = users.get(&user) {
+            return known.clone();
+        }
+        users.retain(|_, other| Arc::strong_count(other) > 1 || other.is_watched(other.now()));
+        let new = UserStalls {
+            env: env.clone(),
+            user,
+            began: env.now(),
+            watched_until: AtomicU64::new(0),
+            paused_until: AtomicU64::new(0),
+            ended: self.ended.clone(),
+        };
+        users.entry(user).or_insert(Arc::new(new)).clone()
+    }
+
+    /// Ends all pauses, because the mount ends.
+    pub(crate) fn end(&self) {
+        self.ended.trigger();
+    }
+}
+
+fn nanoseconds(duration: Duration) -> u64 {
+    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
+}
+
+impl UserStalls {
+    fn now(&self) -> u64 {
+        nanoseconds(self.env.now().saturating_duration_since(self.began))
+    }
+
+    fn is_watched(&self, now: u64) -> bool {
+        now < self.watched_until.load(Relaxed)
+    }
+
+    /// Runs an access to memory of the user. It must not wait for anything else.
+    pub(crate) fn watch<T>(&self, access: impl FnOnce() -> T) -> T {
+        let began = self.now();
+        let sleeps = self.is_watched(began).then(thread_sleeps);
+        let result = access();
+        let took = Duration::from_nanos(self.now().saturating_sub(began));
+        if took >= SLOW {
+            self.was_slow(took, sleeps.is_some_and(|before| thread_sleeps() > before));
+        }
+        result
+    }
+
+    pub(crate) fn was_slow(&self, took: Duration, has_slept: bool) {
+        let after = |duration| self.now().saturating_add(nanoseconds(duration));
+        self.watched_until.fetch_max(after(WATCHED), Relaxed);
+        if has_slept {
+            let pause = took.saturating_mul(PAUSE_FACTOR).min(PAUSE_MAX);
+            self.paused_until.fetch_max(after(pause), Relaxed);
+            crate::metrics::paused();
+            let user = self.user;
+            tracing::debug!(user, ?took, ?pause, "shared memory has blocked a thread");
+        }
+    }
+
+    /// Whether the memory of the user must not be accessed now.
+    pub(crate) fn is_paused(&self) -> bool {
+        let until = self.paused_until.load(Relaxed);
+        until > 0 && self.now() < until && !self.ended.signal().is_triggered()
+    }
+
+    /// Waits until the memory of the user may be accessed.
+    pub(crate) async fn until_allowed(&self) {
+        while self.is_paused() {
+            let until = self.began + Duration::from_nanos(self.paused_until.load(Relaxed));
+            let mut ended = self.ended.signal();
+            // In a box, because every I/O would need the memory.
+            let waited = Box::pin(self.env.timeout_at(until, ended.wait()));
+            let _has_ended = waited.await.is_ok();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_user_whose_memory_has_made_a_thread_sleep_waits() {
+        let (env, stalls) = (Env::seeded(1), Stalls::default());
+        let (took, began) = (Duration::from_millis(100), env.now());
+        stalls.of(&env, 1).was_slow(took, true);
+        stalls.of(&env, 2).was_slow(took, false);
+        let paused = [3, 2, 1].map(|user| stalls.of(&env, user).is_paused());
+        assert_eq!(paused, [false, false, true]);
+        let user = stalls.of(&env, 1);
+        user.until_allowed().await;
+        assert_eq!(env.now() - began, took * PAUSE_FACTOR);
+        user.was_slow(Duration::from_secs(3600), true);
+        user.until_allowed().await;
+        assert_eq!(env.now() - began, took * PAUSE_FACTOR + PAUSE_MAX);
+        user.was_slow(took, true);
+        stalls.end();
+        assert!(!user.is_paused());
+    }
+
+    #[test]
+    fn a_thread_that_is_only_slow_causes_no_pause() {
+        let env = Env::real();
+        let user = Stalls::default().of(&env, 1);
+        let compute = || {
+            let until = env.now() + SLOW;
+            while env.now() < until {}
+        };
+        user.watch(compute);
+        assert!(user.is_watched(user.now()));
+        user.watch(compute);
+        assert!(!user.is_paused());
+    }
+}
