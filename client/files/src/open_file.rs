@@ -65,6 +65,8 @@ pub(crate) struct OpenFile {
     pub(crate) wants_report: AtomicBool,
     /// A task does this.
     pub(crate) is_reporting: AtomicBool,
+    /// The last attempt to send buffered data has failed because the key of this client is not accepted.
+    pub(crate) is_unlisted: AtomicBool,
     /// The handles that programs have not closed.
     pub(crate) handles: AtomicUsize,
     /// `Since::told` of the newest attributes that could be kept.
@@ -204,6 +206,7 @@ impl OpenFile {
             had_new_holes: AtomicBool::new(false),
             wants_report: AtomicBool::new(false),
             is_reporting: AtomicBool::new(false),
+            is_unlisted: AtomicBool::new(false),
             handles: AtomicUsize::new(0),
             told: AtomicU64::new(0),
             resuming: Arc::default(),

@@ -74,16 +74,7 @@ impl FileSystem {
             _ => SHOWN_WAIT,
         };
         let written = self.env().timeout(limit, self.write_back(file)).await;
-        let inode = match self.reported(identity, file).await {
-            // The grant does not allow the write any more. That must not hide the file from other users.
-            Err(status)
-                if matches!(status.code, StatusCode::AccessDenied | StatusCode::ReadOnly) =>
-            {
-                let _exchange = self.lock_exchange(file).await?;
-                self.fetch(identity, file).await?
-            }
-            reported => reported?,
-        };
+        let inode = self.reported_if_allowed(identity, file).await?;
         match written {
             Ok(Ok(())) => Ok(inode),
             // The time will change once more when the data is written.
@@ -101,6 +92,21 @@ impl FileSystem {
         match self.report(file, Durable::No).await? {
             Some(inode) => Ok(inode),
             None => self.fetch(identity, file).await,
+        }
+    }
+
+    /// The same, but without the writes if their report is refused. That must not hide the file from other users.
+    pub(crate) async fn reported_if_allowed(
+        &self,
+        identity: &Identity,
+        file: &OpenFile,
+    ) -> Result<Inode, Status> {
+        match self.reported(identity, file).await {
+            Err(status) if is_forbidden(&status) => {
+                let _exchange = self.lock_exchange(file).await?;
+                self.fetch(identity, file).await
+            }
+            reported => reported,
         }
     }
 
@@ -139,6 +145,14 @@ impl FileSystem {
         file.check_kept()
     }
 
+    /// The same for the user of a handle. Only one that can write gets the error if the report is refused.
+    pub(crate) async fn report_writes_for(&self, handle: &FileHandle) -> Result<(), Status> {
+        match self.report_writes(&handle.file).await {
+            Err(status) if concerns_others(handle, &status) => handle.file.check_kept(),
+            reported => reported,
+        }
+    }
+
     /// Makes everything that was written to the file durable, with its length and attributes.
     pub(crate) async fn make_durable(&self, handle: &FileHandle) -> Result<(), Status> {
         let file = &handle.file;
@@ -150,14 +164,18 @@ impl FileSystem {
             false => None,
         };
         let _exchange = self.lock_exchange(file).await?;
-        if let Some(inode) = self.report(file, Durable::Yes).await? {
+        let report = async || match self.report(file, Durable::Yes).await {
+            Err(status) if concerns_others(handle, &status) => Ok(None),
+            reported => reported,
+        };
+        if let Some(inode) = report().await? {
             file.length_is_durable(&inode);
             return Ok(());
         }
         file.check_kept()?;
         let mut inode = self.sync_inode(&handle.identity, file.inode).await?;
         if file.was_forgotten(&inode)
-            && let Some(reported) = self.report(file, Durable::Yes).await?
+            && let Some(reported) = report().await?
         {
             inode = reported;
         }
@@ -474,6 +492,16 @@ impl FileSystem {
         }
         closed.is_ok()
     }
+}
+
+/// Whether a report was refused because the grant does not allow its writes any more.
+fn is_forbidden(status: &Status) -> bool {
+    matches!(status.code, StatusCode::AccessDenied | StatusCode::ReadOnly)
+}
+
+/// Whether the failure of a report is such a refusal, and the writes were made through another handle.
+fn concerns_others(handle: &FileHandle, status: &Status) -> bool {
+    !handle.can_write && is_forbidden(status)
 }
 
 /// A file that was removed needs no report. After any other failure the report is sent again later.

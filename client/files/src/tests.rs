@@ -49,6 +49,7 @@ async fn fixture_over(storage: impl FnOnce(&Env, &SharedWorld) -> Router) -> Fix
         in_chains: 0,
         truncating: false,
         is_lost: false,
+        refusal: None,
         hangs: false,
         durable: 0,
         lost_answers: 0,

@@ -351,26 +351,40 @@ impl FileSystem {
     /// Waits until everything that was written to a file before this call is on the chains, or has failed.
     ///
     /// # Errors
-    /// When that takes longer than the operation may. The data stays in the buffer.
+    /// When that takes longer than the operation may, or the key of this client is not accepted. The data stays in the buffer.
     pub(crate) async fn write_back(&self, file: &Arc<OpenFile>) -> Result<(), Status> {
         if file.buffer.lock().is_empty() {
             return Ok(());
         }
         let _step = trace::step("buffered data", of(file));
         let deadline = time_limit::deadline(self.env())?;
-        let written = self.env().timeout_at(deadline, self.written_back(file));
-        written.await.map_err(|_| too_late(file))
+        let gives_up = || file.is_unlisted.load(Ordering::Relaxed);
+        let written = self
+            .env()
+            .timeout_at(deadline, self.until_sent(file, gives_up));
+        match written.await {
+            Ok(true) => Ok(()),
+            Ok(false) | Err(_) => Err(too_late(file)),
+        }
     }
 
     /// The same without a time limit.
     pub(crate) async fn written_back(&self, file: &Arc<OpenFile>) {
+        self.until_sent(file, || false).await;
+    }
+
+    /// Returns false if the caller has given up.
+    async fn until_sent(&self, file: &Arc<OpenFile>, gives_up: impl Fn() -> bool) -> bool {
         let number = file.buffer.lock().rush();
         self.send_ready(file);
         loop {
             let mut progress = pin!(file.progress.notified());
             progress.as_mut().enable();
             if file.buffer.lock().has_sent(number) {
-                return;
+                return true;
+            }
+            if gives_up() {
+                return false;
             }
             progress.await;
         }
@@ -441,7 +455,15 @@ fn of(file: &OpenFile) -> Subject {
     Subject::Numbers(&["inode"], [file.inode.0, 0, 0])
 }
 
+/// The error for an operation that does not wait for buffered data any longer.
 pub(crate) fn too_late(file: &OpenFile) -> Status {
+    if file.is_unlisted.load(Ordering::Relaxed) {
+        let message = format!(
+            "buffered data of inode {} cannot be written, because the key of this client is not accepted; `penstock admin access list` shows who may connect",
+            file.inode
+        );
+        return Status::new(StatusCode::NotListed, message);
+    }
     let message = format!(
         "buffered data of inode {} could not be written in time; it will be written when its chains are back",
         file.inode

@@ -242,7 +242,9 @@ fn permissions_that_end_while_a_file_is_open_leave_nothing_behind() {
     file.write_all_at(b"#!/bin/sh\n", 0)
         .expect("it is buffered");
     file.sync_all().expect_err("the report is refused");
-    as_user(1001, mount.path(), "stat --cached=never script").expect_ok("another user");
+    let script = "stat --cached=never script && flock --shared 3 3< script && sync script \
+        && dd if=script of=/dev/null iflag=direct bs=4096";
+    as_user(1001, mount.path(), script).expect_ok("another user");
     drop(file);
     wait::until("the session to end", LIMIT, || {
         let ran = Command::new(own.join("script")).status();

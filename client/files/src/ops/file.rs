@@ -550,7 +550,7 @@ impl FileSystem {
                 self.end_writing(&handle).await
             } else if has_locks {
                 // This close ends the locks of the process, which may have written through another handle.
-                self.report_writes(file).await
+                self.report_writes_for(&handle).await
             } else {
                 Ok(())
             };
@@ -574,7 +574,7 @@ impl FileSystem {
     pub fn settle<'a>(&'a self, handle: HandleId) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
             let handle = self.shared.handles.file(handle)?;
-            self.report_writes(&handle.file).await
+            self.report_writes_for(&handle).await
         })
     }
 

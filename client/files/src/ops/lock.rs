@@ -153,7 +153,7 @@ impl FileSystem {
                 if had_locks {
                     time_limit::wait(self.env(), self.write_mapped(&handle)).await?;
                 }
-                self.report_writes(&handle.file).await
+                self.report_writes_for(&handle).await
             };
             time_limit::run(deadline, visible).await?;
             let (mut queued, mut after_closes) = (None, 0..CLOSES_MAX);
@@ -307,7 +307,11 @@ impl FileSystem {
     /// After this, reads through this client find what other clients have written before.
     async fn see_changes(&self, handle: &FileHandle) -> Result<Inode, Status> {
         let (file, identity) = (&handle.file, &handle.identity);
-        let inode = self.settled(identity, file).await?;
+        self.write_back(file).await?;
+        let inode = match handle.can_write {
+            true => self.reported(identity, file).await?,
+            false => self.reported_if_allowed(identity, file).await?,
+        };
         let invalidated = self.invalidate_pages(identity.uid, file.inode);
         time_limit::wait(self.env(), invalidated).await?;
         Ok(inode)
@@ -342,7 +346,7 @@ impl FileSystem {
                 if self.env().makes_mistake("unlock-early") {
                     return Ok(());
                 }
-                self.report_writes(&handle.file).await
+                self.report_writes_for(&handle).await
             };
             let reported = match time_limit::deadline(self.env()) {
                 Ok(deadline) => time_limit::run(deadline, visible).await,

@@ -142,6 +142,28 @@ async fn the_next_fsync_and_each_close_return_a_failure() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn programs_do_not_wait_for_data_if_the_key_is_not_accepted() {
+    let (fixture, disk) = stored().await;
+    let handle = fixture.open(Access::Write).await;
+    let refusals = std::iter::repeat_n(Fault::Refuse(StatusCode::NotListed), 10_000);
+    disk.lock().faults.insert(STORAGE, refusals.collect());
+    fixture.buffer(handle, 0, b"kept").await.unwrap();
+    let (files, began) = (&fixture.files, fixture.files.env().now());
+    for result in [
+        files.sync(handle).await,
+        files.flush(handle, LockOwner(1)).await,
+    ] {
+        assert_eq!(result.unwrap_err().code, StatusCode::NotListed);
+    }
+    assert!(files.env().now() - began < Duration::from_secs(10));
+    // Only this server had an old list.
+    disk.lock().faults.clear();
+    files.env().sleep(Duration::from_secs(20)).await;
+    assert_eq!(files.sync(handle).await, Ok(()));
+    assert_eq!(content(&disk), b"kept");
+}
+
+#[tokio::test(start_paused = true)]
 async fn data_stays_in_the_buffer_during_an_outage() {
     let (fixture, disk) = stored().await;
     let handle = fixture.open(Access::ReadWrite).await;

@@ -26,6 +26,29 @@ impl Fixture {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_refused_write_does_not_stop_those_who_only_read() {
+    let fixture = fixture().await;
+    let writer = fixture.open(Access::ReadWrite).await;
+    let reader = fixture.open(Access::Read).await;
+    fixture.world.lock().refusal = Some(StatusCode::AccessDenied);
+    fixture.write(writer, 10, b"refused").await;
+    let (files, owner) = (&fixture.files, LockOwner(1));
+    assert_eq!(files.settle(reader).await, Ok(()));
+    assert_eq!(files.sync(reader).await, Ok(()));
+    assert_eq!(fixture.lock(reader, 1).await, Ok(()));
+    assert_eq!(files.unlock(reader, owner, (0, 9)).await, Ok(()));
+    assert_eq!(files.flush(reader, owner).await, Ok(()));
+    let of_writer = [
+        files.settle(writer).await,
+        files.sync(writer).await,
+        fixture.lock(writer, 2).await,
+    ];
+    for result in of_writer {
+        assert_eq!(result.unwrap_err().code, StatusCode::AccessDenied);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn programs_that_wait_for_a_lock_cost_nearly_nothing() {
     let fixture = fixture().await;
     let handle = fixture.open(Access::ReadWrite).await;

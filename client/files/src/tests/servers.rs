@@ -73,6 +73,8 @@ pub(super) struct World {
     pub(super) truncating: bool,
     /// The metadata server no longer knows the file.
     pub(super) is_lost: bool,
+    /// Why the metadata server refuses reports of the length.
+    pub(super) refusal: Option<StatusCode>,
     /// The metadata server does not answer requests for attributes and closes.
     pub(super) hangs: bool,
     /// The length that the metadata server has on stable storage.
@@ -232,6 +234,9 @@ pub(super) fn meta(env: &Env, world: &SharedWorld) -> Router {
             world.asked.push(Asked::Sync(request.length.map(flat)));
             if world.is_lost {
                 return ready(Err(Status::new(StatusCode::Stale, "no such inode")));
+            }
+            if let Some(code) = world.refusal.filter(|_| request.length.is_some()) {
+                return ready(Err(Status::new(code, "refused")));
             }
             ready(match world.report(request.length) {
                 true => {

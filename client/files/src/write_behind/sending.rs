@@ -11,7 +11,7 @@ use std::{
 use client::{AppendRecord, StorageClient, WriteRange};
 use common::{backoff::Backoff, buf::SharedBuf, trace};
 use types::{
-    status::{Outcome, Status},
+    status::{Outcome, Status, StatusCode},
     user::Identity,
 };
 
@@ -135,6 +135,7 @@ impl FileSystem {
             buffer.sent(segment_id);
             self.shared.behind.count(before, buffer.memory());
         }
+        file.is_unlisted.store(false, Ordering::Relaxed);
         file.progress.notify_waiters();
         self.send_ready(file);
         if is_lost {
@@ -181,6 +182,7 @@ impl FileSystem {
                     Err(status) => {
                         let file_name = self.describe(file.inode);
                         tracing::warn!(file = file_name, offset, %status, "written data waits for its chain");
+                        note_failure(file, &status);
                         again.push((*offset, data.clone()));
                     }
                 }
@@ -230,6 +232,7 @@ impl FileSystem {
                 self.check_connected()?;
                 let file_name = self.describe(file.inode);
                 tracing::warn!(file = file_name, %status, "appended data waits for its chains");
+                note_failure(file, &status);
                 backoff.wait(self.env()).await;
             }
             if end != expected + bytes.len() as u64 {
@@ -274,6 +277,16 @@ impl FileSystem {
         background.start(self.env(), "invalidate", async move {
             files.invalidate_pages(user, inode).await;
         });
+    }
+}
+
+/// Lets programs stop waiting if the key of this client was removed. The data is kept, because a single server with an old list
+/// gives the same answer.
+fn note_failure(file: &OpenFile, status: &Status) {
+    let is_unlisted = status.code == StatusCode::NotListed;
+    file.is_unlisted.store(is_unlisted, Ordering::Relaxed);
+    if is_unlisted {
+        file.progress.notify_waiters();
     }
 }
 
