@@ -38,7 +38,6 @@ const LIMIT: Duration = Duration::from_secs(1);
 pub(crate) struct Succession {
     namespace: Arc<Namespace>,
     candidate: Candidate,
-    protection: Option<Protection>,
 }
 
 impl Succession {
@@ -51,8 +50,8 @@ impl Succession {
         let env = namespace.env.clone();
         Self {
             namespace: namespace.clone(),
-            protection: endpoint.protection().cloned(),
             candidate: Candidate {
+                protection: endpoint.protection().cloned(),
                 env,
                 kv,
                 serving,
@@ -63,12 +62,7 @@ impl Succession {
 
     async fn renew(&mut self) -> Result<(), MetaError> {
         let serving = self.candidate.serving.clone();
-        // A server whose key was removed must let another one take over.
-        let is_useless = self
-            .protection
-            .as_ref()
-            .is_some_and(Protection::refuses_all);
-        if is_useless || !self.candidate.is_chosen().await? {
+        if !self.candidate.is_chosen().await? {
             serving.ends();
             return Ok(());
         }
@@ -125,13 +119,22 @@ struct Candidate {
     /// Without leases, because clients know nothing of the record.
     kv: Arc<dyn Kv>,
     serving: Arc<Serving>,
+    protection: Option<Protection>,
     /// The record of another server, and since when it stands still.
     seen: Option<(Record, Instant)>,
 }
 
 impl Candidate {
-    /// Renews the record, or takes over from a server that is silent. Returns false if another one serves.
+    /// Renews the record, or takes over from a server that is silent. Returns false if this one must not serve.
     async fn is_chosen(&mut self) -> Result<bool, MetaError> {
+        // A server whose key was removed must let another one take over.
+        if self
+            .protection
+            .as_ref()
+            .is_some_and(Protection::refuses_all)
+        {
+            return Ok(false);
+        }
         let (begun, process) = (self.env.now(), self.serving.process);
         let silent = self.seen.filter(|(_, since)| *since + SILENT <= begun);
         let silent = silent.map(|(record, _)| record);
@@ -170,6 +173,8 @@ impl Candidate {
 #[cfg(test)]
 mod tests {
     use kv::mem::MemKv;
+    use net::protection::{Afterwards, Grants, Principals, SecretKey};
+    use types::access::{Principal, Role};
 
     use super::*;
 
@@ -178,7 +183,34 @@ mod tests {
             env: env.clone(),
             kv: kv.clone(),
             serving: Arc::new(Serving::new(env)),
+            protection: None,
             seen: None,
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn another_server_takes_over_from_one_whose_key_was_removed() {
+        let (env, kv) = (Env::seeded(1), MemKv::new());
+        let [mut first, mut second] = [(); 2].map(|()| candidate(&env, &kv));
+        let key = SecretKey::generate().unwrap();
+        let protection = Protection::new(&key, Afterwards::Encrypted).unwrap();
+        let own = Principal {
+            name: "meta-1".to_owned(),
+            role: Role::Meta,
+            node: None,
+            invited: false,
+        };
+        protection.set_principals([(protection.own_key().unwrap(), own)].into(), Grants::new());
+        first.protection = Some(protection.clone());
+        assert_eq!(first.is_chosen().await, Ok(true));
+        first.serving.begins();
+        // As `follow_principals` does when the managers refuse the key.
+        protection.set_principals(Principals::new(), Grants::new());
+        let limit = env.now() + 2 * SILENT;
+        while !second.is_chosen().await.unwrap() {
+            assert!(env.now() < limit, "the standby does not take over");
+            assert_eq!(first.is_chosen().await, Ok(false));
+            env.sleep(INTERVAL).await;
         }
     }
 

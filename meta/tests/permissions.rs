@@ -3,7 +3,7 @@
 use types::{
     rpc::meta::{
         AttrChange, Create, Lookup, Mkdir, MkdirRequest, Open, OpenRequest, ReadDir,
-        ReadDirRequest, Rename, RenameMode, Rmdir, SetTime, Unlink,
+        ReadDirRequest, Rename, RenameMode, Rmdir, Run, RunRequest, SetTime, Unlink,
     },
     status::StatusCode,
     user::{Groups, Identity},
@@ -144,10 +144,13 @@ async fn opening_requires_the_permission_bits_of_the_file() {
         let changed = world.set_attr(&alice, set_attr(file, change)).await;
         changed.unwrap();
     };
-    // A program that can be executed but not read must still be opened for execution.
+    // A program that can be executed but not read is opened only for execution.
     change(0o711).await;
-    assert!(world.run_as::<Open>(&bob, open(true, false)).await.is_ok());
-    change(0o700).await;
+    let run = RunRequest {
+        inode: file,
+        session: world.session(),
+    };
+    assert!(world.run_as::<Run>(&bob, run).await.is_ok());
     let read = world.run_as::<Open>(&bob, open(true, false)).await;
     assert_eq!(read.err(), Some(StatusCode::AccessDenied));
 }

@@ -161,7 +161,7 @@ async fn existing(
             open::check_not_running(txn, ctx, &inode).await?;
             open::begin_session(txn, ctx, &inode, session).await?;
         }
-        None => open::check_read(ctx.identity(), &inode)?,
+        None => permission::check(ctx.identity(), &inode, Access::READ)?,
     }
     Ok(CreateReply {
         inode: shown(txn, inode).await?,

@@ -12,7 +12,6 @@ use types::{
     lease::Fact,
     rpc::meta::{Open, OpenRequest, Run, RunRequest},
     session::FileSession,
-    user::Identity,
 };
 
 use super::{Context, Operation, shown};
@@ -52,7 +51,7 @@ impl Operation for Open {
         };
         let inode = store::inode::require(txn, request.inode, mode).await?;
         if request.read {
-            check_read(ctx.identity(), &inode)?;
+            permission::check(ctx.identity(), &inode, Access::READ)?;
             check_whole(txn, &inode).await?;
         }
         if let Some(session) = request.session {
@@ -136,17 +135,6 @@ pub(super) async fn check_not_running(
     // `Run` reads the inode, so it fails to commit if it did not see the session that follows.
     store::inode::store(txn, inode);
     Ok(())
-}
-
-/// Reading a file requires the permission to read or to execute it. execve(2) opens files for reading, and the request
-/// does not tell the difference. The client's kernel knows it and refuses users who may only execute. NFS servers do
-/// the same.
-pub(super) fn check_read(who: &Identity, inode: &Inode) -> Result<(), MetaError> {
-    let read = permission::check(who, inode, Access::READ);
-    if inode.kind() == FileKind::File && read.is_err() {
-        return permission::check(who, inode, Access::EXECUTE);
-    }
-    read
 }
 
 /// Refuses a file that has lost chunks in a restore, because they would read as zeros.
