@@ -132,7 +132,9 @@ fn state_routes(manager: &Arc<Manager>) -> Router {
         })
         .on::<GetSpace, _, _>(move |(), _| std::future::ready(spaces.space()))
         .on::<ListLosses, _, _>(move |(), _| std::future::ready(losses.losses()))
-        .on::<GetManagers, _, _>(move |(), _| std::future::ready(Ok(members.managers())))
+        .on::<GetManagers, _, _>(move |(), incoming| {
+            std::future::ready(members.managers_for(incoming.identified.as_deref()))
+        })
 }
 
 fn identity_routes(manager: &Arc<Manager>, membership: &Arc<Membership>) -> Router {

@@ -203,25 +203,7 @@ impl Manager {
 
     /// The secret for capabilities. It is new in each term, after each `SECRET_PERIOD`, and after rights were taken away (protocol AU13).
     pub(crate) fn secret(&self, server: PublicKey) -> Result<Secret, Status> {
-        self.lead(|memory, cluster, now| {
-            // Its connection is closed only a moment after its removal.
-            check_not_removed(cluster, server)?;
-            let generation = cluster.access.removed;
-            let period = |secret: &Secret| match secret.generation == generation {
-                true => SECRET_PERIOD,
-                false => WITHDRAWN_SECRET_PERIOD,
-            };
-            match &memory.secret {
-                Some((secret, made)) if now < *made + period(secret) => Ok(secret.clone()),
-                _ => {
-                    let failed =
-                        |error: KeyError| Status::new(StatusCode::Internal, error.to_string());
-                    let secret = new_secret(generation).map_err(failed)?;
-                    memory.secret = Some((secret.clone(), now));
-                    Ok(secret)
-                }
-            }
-        })?
+        self.lead(|memory, cluster, now| secret_for(server, &mut memory.secret, cluster, now))?
     }
 
     /// Carries out an action that takes rights away, and waits until the servers have confirmed it.
@@ -348,6 +330,31 @@ pub(crate) fn check_sender(
     }
 }
 
+/// See `Manager::secret`. `newest` is the last secret, and when it was made.
+fn secret_for(
+    server: PublicKey,
+    newest: &mut Option<(Secret, Instant)>,
+    cluster: &Cluster,
+    now: Instant,
+) -> Result<Secret, Status> {
+    // Its connection is closed only a moment after its removal.
+    check_not_removed(cluster, server)?;
+    let generation = cluster.access.removed;
+    let period = |secret: &Secret| match secret.generation == generation {
+        true => SECRET_PERIOD,
+        false => WITHDRAWN_SECRET_PERIOD,
+    };
+    match &*newest {
+        Some((secret, made)) if now < *made + period(secret) => Ok(secret.clone()),
+        _ => {
+            let failed = |error: KeyError| Status::new(StatusCode::Internal, error.to_string());
+            let secret = new_secret(generation).map_err(failed)?;
+            *newest = Some((secret.clone(), now));
+            Ok(secret)
+        }
+    }
+}
+
 /// Refuses the key of a server that was removed.
 pub(super) fn check_not_removed(cluster: &Cluster, key: PublicKey) -> Result<(), Status> {
     let message = "the key of this server was removed; it needs a new invitation";
@@ -371,4 +378,40 @@ pub(super) fn check_confirmed(
     }
     let message = "this server has not confirmed yet that it does not accept removed keys any more";
     Err(Status::new(StatusCode::NotReady, message))
+}
+
+#[cfg(test)]
+mod tests {
+    use common::env::Env;
+    use types::access::{Principal, Role};
+
+    use super::*;
+
+    /// The removal can be applied while the heartbeat of that server is handled.
+    #[test]
+    fn a_server_that_is_being_removed_does_not_get_the_new_secret() {
+        let (mut cluster, mut newest, now) = (Cluster::default(), None, Env::real().now());
+        let [removed, other] = [1, 2].map(|node| {
+            let principal = Principal {
+                name: format!("storage-{node}"),
+                role: Role::Storage,
+                node: Some(NodeId(node.into())),
+                invited: false,
+            };
+            let key = PublicKey([node; 32]);
+            cluster.access.principals.insert(key, principal);
+            key
+        });
+        secret_for(removed, &mut newest, &cluster, now).unwrap();
+        cluster.access.remove(removed, RoutingVersion(9)).unwrap();
+        let later = now + WITHDRAWN_SECRET_PERIOD;
+        let mut generation = |key| {
+            let secret = secret_for(key, &mut newest, &cluster, later);
+            secret
+                .map(|secret| secret.generation)
+                .map_err(|status| status.code)
+        };
+        assert_eq!(generation(removed), Err(StatusCode::Unauthorized));
+        assert_eq!(generation(other), Ok(RoutingVersion(9)));
+    }
 }

@@ -10,6 +10,7 @@ use common::{
     backoff::Backoff,
     env::{Env, Instant},
 };
+use net::protection::Identified;
 use types::{
     access::{Role, at_with_key_of},
     id::NodeId,
@@ -83,6 +84,19 @@ impl Manager {
             learners: reached(&members.learners),
             cluster: self.membership.cluster(),
             boot: self.membership.boot(),
+        }
+    }
+
+    /// The same for a caller. A removed manager learns of no changes, so it answers only other managers, which may add it again.
+    /// In an open cluster, it cannot tell them from clients.
+    pub(crate) fn managers_for(
+        &self,
+        caller: Option<&Identified>,
+    ) -> Result<ManagersReply, Status> {
+        let is_client = caller.is_some_and(|caller| caller.principal.role != Role::Mgmtd);
+        match is_client && self.is_removed() {
+            true => Err(not_leader(None)),
+            false => Ok(self.managers()),
         }
     }
 

@@ -83,6 +83,12 @@ impl LogFile {
         })
     }
 
+    /// From now on, records are written nowhere, and syncs fail.
+    #[cfg(test)]
+    pub(crate) fn fail_syncs(&mut self) {
+        self.file = OpenOptions::new().write(true).open("/dev/null").unwrap();
+    }
+
     /// Replaces all records at once: after a crash there are either the old ones or the new ones.
     pub(crate) fn rewrite(&mut self, bodies: &[Vec<u8>]) -> io::Result<()> {
         self.guarded(|this| {

@@ -340,6 +340,35 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn only_the_commit_of_the_removal_of_a_manager_is_synced() {
+        for (payload, is_synced) in [
+            (EntryPayload::Blank, false),
+            (
+                EntryPayload::Normal(Command::ForgetManager(NodeId(202))),
+                true,
+            ),
+        ] {
+            let (dir, env) = (tempfile::tempdir().unwrap(), Env::real());
+            let mut store = LogStore::open(&env, dir.path()).await.unwrap();
+            let entries = vec![
+                entry(0),
+                Entry {
+                    payload,
+                    ..entry(1)
+                },
+                entry(2),
+            ];
+            store
+                .record(Record::Entries(entries), Sync::Now)
+                .await
+                .unwrap();
+            store.file.lock().fail_syncs();
+            let saved = store.save_committed(Some(log_id(2))).await;
+            assert_eq!(saved.is_err(), is_synced);
+        }
+    }
+
+    #[tokio::test]
     async fn an_entry_after_a_gap_is_refused() {
         let (dir, env) = (tempfile::tempdir().unwrap(), Env::real());
         let mut store = LogStore::open(&env, dir.path()).await.unwrap();

@@ -469,9 +469,23 @@ fn the_leading_manager_is_removed_with_its_key() {
     let cluster = Cluster::up(&["--storage", "1", "--replicas", "1", "--mgmtd", "3"]);
     let leader = servers::leader(&cluster).expect("the cluster has a leader");
     let name = servers::name_of(&cluster, leader);
+    let mut client = Thief::new(&cluster, key_of(&cluster, "storage-1"));
+    let managers = client.ask::<GetManagers>(&()).expect("a manager answers");
+    let mut members = managers.members.into_iter();
+    let removed = members.find(|(id, _)| id.to_string() == leader.to_string());
+    client.manager = removed.expect("the leader is a member").1;
     cluster
         .command(&["admin", "manager", "remove", &leader.to_string()])
         .expect_ok("manager remove");
+    // Its answer would stay the same for ever.
+    wait::until(
+        "the removed manager to refuse",
+        LIMIT,
+        || match client.ask::<GetManagers>(&()) {
+            Err(status) if status.code == StatusCode::NotLeader => Ok(()),
+            other => Err(format!("{other:?}")),
+        },
+    );
     cluster.kill(&name);
     let listed = cluster
         .command(&["admin", "access", "list"])
