@@ -114,6 +114,15 @@ impl Subject {
         }
     }
 
+    fn config(&self) -> NetConfig {
+        let mut config = NetConfig::default();
+        if self.transports.rdma.is_some() {
+            // After a slow greeting on an emulated machine, the connection would use TCP.
+            config.connect_ms_max = 5000;
+        }
+        config
+    }
+
     /// Whether the server accesses the buffers of a call directly. Then they come back only when it has replied.
     fn is_direct(&self) -> bool {
         self.transports.shared_memory || self.transports.rdma.is_some()
@@ -167,7 +176,7 @@ async fn a_server_that_encrypts_declines_rdma() {
         let subject = subject.protected(afterwards);
         let [server, client] = [(); 2].map(|()| {
             let (transports, pool) = (subject.transports.clone(), BufPool::new(0));
-            Endpoint::new(&env, transports, pool, NetConfig::default())
+            Endpoint::new(&env, transports, pool, subject.config())
         });
         let served = server.serve(&subject.listen, Arc::new(Router::new()), shutdown.signal());
         let address = served.await.expect("the port is free").address();
@@ -245,8 +254,8 @@ impl Fixture {
     fn new(subject: Subject) -> Self {
         Self {
             env: Env::real(),
+            config: subject.config(),
             subject,
-            config: NetConfig::default(),
             begun: Arc::new(Semaphore::new(0)),
             released: Arc::new(Semaphore::new(0)),
             finished: Arc::new(Semaphore::new(0)),

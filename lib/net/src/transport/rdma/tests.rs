@@ -183,7 +183,12 @@ async fn calls_fail_while_the_link_is_down_and_then_use_rdma_again() {
     let endpoint = || {
         let transports = Transports::rdma();
         let buffers = transports.buffers(16 << 20);
-        Endpoint::new(&env, transports, buffers, NetConfig::default())
+        let config = NetConfig {
+            // After a slow greeting, the connection would use TCP.
+            connect_ms_max: 5000,
+            ..NetConfig::default()
+        };
+        Endpoint::new(&env, transports, buffers, config)
     };
     let router = Router::new().on::<Length, _, _>(async |(), incoming| {
         Ok(incoming.pull(BulkIndex(0)).await?.len() as u64)
