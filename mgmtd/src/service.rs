@@ -133,7 +133,9 @@ fn state_routes(manager: &Arc<Manager>) -> Router {
         })
         .on::<GetSpace, _, _>(move |(), _| std::future::ready(spaces.space()))
         .on::<ListLosses, _, _>(move |(), _| std::future::ready(losses.losses()))
-        .on::<GetManagers, _, _>(move |(), _| std::future::ready(Ok(members.managers())))
+        .on::<GetManagers, _, _>(move |(), incoming| {
+            std::future::ready(members.managers_for(incoming.identified.as_deref()))
+        })
 }
 
 fn report_routes(manager: &Arc<Manager>) -> Router {

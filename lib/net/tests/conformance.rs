@@ -114,6 +114,15 @@ impl Subject {
         }
     }
 
+    fn config(&self) -> NetConfig {
+        let mut config = NetConfig::default();
+        if self.transports.rdma.is_some() {
+            // After a slow greeting on an emulated machine, the connection would use TCP.
+            config.connect_ms_max = 5000;
+        }
+        config
+    }
+
     /// Whether the server accesses the buffers of a call directly. Then they come back only when it has replied.
     fn is_direct(&self) -> bool {
         self.transports.shared_memory || self.transports.rdma.is_some()
@@ -141,6 +150,11 @@ impl Subject {
         })
     }
 
+    /// RDMA between processes that know each other's keys.
+    pub(crate) async fn identified_rdma() -> Result<Self, String> {
+        Ok(Self::rdma().await?.protected(Afterwards::Plain))
+    }
+
     /// A network inside the process.
     pub(crate) fn mem() -> Self {
         Self {
@@ -148,6 +162,26 @@ impl Subject {
             listen: "mem://server".to_owned(),
             dead: "mem://unused".to_owned(),
         }
+    }
+}
+
+/// Managers and metadata servers encrypt everything (protocol AU16).
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_server_that_encrypts_declines_rdma() {
+    for (afterwards, expected) in [(Afterwards::Plain, "rdma"), (Afterwards::Encrypted, "tcp")] {
+        let Some(subject) = crate::unless_skipped(Subject::rdma().await) else {
+            return;
+        };
+        let (env, shutdown) = (Env::real(), Shutdown::new());
+        let subject = subject.protected(afterwards);
+        let [server, client] = [(); 2].map(|()| {
+            let (transports, pool) = (subject.transports.clone(), BufPool::new(0));
+            Endpoint::new(&env, transports, pool, subject.config())
+        });
+        let served = server.serve(&subject.listen, Arc::new(Router::new()), shutdown.signal());
+        let address = served.await.expect("the port is free").address();
+        let transport = client.transport_to(&address, env.now() + Duration::from_secs(20));
+        assert_eq!(transport.await, Ok(expected));
     }
 }
 
@@ -220,8 +254,8 @@ impl Fixture {
     fn new(subject: Subject) -> Self {
         Self {
             env: Env::real(),
+            config: subject.config(),
             subject,
-            config: NetConfig::default(),
             begun: Arc::new(Semaphore::new(0)),
             released: Arc::new(Semaphore::new(0)),
             finished: Arc::new(Semaphore::new(0)),
