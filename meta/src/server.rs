@@ -45,8 +45,9 @@ use crate::{
     succession::Succession,
 };
 
-/// How long background tasks have to end. Then they are aborted, which each of them allows.
-const TASK_LIMIT: Duration = Duration::from_secs(2);
+/// How long background tasks have to end. Then they are aborted, which each of them allows. Some wait in long polls, and a successor cannot
+/// open the store before they have ended (protocol OP18).
+const TASK_LIMIT: Duration = Duration::from_millis(50);
 /// How often the store is checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
