@@ -285,7 +285,7 @@ fn path_value(path: &Path) -> Value {
 fn write_config(dir: &Path, role: Role, table: &Table) -> anyhow::Result<()> {
     let path = dir.join(CONFIG);
     let text = format!(
-        "# You may edit this file; changes take effect at the next start.\n\
+        "# You may edit this file; most changes take effect at the next start.\n\
          # All keys with their meaning: penstock {} --print-config\n{table}",
         role.word()
     );

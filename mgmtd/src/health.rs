@@ -337,7 +337,7 @@ impl Judge<'_> {
                     self.healing(scope)
                 );
                 let remedy = format!(
-                    "mount it, or repair it and restart the node, replace it (penstock admin disk init --help), or give it up: penstock admin disk drain {scope}"
+                    "repair it and restart the node, replace it (penstock admin disk init --help), or give it up: penstock admin disk drain {scope}"
                 );
                 self.add(Kind::DiskFailed, format!("disk {scope}"), text, remedy);
             }

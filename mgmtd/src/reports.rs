@@ -7,8 +7,8 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use common::env::Instant;
 use types::{
     id::{ClientId, NodeId},
-    node::NodeStatus,
-    report::ServerReport,
+    node::{NodeKind, NodeStatus},
+    report::{Measurements, ServerReport},
     routing::RoutingInfo,
     setting::Effect,
 };
@@ -52,6 +52,18 @@ fn cut<T>(list: &mut Vec<T>, length: usize) {
 impl Reports {
     /// Takes the report of a server that is in the map.
     pub(crate) fn take(&mut self, now: Instant, mut report: ServerReport) {
+        // A stolen server of another role must not hide an old backup or a slow link.
+        let backup_age_seconds = report
+            .measured
+            .backup_age_seconds
+            .take()
+            .filter(|_| report.kind == NodeKind::Meta);
+        if report.kind != NodeKind::Storage {
+            report.measured = Measurements {
+                backup_age_seconds,
+                ..Measurements::default()
+            };
+        }
         clean(&mut report.release);
         cut(&mut report.settings, ENTRIES_MAX);
         cut(&mut report.measured.round_trips, ENTRIES_MAX);

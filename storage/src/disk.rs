@@ -113,8 +113,8 @@ impl Disk {
 
     /// A disk on which this node has targets, but which is in no configured directory.
     pub(crate) fn missing(index: DiskIndex) -> Self {
-        let reason = "it has targets, and is in none of the directories that `disks` names. Mount it, or add its directory there. \
-                      If it is permanently lost, `penstock admin disk init --help` says how to replace it";
+        let reason = "it has targets, and is in none of the directories that `disks` names. Mount it, or add its directory there, \
+                      and start the node again. If it is permanently lost, `penstock admin disk init --help` says how to replace it";
         let opened = OpenedDisk {
             index,
             id: DiskId(0),
@@ -135,9 +135,16 @@ impl Disk {
         }
     }
 
-    /// Whether this process cannot write into the directory any more.
-    pub(crate) fn is_closed(&self) -> bool {
-        self.engine.is_err() || self.closed.initialized()
+    /// The same disk without its engine, if that has failed and is closed. The files stay open until the engine is dropped.
+    pub(crate) fn released(&self) -> Option<Self> {
+        self.closed.get()?;
+        let opened = OpenedDisk {
+            index: self.index,
+            id: self.id?,
+            dir: self.dir.clone(),
+            engine: Err(self.engine.as_ref().ok()?.failure()?),
+        };
+        Some(Self::new(opened, self.pace.limits()))
     }
 
     /// The engine. When the disk has failed since it was opened, the engine itself returns the failure.

@@ -49,9 +49,9 @@ pub(crate) struct Pace {
     permits: Semaphore,
     /// Held during work and pauses while clients are active.
     permits_beside_clients: Semaphore,
-    /// When `bytes_per_second` allows the next chunk. Locked while a chunk waits for that, so that a chunk that gives
+    /// When `bytes_per_second` allows the next chunk, and its value then. Locked while a chunk waits for that, so that a chunk that gives
     /// up has used nothing.
-    due: tokio::sync::Mutex<Option<Instant>>,
+    due: tokio::sync::Mutex<Option<(Instant, u64)>>,
     clients: Mutex<Clients>,
 }
 
@@ -151,14 +151,20 @@ impl Pace {
             return;
         };
         let mut due = self.due.lock().await;
-        if let Some(due) = *due {
-            env.sleep_until(due).await;
+        // An operator may correct a rate that is far too low.
+        while let Some((until, _)) = due.filter(|(until, set)| {
+            env.now() < *until && self.limits().bytes_per_second == Some(*set)
+        }) {
+            env.sleep_until(until.min(env.now() + REST_MAX)).await;
         }
-        let now = env.now();
+        let (now, rate) = (env.now(), self.limits().bytes_per_second.unwrap_or(rate));
         // A timer is a millisecond or two late, which is made up for. Idle time is not.
-        let begin = due.filter(|due| now < *due + LOOK_EVERY).unwrap_or(now);
+        let begin = due
+            .map(|(until, _)| until)
+            .filter(|until| now < *until + LOOK_EVERY)
+            .map_or(now, |until| until.min(now));
         let micros = bytes.saturating_mul(1_000_000) / rate.max(1);
-        *due = Some(begin + Duration::from_micros(micros));
+        *due = Some((begin + Duration::from_micros(micros), rate));
     }
 
     fn rest_after(&self, spent: Duration) -> Duration {
@@ -285,5 +291,23 @@ mod tests {
         }
         let took = send(&pace, &env, 1, CHUNK).await;
         assert!(took < Duration::from_secs(1), "{took:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_chunk_that_waits_notices_a_higher_rate() {
+        let env = Env::seeded(1);
+        let limits = |rate| ResyncLimits {
+            parallel: 1,
+            percent: 100,
+            bytes_per_second: Some(rate),
+        };
+        let (pace, begun) = (Pace::new(limits(100)), env.now());
+        pace.begin(&env, 1 << 20).await.end().await;
+        let correct = async {
+            env.sleep(REST_MAX * 5).await;
+            pace.change(limits(1 << 30));
+        };
+        drop(tokio::join!(pace.begin(&env, 1 << 20), correct));
+        assert!((REST_MAX * 5..=REST_MAX * 6).contains(&(env.now() - begun)));
     }
 }

@@ -12,14 +12,18 @@
 //! later, by reading the chunk again. The position is not kept across a restart: then the first round starts at the
 //! beginning.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use common::{
     env::Instant,
     worker::{Next, Worker},
 };
 use engine::{ChunkKey, Engine, ScrubBudget, ScrubDamage, Scrubbed};
-use types::status::Status;
+use types::{id::DiskIndex, status::Status};
 
 use crate::{
     disk::Disk,
@@ -64,7 +68,9 @@ struct Round {
 #[derive(Debug)]
 pub(crate) struct Scrubber {
     node: Arc<Node>,
-    disk: Arc<Disk>,
+    /// The files of a disk that has failed must not stay open for this.
+    disk: Weak<Disk>,
+    index: DiskIndex,
     /// The time from the start of one round to the start of the next.
     period: Duration,
     round: Option<Round>,
@@ -79,10 +85,11 @@ pub(crate) struct Scrubber {
 
 impl Scrubber {
     /// Scrubs every chunk of `disk` within `interval`.
-    pub(crate) fn new(node: Arc<Node>, disk: Arc<Disk>, interval: Duration) -> Self {
+    pub(crate) fn new(node: Arc<Node>, disk: &Arc<Disk>, interval: Duration) -> Self {
         Self {
             node,
-            disk,
+            disk: Arc::downgrade(disk),
+            index: disk.index,
             // The rest of the interval is for pauses that are longer than planned, and for chunks that are written
             // meanwhile.
             period: interval / 8 * 7,
@@ -144,7 +151,7 @@ impl Scrubber {
     }
 
     fn note(&mut self, scrubbed: &Scrubbed) {
-        metrics::scrubbed(self.disk.index, scrubbed.chunks, scrubbed.bytes);
+        metrics::scrubbed(self.index, scrubbed.chunks, scrubbed.bytes);
         self.count(|counts| {
             counts.chunks += scrubbed.chunks;
             counts.bytes += scrubbed.bytes;
@@ -161,7 +168,7 @@ impl Scrubber {
 
     /// Asks for the repair of a damaged chunk, if another target of its chain serves.
     fn found(&mut self, damage: ScrubDamage) {
-        metrics::scrub_damaged(self.disk.index);
+        metrics::scrub_damaged(self.index);
         self.count(|counts| counts.damaged += 1);
         let ScrubDamage { key, error } = damage;
         let status = Status::from(error);
@@ -190,7 +197,7 @@ impl Scrubber {
     }
 
     fn settled(&mut self, repaired: bool) {
-        metrics::scrub_settled(self.disk.index, repaired);
+        metrics::scrub_settled(self.index, repaired);
         self.count(|counts| {
             if repaired {
                 counts.repaired += 1;
@@ -229,14 +236,14 @@ impl Scrubber {
         };
         let now = self.node.env.now();
         self.rounds += 1;
-        metrics::scrub_round_ended(self.disk.index);
+        metrics::scrub_round_ended(self.index);
         let Counts {
             chunks,
             bytes,
             damaged,
             ..
         } = round.counts;
-        tracing::info!(disk = %self.disk.index, chunks, bytes, damaged, "scrub has seen the whole disk");
+        tracing::info!(disk = %self.index, chunks, bytes, damaged, "scrub has seen the whole disk");
         self.next_round = Some(round.started + self.period);
         self.last = Some((now, round.counts));
     }
@@ -248,11 +255,13 @@ impl Worker for Scrubber {
     }
 
     fn instance(&self) -> Option<String> {
-        Some(self.disk.index.to_string())
+        Some(self.index.to_string())
     }
 
     async fn step(&mut self) -> Next {
-        let disk = self.disk.clone();
+        let Some(disk) = self.disk.upgrade() else {
+            return Next::Done;
+        };
         let Ok(engine) = disk.engine() else {
             return Next::Done;
         };
@@ -267,10 +276,9 @@ impl Worker for Scrubber {
     }
 
     fn status(&self) -> String {
-        let used = self
-            .disk
-            .engine()
-            .map_or(0, |engine| engine.space().used_bytes);
+        let used = self.disk.upgrade().map_or(0, |disk| {
+            disk.engine().map_or(0, |engine| engine.space().used_bytes)
+        });
         let doing = match &self.round {
             Some(round) => format!(
                 "round {}, {} % done, {}",

@@ -30,10 +30,7 @@ use types::{
 use crate::{
     config::StorageConfig,
     deletion,
-    disk::{
-        self, Disk, OpenedDisk,
-        admission::{FoundDirectory, Membership},
-    },
+    disk::{self, Disk, OpenedDisk, admission::Membership},
     disk_watch::DiskWatch,
     forward_budget::SERVER_BYTES,
     heartbeat::Heartbeats,
@@ -126,10 +123,9 @@ impl Role for StorageConfig {
             if data.is_none() && (has_disk || membership.is_new()) {
                 data = lock_data(&config.data)?;
             }
-            let disks =
-                disk::open::open(&env, &config, &buffers, (&membership, found.clone())).await;
+            let disks = disk::open::open(&env, &config, &buffers, (&membership, found)).await;
             diskless.set_disks(&config, disks);
-            diskless.watch(&config, found);
+            diskless.watch(&config);
             Ok(diskless.serve(config, data))
         })
     }
@@ -248,10 +244,10 @@ impl Diskless {
     }
 
     /// Starts what only a process with real disks does: it watches their directories, sends reports, and follows its settings.
-    fn watch(&mut self, config: &StorageConfig, found: Vec<FoundDirectory>) {
+    fn watch(&mut self, config: &StorageConfig) {
         let (node, starting) = (&self.node, &mut self.starting);
         let (present, links) = (watch::Sender::new(config.clone()), Arc::<Links>::default());
-        let disks = DiskWatch::new(node, present.subscribe(), starting.workers(), found);
+        let disks = DiskWatch::new(node, present.subscribe(), starting.workers());
         starting.spawn("disk-watch", disks.run(starting.shutdown().signal()));
         let (own, measured, end) = (node.clone(), links.clone(), starting.shutdown().signal());
         starting.spawn("links", async move { measured.measure(&own, end).await });
@@ -341,7 +337,7 @@ fn start_scrubs(config: &StorageConfig, node: &Arc<Node>, starting: &mut Startin
         return;
     };
     for disk in node.disks().iter().filter(|disk| disk.engine().is_ok()) {
-        starting.start(Scrubber::new(node.clone(), disk.clone(), interval));
+        starting.start(Scrubber::new(node.clone(), disk, interval));
     }
 }
 

@@ -131,7 +131,7 @@ fn text(
         set("fdb_prefix", fdb.prefix.clone().into());
     }
     format!(
-        "# {}, created by `penstock dev up`. You may edit this file; changes take effect at the next start.\n\
+        "# {}, created by `penstock dev up`. You may edit this file; most changes take effect at the next start.\n\
          # All keys with their meaning: penstock {word} --print-config\n{table}",
         service.name
     )

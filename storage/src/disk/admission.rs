@@ -208,14 +208,14 @@ fn unmarked(dir: &Path, missing: &BTreeSet<DiskIndex>) -> String {
     let missing: Vec<String> = missing.iter().map(ToString::to_string).collect();
     let advice = match &missing[..] {
         [] => format!(
-            "If a disk should be mounted there, mount it. To use it as a new disk, run {init}`"
+            "If a disk should be mounted there, mount it, and start the node again. To use it as a new disk, run {init}`"
         ),
         [only] => format!(
-            "Disk {only} of this node is missing: mount it. If it is lost, run {init} --replace {only}` to have its data \
+            "Disk {only} of this node is missing: mount it, and start the node again. If it is lost, run {init} --replace {only}` to have its data \
              copied to this one"
         ),
         many => format!(
-            "Disks {} of this node are missing: mount them. If one is lost, run {init} --replace N`, with its number, to have \
+            "Disks {} of this node are missing: mount them, and start the node again. If one is lost, run {init} --replace N`, with its number, to have \
              its data copied to this one",
             many.join(", ")
         ),

@@ -98,7 +98,17 @@ impl Mark {
         }
     }
 
-    fn of(held: &DataDir) -> Result<Option<Self>, String> {
+    /// The mark in `dir` if it is that of a new disk. Takes no lock, so that it disturbs no other process. Blocks.
+    pub(crate) fn of_new_disk(dir: &Path) -> Option<Self> {
+        match toml::from_str(&fs::read_to_string(dir.join(FILE)).ok()?).ok()? {
+            Text::New { replaces } => Some(Self::New {
+                replaces: replaces.map(DiskIndex),
+            }),
+            Text::Used { .. } => None,
+        }
+    }
+
+    pub(super) fn of(held: &DataDir) -> Result<Option<Self>, String> {
         let path = held.path().join(FILE);
         let text = match fs::read_to_string(&path) {
             Ok(text) => text,
@@ -143,6 +153,12 @@ impl Mark {
         let text = toml::to_string(&text).expect("words and numbers can be written as TOML");
         held.write(FILE, text.trim_end())
     }
+}
+
+/// Whether the directory of a disk that this process has open has lost its mark, or is another directory now. Blocks.
+pub(crate) fn is_lost(dir: &Path) -> bool {
+    // The right directory is locked, so it cannot be looked at. Other errors prove nothing: the process may only lack a descriptor.
+    Mark::look(dir).is_ok() || dir.join(FILE).try_exists().is_ok_and(|exists| !exists)
 }
 
 /// Makes an empty or missing directory a new disk, which its node then uses. Blocks.

@@ -60,7 +60,7 @@ pub(crate) async fn open_one(
     membership: &Membership,
     (admission, found): (DiskDecision, FoundDirectory),
 ) -> OpenedDisk {
-    let (index, dir) = (admission.index, found.dir);
+    let (index, dir, seen) = (admission.index, found.dir, found.mark.ok().flatten());
     let id = match admission.verdict {
         Verdict::Known(id) => id,
         Verdict::New | Verdict::Unmarked | Verdict::Refused(_) => DiskId(env.random_u128()),
@@ -73,7 +73,7 @@ pub(crate) async fn open_one(
     };
     let claimed = {
         let dir = dir.clone();
-        env.blocking(move || claim(&dir, admission.verdict, owner))
+        env.blocking(move || claim(&dir, (admission.verdict, seen), owner))
             .await
     };
     let engine = match claimed {
@@ -97,17 +97,30 @@ pub(crate) async fn open_one(
 }
 
 /// Locks the directory of a disk, and gives a new disk its owner. Blocks.
-fn claim(dir: &Path, verdict: Verdict, owner: Owner) -> Result<DataDir, String> {
+fn claim(
+    dir: &Path,
+    (verdict, mut seen): (Verdict, Option<Mark>),
+    owner: Owner,
+) -> Result<DataDir, String> {
     let is_new = match verdict {
         Verdict::Refused(reason) => return Err(reason),
         Verdict::Known(_) => false,
         Verdict::New => true,
         Verdict::Unmarked => {
             mark::make(dir, None).map_err(|error| error.to_string())?;
+            seen = Some(Mark::New { replaces: None });
             true
         }
     };
+    // The disk may have been unmounted, or another one mounted, since its mark was read. Locking writes files, so it is checked before too.
+    let check = |now: Option<Mark>| {
+        (now == seen)
+            .then_some(())
+            .ok_or("its mark has changed while it was being opened")
+    };
+    check(Mark::look(dir)?)?;
     let held = disk_dir(dir).map_err(|error| error.to_string())?;
+    check(Mark::of(&held)?)?;
     if is_new {
         Mark::Used(owner)
             .write(&held)

@@ -16,7 +16,7 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 fn scrubber(cluster: &Cluster, id: u64) -> Scrubber {
     let node = cluster.node(id).node.clone();
     let disk = node.disks()[0].clone();
-    Scrubber::new(node, disk, 14 * DAY)
+    Scrubber::new(node, &disk, 14 * DAY)
 }
 
 /// Takes steps without their pauses, until this many rounds have ended and no chunk waits for its repair.

@@ -238,9 +238,22 @@ fn a_running_node_takes_a_replacement_and_an_additional_disk() {
         cluster.dir().join("storage-2/data"),
     );
     let [old, new] = ["disk-0", "disk-1"].map(|name| data.join(name));
+    let lost = cluster
+        .dir()
+        .canonicalize()
+        .expect("it exists")
+        .join("lost");
     under_load(&cluster, ("replace a disk", PAUSE_LIMIT), || {
-        fs::rename(&old, cluster.dir().join("lost")).expect("the disk can be taken away");
+        fs::rename(&old, &lost).expect("the disk can be taken away");
         until_status(&cluster, "its mark is gone");
+        wait::until("the node to close the files of the disk", LIMIT, || {
+            let descriptors = fs::read_dir(format!("/proc/{pid}/fd"))
+                .expect("the node runs")
+                .flatten();
+            let mut open = descriptors.filter_map(|entry| fs::read_link(entry.path()).ok());
+            open.find(|path| path.starts_with(&lost))
+                .map_or(Ok(()), |path| Err(format!("{path:?}")))
+        });
         admin(
             &cluster,
             &format!("disk init {} --replace 0", old.display()),
@@ -265,6 +278,34 @@ fn a_running_node_takes_a_replacement_and_an_additional_disk() {
     assert!(fs::read(cluster.mount().join("data")).expect("it can be read") == content);
 }
 
+/// OP11. A node once opened a disk of which only the mark was there yet, filled it anew under its old id, and lost writes.
+#[test]
+fn a_running_node_takes_neither_a_copy_of_its_disk_nor_a_disk_that_returns() {
+    let (cluster, _) = start("--storage 2 --replicas 2", &[]);
+    let data = cluster.dir().join("storage-2/data");
+    let [disk, copy, away, new] = ["disk-0", "copy", "away", "new"].map(|name| data.join(name));
+    cluster.kill("storage-2");
+    fs::create_dir(&copy).expect("a directory can be made");
+    for name in ["CLUSTER", "DISK", "VERSION"] {
+        fs::copy(disk.join(name), copy.join(name)).expect("it can be copied");
+    }
+    cluster.configure("storage-2", "disks", &format!("{:?}", [&disk]));
+    cluster.start("storage-2");
+    cluster.wait_all_serving();
+    fs::rename(&disk, away)
+        .and_then(|()| fs::rename(&copy, &disk))
+        .expect("they can be renamed");
+    until_status(&cluster, "its mark is gone");
+    // When the node has taken this disk, it has also looked at the copy.
+    cluster.configure("storage-2", "disks", &format!("{:?}", [&disk, &new]));
+    admin(&cluster, &format!("disk init {}", new.display())).expect_ok("disk init");
+    wait::until("the node to take the new disk", LIMIT, || {
+        let disks = json(&cluster, "disk list");
+        (disks.len() == 3).then_some(()).ok_or(format!("{disks:?}"))
+    });
+    assert_eq!(fs::read_dir(&disk).expect("it is there").count(), 3);
+}
+
 /// Waits until `penstock status` says something.
 pub(super) fn until_status(cluster: &Cluster, words: &str) {
     wait::until(words, LIMIT, || {
@@ -277,10 +318,8 @@ pub(super) fn until_status(cluster: &Cluster, words: &str) {
 #[test]
 fn a_full_cluster_says_why_a_drain_waits_and_uses_a_new_node_by_itself() {
     let (cluster, content) = start("--storage 3 --replicas 2", &[]);
-    let used = json(&cluster, "disk list")
-        .into_iter()
-        .filter_map(|disk| disk["used_bytes"].as_u64());
-    let capacity = used.max().expect("there are disks") * 100 / 91;
+    // Each of the three disks has two thirds of the file.
+    let capacity = content.len() * 2 / 3 * 100 / 92;
     for line in [
         format!("storage.capacity_bytes {capacity}"),
         "mgmtd.jobs.last_replica_ms 500".to_owned(),
