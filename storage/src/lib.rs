@@ -8,6 +8,7 @@
 //! | `server`, `heartbeat`, `service`, `parts` | start the node, keep its lease, receive requests |
 //! | `follow_maps`, `lifecycle` | start the tasks of the targets, and follow the map |
 //! | `serve_write`, `serve_forwarded`, `serve_read`, `confirm`, `file_chunks`, `resync`, `repair`, `scrub` | the drivers: they do the I/O that `replica` decides |
+//! | `disk_watch`, `links` | notice disks that come and go, and measure the network |
 //! | `change`, `forwarder`, `reach` | make a version here and at the successor |
 //! | `node`, `target`, `disk`, `lease`, `forward_budget`, `pace` | the state that all share |
 //! | `replica` | the decisions, without I/O |
