@@ -9,16 +9,18 @@ use types::{
     id::{BootId, ChainId, ChainTableId, ClientId, DiskId, DiskIndex, NodeId, RequestId, TargetId},
     job::{Goal, JobChange},
     node::NodeKind,
+    report::{Measurements, ServerReport},
     routing::RoutingInfo,
     rpc::{
         Caller, Service,
         mgmtd::{
-            AddManager, AddManagerRequest, AddTarget, AppendTable, ChangeJobs, CreateChains,
-            CreateChainsRequest, DiskReport, EndClientSession, ExtendClientSession,
-            ForceLastServing, GetManagers, GetOverview, GetSpace, Heartbeat, ListClientSessions,
-            ListLosses, PlanRebalance, RemoveManager, RemoveManagerRequest, RemoveTarget,
-            ResyncReport, RotateChain, SendHeartbeat, SetPreferred, StartJob, TakeVersion,
-            TargetReport, WatchRouting, WatchRoutingRequest,
+            AddManager, AddManagerRequest, AddTarget, AppendTable, ChangeJobs, ChangeSetting,
+            CreateChains, CreateChainsRequest, DiskReport, EndClientSession, ExtendClientSession,
+            FinishUpgrade, ForceLastServing, GetManagers, GetOverview, GetSpace, Heartbeat,
+            ListClientSessions, ListLosses, ListSettings, PlanRebalance, RemoveManager,
+            RemoveManagerRequest, RemoveTarget, ReportUnreachable, ResyncReport, RotateChain,
+            SendHeartbeat, SendReport, SetPreferred, StartJob, TakeVersion, TargetReport,
+            WatchRouting, WatchRoutingRequest,
         },
         operator::{
             AddTargetRequest, AppendTableRequest, ForceLastServingRequest, LossPolicy,
@@ -26,6 +28,7 @@ use types::{
         },
     },
     session::ClientSession,
+    setting::{Effect, SettingKey, SettingState},
     status::StatusCode,
     target::LocalState,
     user::Identity,
@@ -75,6 +78,26 @@ fn heartbeat() -> Heartbeat {
     }
 }
 
+/// A report with a refused setting, in which all texts are this one.
+fn report(node: u32, text: &str) -> ServerReport {
+    let state = SettingState {
+        name: text.to_owned(),
+        value: None,
+        effect: Effect::Refused(text.to_owned()),
+    };
+    ServerReport {
+        node: NodeId(node),
+        kind: NodeKind::Storage,
+        release: text.to_owned(),
+        level: 0,
+        settings: vec![state],
+        measured: Measurements {
+            round_trips: vec![(NodeId(12), u64::MAX)],
+            ..Measurements::default()
+        },
+    }
+}
+
 fn cases() -> Vec<Case> {
     let session = ClientSession {
         client: ClientId(77),
@@ -98,6 +121,8 @@ fn cases() -> Vec<Case> {
         }),
         Case::of::<GetSpace>(()),
         Case::of::<TakeVersion>(()),
+        Case::of::<SendReport>(report(11, "text")),
+        Case::of::<ReportUnreachable>((ClientId(77), vec![NodeId(11)])),
         Case::of::<GetManagers>(()),
     ]
 }
@@ -137,6 +162,16 @@ fn operators_cases() -> Vec<Case> {
         }),
         Case::of::<PlanRebalance>(()),
         Case::of::<GetOverview>(()),
+        Case::of::<ChangeSetting>((
+            SettingKey {
+                kind: NodeKind::Storage,
+                name: "log".to_owned(),
+                node: Some(NodeId(11)),
+            },
+            Some("1".to_owned()),
+        )),
+        Case::of::<ListSettings>(()),
+        Case::of::<FinishUpgrade>(()),
         Case::of::<AddManager>(AddManagerRequest {
             id: NodeId(202),
             address: "mem://nobody".to_owned(),
@@ -253,4 +288,26 @@ async fn a_heartbeat_that_would_fill_the_leaders_memory_is_refused() {
     long.disks[0].failure = Some("x".repeat(1 << 20));
     let refused = group.caller.ask::<SendHeartbeat>(&long).await.unwrap_err();
     assert_eq!(refused.code, StatusCode::InvalidArgument);
+}
+
+/// OP24 and OP29.
+#[tokio::test(start_paused = true)]
+async fn operators_see_the_texts_of_a_report_cut_and_without_control_characters() {
+    let group = Group::start(1).await;
+    let _node = FakeNode::start(&group, 11);
+    group.wait_disks(1).await;
+    let text = "\x1b[2J".repeat(10_000);
+    let unknown = group.caller.ask::<SendReport>(&report(12, &text)).await;
+    assert_eq!(unknown.unwrap_err().code, StatusCode::UnknownEntity);
+    group
+        .caller
+        .ask::<SendReport>(&report(11, &text))
+        .await
+        .unwrap();
+    let checks = group.caller.ask::<GetOverview>(&()).await.unwrap().checks;
+    let refused = checks
+        .iter()
+        .find(|check| check.id == "setting-refused")
+        .unwrap();
+    assert!(refused.text.len() < 2000 && !refused.text.contains('\x1b'));
 }
