@@ -94,6 +94,8 @@ impl DiskWatch {
         let disks = self.node.disks();
         for disk in disks.iter().filter(|disk| disk.failure().is_some()) {
             if disk.id.is_some_and(|id| self.closing.insert(id)) {
+                // A replacement for it may have been refused while it still worked.
+                self.decided.clear();
                 let disk = disk.clone();
                 self.node
                     .env
@@ -114,8 +116,8 @@ impl DiskWatch {
         let disks = self.node.disks();
         let engine = disks
             .iter()
-            .find(|disk| disk.dir == dir)
-            .and_then(|disk| disk.engine().ok().cloned());
+            .filter(|disk| disk.dir == dir)
+            .find_map(|disk| disk.engine().ok().cloned());
         let (env, path) = (self.node.env.clone(), dir.to_owned());
         let look = move || {
             let Some(engine) = engine else {
@@ -123,7 +125,7 @@ impl DiskWatch {
             };
             if engine.failure().is_none() && mark::is_lost(&path) {
                 engine.fail(
-                    "its mark is gone: it was unmounted or covered, or its files were removed",
+                    "its mark is gone, or its file LOCK: it was unmounted or covered, or its files were removed",
                 );
             }
             None

@@ -67,7 +67,7 @@ pub(crate) struct OpenFile {
     pub(crate) wants_report: AtomicBool,
     /// A task does this.
     pub(crate) is_reporting: AtomicBool,
-    /// The last attempt to send buffered data has failed because the key of this client is not accepted.
+    /// The last attempt to send buffered data has failed because the key of this client is not accepted, and the next has not begun.
     pub(crate) is_unlisted: AtomicBool,
     /// The handles that programs have not closed.
     pub(crate) handles: AtomicUsize,

@@ -9,7 +9,7 @@ use std::{
 };
 
 use common::{buf::BufPool, data_dir::DataDir, env::Env};
-use engine::{Engine, disk_dir};
+use engine::{Engine, disk_dir, meta_store::fjall::FjallStore};
 use futures::future::join_all;
 use types::id::DiskId;
 
@@ -22,6 +22,10 @@ use crate::config::StorageConfig;
 
 /// A disk whose mark cannot be read within this time hangs.
 const LOOK_LIMIT: Duration = Duration::from_secs(30);
+
+/// Why a disk is refused that has a mark and nothing else.
+const INCOMPLETE: &str = "it has targets, but its records are missing. If it is being copied, start the node again when that has ended. \
+                          If it is lost, empty the directory, and see `penstock admin disk init --help`";
 
 /// Reads the marks. Changes nothing.
 pub(crate) async fn look(env: &Env, dirs: Vec<PathBuf>) -> Vec<FoundDirectory> {
@@ -72,9 +76,15 @@ pub(crate) async fn open_one(
         index,
     };
     let claimed = {
-        let dir = dir.clone();
-        env.blocking(move || claim(&dir, (admission.verdict, seen), owner))
-            .await
+        let (dir, has_data) = (dir.clone(), membership.opened.contains(&id));
+        env.blocking(move || {
+            // The engine would make an empty store, and the disk would be filled anew under its old id.
+            if has_data && !FjallStore::exists_in(&dir) {
+                return Err(INCOMPLETE.to_owned());
+            }
+            claim(&dir, (admission.verdict, seen), owner)
+        })
+        .await
     };
     let engine = match claimed {
         Ok(held) => Engine::open_locked(env, held, config.engine(), buffers.clone())

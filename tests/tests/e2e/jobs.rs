@@ -280,7 +280,7 @@ fn a_running_node_takes_a_replacement_and_an_additional_disk() {
 
 /// OP11. A node once opened a disk of which only the mark was there yet, filled it anew under its old id, and lost writes.
 #[test]
-fn a_running_node_takes_neither_a_copy_of_its_disk_nor_a_disk_that_returns() {
+fn a_node_does_not_take_a_part_of_a_copy_for_its_disk() {
     let (cluster, _) = start("--storage 2 --replicas 2", &[]);
     let data = cluster.dir().join("storage-2/data");
     let [disk, copy, away, new] = ["disk-0", "copy", "away", "new"].map(|name| data.join(name));
@@ -304,6 +304,9 @@ fn a_running_node_takes_neither_a_copy_of_its_disk_nor_a_disk_that_returns() {
         (disks.len() == 3).then_some(()).ok_or(format!("{disks:?}"))
     });
     assert_eq!(fs::read_dir(&disk).expect("it is there").count(), 3);
+    cluster.kill("storage-2");
+    let _node = joined::Node::alone(&cluster, "storage-2");
+    until_status(&cluster, "its records are missing");
 }
 
 /// Waits until `penstock status` says something.

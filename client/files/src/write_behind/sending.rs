@@ -197,6 +197,7 @@ impl FileSystem {
             left = again;
             if !left.is_empty() {
                 backoff.wait(self.env()).await;
+                file.is_unlisted.store(false, Ordering::Relaxed);
             }
         }
         result
@@ -234,6 +235,7 @@ impl FileSystem {
                 tracing::warn!(file = file_name, %status, "appended data waits for its chains");
                 note_failure(file, &status);
                 backoff.wait(self.env()).await;
+                file.is_unlisted.store(false, Ordering::Relaxed);
             }
             if end != expected + bytes.len() as u64 {
                 self.invalidate_later(file);

@@ -493,7 +493,7 @@ mod tests {
     async fn a_ring_is_not_accessed_during_a_pause() {
         let (env, shutdown) = (Env::real(), Shutdown::new());
         let (task, program) = ring(&env, 0, Duration::ZERO);
-        task.kind.stalls.was_slow(Duration::from_millis(50), true);
+        task.kind.stalls.was_slow(Duration::from_millis(300), true);
         let _ring = env.spawn("ring", task.run(shutdown.signal()));
         program.publish(3);
         for (milliseconds, done) in [(990, 0), (20, 3)] {

@@ -2,8 +2,9 @@
 //!
 //! A thread that uses a page of shared memory sleeps while a program punches a hole there. The program decides how long that
 //! takes, by mapping the memory very often. Seals cannot forbid it: they would also keep a successor of this process from
-//! mapping a ring, and files in `/dev/shm` have none. So each access is timed. After one that has slept for long, no memory of
-//! this user is accessed for a multiple of that time.
+//! mapping a ring, and files in `/dev/shm` have none. So each access is timed. Those that have slept for long cost the user
+//! a multiple of their time, during which none of its memory is accessed. A small allowance is free, because a thread also sleeps
+//! while the memory of other users is mapped.
 //!
 //! An access is also slow if its thread has lost the processor, which is no fault of the user. Only the kernel knows the
 //! difference, and asking it takes a system call before the access. So it is asked only for a while after a slow access.
@@ -28,6 +29,8 @@ use ring::protocol::data::thread_sleeps;
 const SLOW: Duration = Duration::from_millis(5);
 /// A pause is this many times as long as the access that has caused it.
 const PAUSE_FACTOR: u32 = 20;
+/// Pauses begin only when they add up to more than this.
+const ALLOWANCE: Duration = Duration::from_secs(5);
 /// The longest pause. An access also sleeps while this process is suspended.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// How long the kernel is asked after a slow access.
@@ -46,8 +49,10 @@ pub(crate) struct UserStalls {
     env: Env,
     user: u32,
     began: Instant,
-    /// Both are nanoseconds since `began`.
+    /// All are nanoseconds since `began`.
     watched_until: AtomicU64,
+    /// When all pauses would be over without the allowance.
+    owed_until: Mutex<u64>,
     paused_until: AtomicU64,
     ended: Shutdown,
 }
@@ -65,6 +70,7 @@ impl Stalls {
             user,
             began: env.now(),
             watched_until: AtomicU64::new(0),
+            owed_until: Mutex::new(0),
             paused_until: AtomicU64::new(0),
             ended: self.ended.clone(),
         };
@@ -105,12 +111,24 @@ impl UserStalls {
     pub(crate) fn was_slow(&self, took: Duration, has_slept: bool) {
         let after = |duration| self.now().saturating_add(nanoseconds(duration));
         self.watched_until.fetch_max(after(WATCHED), Relaxed);
-        if has_slept {
-            let pause = took.saturating_mul(PAUSE_FACTOR).min(PAUSE_MAX);
-            self.paused_until.fetch_max(after(pause), Relaxed);
+        if !has_slept {
+            return;
+        }
+        let mut owed = self.owed_until.lock();
+        let more = nanoseconds(took.saturating_mul(PAUSE_FACTOR));
+        *owed = (*owed)
+            .max(self.now())
+            .saturating_add(more)
+            .min(after(ALLOWANCE + PAUSE_MAX));
+        if *owed > after(ALLOWANCE) {
+            self.paused_until
+                .store(*owed - nanoseconds(ALLOWANCE), Relaxed);
             crate::metrics::paused();
-            let user = self.user;
-            tracing::debug!(user, ?took, ?pause, "shared memory has blocked a thread");
+            tracing::info!(
+                user = self.user,
+                ?took,
+                "shared memory has blocked a thread, so the rings of its user pause"
+            );
         }
     }
 
@@ -140,16 +158,17 @@ mod tests {
     async fn only_a_user_whose_memory_has_made_a_thread_sleep_waits() {
         let (env, stalls) = (Env::seeded(1), Stalls::default());
         let (took, began) = (Duration::from_millis(100), env.now());
-        stalls.of(&env, 1).was_slow(took, true);
-        stalls.of(&env, 2).was_slow(took, false);
+        for (user, times, has_slept) in [(1, 3, true), (2, 3, false), (3, 2, true)] {
+            (0..times).for_each(|_| stalls.of(&env, user).was_slow(took, has_slept));
+        }
         let paused = [3, 2, 1].map(|user| stalls.of(&env, user).is_paused());
         assert_eq!(paused, [false, false, true]);
-        let user = stalls.of(&env, 1);
+        let (user, pause) = (stalls.of(&env, 1), 3 * took * PAUSE_FACTOR - ALLOWANCE);
         user.until_allowed().await;
-        assert_eq!(env.now() - began, took * PAUSE_FACTOR);
+        assert_eq!(env.now() - began, pause);
         user.was_slow(Duration::from_secs(3600), true);
         user.until_allowed().await;
-        assert_eq!(env.now() - began, took * PAUSE_FACTOR + PAUSE_MAX);
+        assert_eq!(env.now() - began, pause + PAUSE_MAX);
         user.was_slow(took, true);
         stalls.end();
         assert!(!user.is_paused());

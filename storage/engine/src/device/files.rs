@@ -10,7 +10,7 @@ use std::{
     fs::{self, File, OpenOptions},
     io,
     ops::Deref,
-    os::unix::fs::OpenOptionsExt,
+    os::unix::fs::{MetadataExt as _, OpenOptionsExt},
     path::{Path, PathBuf},
     sync::{
         Arc,
@@ -40,10 +40,10 @@ const DESCRIPTOR_PAUSE: Duration = Duration::from_millis(10);
 #[derive(Debug)]
 pub(crate) struct Files {
     groups: PathBuf,
+    /// The directory that `groups` named at the start. `None` if changes are rejected.
+    home: Option<File>,
     log: PathBuf,
     direct: bool,
-    /// Whether changes are rejected.
-    read_only: bool,
     open: Mutex<OpenFiles>,
 }
 
@@ -109,10 +109,10 @@ impl Files {
             );
         }
         Ok(Self {
+            home: Some(File::open(&groups)?),
             groups,
             log,
             direct,
-            read_only: false,
             open: Mutex::default(),
         })
     }
@@ -121,9 +121,9 @@ impl Files {
     pub(crate) fn open_to_read(dir: &Path) -> io::Result<Self> {
         let mut files = Self {
             groups: dir.join("groups"),
+            home: None,
             log: dir.join("log"),
             direct: true,
-            read_only: true,
             open: Mutex::default(),
         };
         // Use the first file to find out whether the file system supports O_DIRECT. A test file would change the
@@ -143,10 +143,24 @@ impl Files {
     }
 
     fn check_writable(&self) -> io::Result<()> {
-        if self.read_only {
+        if self.home.is_none() {
             return Err(io::ErrorKind::ReadOnlyFilesystem.into());
         }
         Ok(())
+    }
+
+    /// Checks that the paths still lead to this disk. While it is unmounted, they lead to the file system below, where data would be lost.
+    fn check_home(&self) -> io::Result<()> {
+        let Some(home) = &self.home else {
+            return Ok(());
+        };
+        let identity = |found: fs::Metadata| (found.dev(), found.ino());
+        match fs::metadata(&self.groups).map(identity) {
+            Ok(found) if found == identity(home.metadata()?) => Ok(()),
+            _ => Err(io::Error::other(
+                "the disk is not in its directory any more",
+            )),
+        }
     }
 
     fn class_dir(&self, class: SizeClass) -> PathBuf {
@@ -181,6 +195,7 @@ impl Files {
 
     pub(crate) fn create(&self, id: FileId) -> io::Result<()> {
         self.check_writable()?;
+        self.check_home()?;
         let dir = self.dir_of(id);
         if !dir.exists() {
             self.open_file(|| private::make_directory(&dir, private::OWNER_ONLY))?;
@@ -190,6 +205,7 @@ impl Files {
         let file = self.open_file(|| self.options().create_new(true).open(&path))?;
         file.sync_all()?;
         self.sync_dir(&dir)?;
+        self.check_home()?;
         self.remember(id, Arc::new(OpenFile::new(file)));
         Ok(())
     }
@@ -210,6 +226,7 @@ impl Files {
 
     pub(crate) fn remove(&self, id: FileId) -> io::Result<()> {
         self.check_writable()?;
+        self.check_home()?;
         self.open.lock().by_id.remove(&id);
         fs::remove_file(self.path(id))
     }
@@ -217,7 +234,7 @@ impl Files {
     pub(crate) fn available_bytes(&self) -> io::Result<u64> {
         let status = match rustix::fs::statvfs(&self.groups) {
             // The directory may be missing if the disk is opened read-only.
-            Err(Errno::NOENT) if self.read_only => return Ok(0),
+            Err(Errno::NOENT) if self.home.is_none() => return Ok(0),
             status => status?,
         };
         Ok(status.f_bavail.saturating_mul(status.f_frsize))
@@ -230,6 +247,7 @@ impl Files {
         }
         let path = self.path(id);
         let file = self.open_file(|| self.options().open(&path))?;
+        self.check_home()?;
         let file = Arc::new(OpenFile::new(file));
         self.remember(id, file.clone());
         Ok(file)
@@ -281,7 +299,7 @@ impl Files {
 
     fn options(&self) -> OpenOptions {
         let mut options = OpenOptions::new();
-        options.read(true).write(!self.read_only).mode(0o600);
+        options.read(true).write(self.home.is_some()).mode(0o600);
         if self.direct {
             options.custom_flags(libc::O_DIRECT);
         }
@@ -420,5 +438,19 @@ mod tests {
         fs::write(dir.path().join("log/4294967295.log"), "x").unwrap();
         fs::write(dir.path().join("log/00000003.dat"), "x").unwrap();
         assert_eq!(files.list().unwrap(), [(group(3), 0), (FileId::Log(7), 0)]);
+    }
+
+    #[test]
+    fn no_file_is_created_or_removed_in_another_directory_with_the_same_path() {
+        let top = tempfile::tempdir().unwrap();
+        let (dir, away) = (top.path().join("disk"), top.path().join("away"));
+        fs::create_dir(&dir).unwrap();
+        let files = Files::open(&dir).unwrap();
+        fs::rename(&dir, &away).unwrap();
+        fs::create_dir(&dir).unwrap();
+        assert!(files.create(FileId::Log(1)).is_err());
+        assert_eq!(fs::read_dir(&dir).unwrap().count(), 0);
+        Files::open(&dir).unwrap().create(FileId::Log(1)).unwrap();
+        assert!(files.get(FileId::Log(1)).is_err() && files.remove(FileId::Log(1)).is_err());
     }
 }
