@@ -94,7 +94,9 @@ impl Manager {
         caller: Option<&Identified>,
     ) -> Result<ManagersReply, Status> {
         let is_client = caller.is_some_and(|caller| caller.principal.role != Role::Mgmtd);
-        match is_client && self.is_removed() {
+        // A leader that has removed itself may know no other leader that could tell it.
+        let has_left = self.is_removed() || self.check_manager(self.member.id()).is_err();
+        match is_client && has_left {
             true => Err(not_leader(None)),
             false => Ok(self.managers()),
         }
