@@ -9,7 +9,7 @@ use std::{
 };
 
 use common::{buf::BufPool, data_dir::DataDir, env::Env};
-use engine::{Engine, disk_dir, meta_store::fjall::FjallStore};
+use engine::{Engine, disk_dir};
 use futures::future::join_all;
 use types::id::DiskId;
 
@@ -23,8 +23,8 @@ use crate::config::StorageConfig;
 /// A disk whose mark cannot be read within this time hangs.
 const LOOK_LIMIT: Duration = Duration::from_secs(30);
 
-/// Why a disk is refused that has a mark and nothing else.
-const INCOMPLETE: &str = "it has targets, but its records are missing. If it is being copied, start the node again when that has ended. \
+/// Why a disk is refused that should have targets, and has none.
+const INCOMPLETE: &str = "it should have targets, but its records are missing. If it is being copied, start the node again when that has ended. \
                           If it is lost, empty the directory, and see `penstock admin disk init --help`";
 
 /// Reads the marks. Changes nothing.
@@ -76,22 +76,24 @@ pub(crate) async fn open_one(
         index,
     };
     let claimed = {
-        let (dir, has_data) = (dir.clone(), membership.opened.contains(&id));
-        env.blocking(move || {
-            // The engine would make an empty store, and the disk would be filled anew under its old id.
-            if has_data && !FjallStore::exists_in(&dir) {
-                return Err(INCOMPLETE.to_owned());
-            }
-            claim(&dir, (admission.verdict, seen), owner)
-        })
-        .await
+        let dir = dir.clone();
+        env.blocking(move || claim(&dir, (admission.verdict, seen), owner))
+            .await
     };
-    let engine = match claimed {
+    let mut engine = match claimed {
         Ok(held) => Engine::open_locked(env, held, config.engine(), buffers.clone())
             .await
             .map_err(|error| error.to_string()),
         Err(reason) => Err(reason),
     };
+    // It would be filled anew under its old id. If the missing files arrive later, its targets are old although the map relies on them.
+    if let Ok(empty) = &engine
+        && membership.opened.contains(&id)
+        && empty.targets().is_empty()
+    {
+        empty.close().await;
+        engine = Err(INCOMPLETE.to_owned());
+    }
     match &engine {
         Ok(_) => tracing::info!(disk = index.0, dir = %dir.display(), "disk in use"),
         Err(reason) => {

@@ -65,11 +65,6 @@ impl fmt::Debug for Inner {
 }
 
 impl FjallStore {
-    /// Whether `dir` has a store. Blocks.
-    pub fn exists_in(dir: &Path) -> bool {
-        dir.join("meta").exists()
-    }
-
     /// Opens the store `meta` in `dir`. Creates it when it is missing.
     ///
     /// # Errors
