@@ -141,8 +141,10 @@ impl Drift {
         self.since + self.world_time(local.saturating_duration_since(self.since))
     }
 
+    /// Rounds up, because `local` rounds down. Otherwise a timer could end before the clock of the process has reached its
+    /// deadline, and a task that waits for the deadline in a loop would never let simulated time advance.
     fn world_time(self, local: Duration) -> Duration {
-        let nanos = local.as_nanos() * u128::from(MICROS) / u128::from(self.micros_per_second);
+        let nanos = (local.as_nanos() * u128::from(MICROS)).div_ceil(self.micros_per_second.into());
         Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
     }
 }
@@ -463,6 +465,21 @@ mod tests {
         assert_eq!(fast.now() - local, Duration::from_secs(5));
         fast.sleep_until(local + Duration::from_secs(10)).await;
         assert_eq!(world.now() - began, Duration::from_secs(8));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn no_timer_of_a_drifting_clock_ends_before_its_deadline() {
+        for micros_per_second in [999_001, 999_999, 1_000_001, 1_000_999] {
+            let env = Env::seeded(1).with_drift(micros_per_second);
+            let drift = env.drift.unwrap();
+            for millis in 1..3000 {
+                // Timers count whole milliseconds, so this is the deadline that they miss most narrowly.
+                let tick = drift.since + Duration::from_millis(millis);
+                let deadline = drift.local(tick) + Duration::from_nanos(1);
+                env.sleep_until(deadline).await;
+                assert!(env.now() >= deadline, "{micros_per_second}, {millis} ms");
+            }
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -7,16 +7,17 @@
 )]
 
 use std::{
+    collections::BTreeMap,
     process::ExitCode,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicU64, Ordering},
     },
     time::Duration,
 };
 
 use common::{
-    env::Env,
+    env::{Env, Instant, pause_thread},
     logging::{self, LogFormat},
     sync::Mutex,
 };
@@ -52,6 +53,10 @@ fn help() -> String {
 
 /// The time between two lines about the progress.
 const SAY_EVERY: Duration = Duration::from_secs(10);
+/// The time between two checks whether the threads have ended.
+const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// The real time after which a seed counts as endless. A seed usually takes less than a second.
+const SEED_LIMIT: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Copy)]
 struct Options {
@@ -127,10 +132,13 @@ struct Sum {
     undecided: u32,
     simulated: Duration,
     failed: Vec<u64>,
+    /// The seeds that run now, and since when.
+    running: BTreeMap<u64, Instant>,
 }
 
 impl Sum {
     fn add(&mut self, report: &Report, log: bool) {
+        self.running.remove(&report.seed);
         self.seeds += 1;
         self.operations += report.operations.0;
         self.successful += report.operations.1;
@@ -167,46 +175,54 @@ impl Sum {
 
 fn work(options: Options) -> ExitCode {
     let env = Env::real();
-    let (next, done) = (
-        Arc::new(AtomicU64::new(0)),
-        Arc::new(AtomicBool::new(false)),
-    );
+    let next = Arc::new(AtomicU64::new(0));
     let sum = Arc::new(Mutex::new(Sum::default()));
     let threads = (0..options.threads).map(|_| {
-        let (next, sum) = (next.clone(), sum.clone());
+        let (next, sum, clock) = (next.clone(), sum.clone(), env.clone());
         env.spawn_thread("sim", move || {
             loop {
                 let number = next.fetch_add(1, Ordering::Relaxed);
                 if number >= options.seeds {
                     return;
                 }
-                let report = sim::run_with(options.first + number, options.load, options.mistake);
+                let seed = options.first + number;
+                sum.lock().running.insert(seed, clock.now());
+                let report = sim::run_with(seed, options.load, options.mistake);
                 sum.lock().add(&report, options.log);
             }
         })
     });
-    let threads: Vec<_> = threads.collect();
-    let progress = {
-        let (sum, done) = (sum.clone(), done.clone());
-        env.spawn_thread("progress", move || {
-            while !done.load(Ordering::Relaxed) {
-                std::thread::park_timeout(SAY_EVERY);
-                eprintln!("{}", sum.lock().text());
-            }
-        })
+    let threads = match threads.collect::<Result<Vec<_>, _>>() {
+        Ok(threads) => threads,
+        Err(error) => {
+            eprintln!("penstock-sim: cannot start a thread: {error}");
+            return ExitCode::FAILURE;
+        }
     };
-    let mut joined = true;
-    for thread in threads {
-        joined &= thread.is_ok_and(|thread| thread.join().is_ok());
+    let have_ended = || threads.iter().all(std::thread::JoinHandle::is_finished);
+    let mut said = env.now();
+    while !have_ended() {
+        pause_thread(LOOK_EVERY);
+        let (sum, now) = (sum.lock(), env.now());
+        if sum.running.values().any(|since| now - *since > SEED_LIMIT) {
+            break;
+        }
+        if now - said >= SAY_EVERY {
+            said = now;
+            eprintln!("{}", sum.text());
+        }
     }
-    done.store(true, Ordering::Relaxed);
-    if let Ok(progress) = progress {
-        progress.thread().unpark();
-        joined &= progress.join().is_ok();
+    let mut sum = sum.lock();
+    for (seed, since) in std::mem::take(&mut sum.running) {
+        let seconds = (env.now() - since).as_secs();
+        // The others were only interrupted.
+        if seconds >= SEED_LIMIT.as_secs() || have_ended() {
+            println!("seed {seed}: it has panicked, or has not ended after {seconds} s");
+            sum.failed.push(seed);
+        }
     }
-    let sum = sum.lock();
     println!("{}", sum.text());
-    if sum.failed.is_empty() && joined {
+    if sum.failed.is_empty() {
         return ExitCode::SUCCESS;
     }
     println!("failed: {:?}", sum.failed);
