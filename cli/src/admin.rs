@@ -21,6 +21,7 @@ mod trace;
 mod tree;
 mod upgrade;
 
+use client::Client;
 use common::env::Env;
 use types::{id::ChainId, job::Goal};
 
@@ -67,6 +68,10 @@ pub(crate) async fn run(env: &Env, args: &AdminArgs) -> anyhow::Result<()> {
         }
         Noun::Access(verb) => access::run(env, cluster, verb, args.json).await,
         Noun::Tree(verb) => tree::run(&cluster()?, verb, args.json).await,
+        Noun::Quota(verb) => {
+            let run = async |client: &Client| file::limits::quota(client, verb, args.json).await;
+            cluster()?.with_client(run).await
+        }
         Noun::Disk(DiskVerb::Init(init)) => disk::init(env, init, args.json).await,
         Noun::Disk(DiskVerb::Check(check)) => disk::check(env, check, args.json).await,
         Noun::Dataset(verb) => dataset::run(env, &args.cluster, verb, args.json).await,

@@ -8,6 +8,7 @@ mod dataset;
 mod file;
 mod grant;
 mod job;
+mod limits;
 mod operator;
 mod settings;
 mod units;
@@ -30,6 +31,7 @@ pub(crate) use self::dataset::{DatasetAddArgs, DatasetVerb};
 pub(crate) use self::file::{FileVerb, SetLayoutArgs};
 pub(crate) use self::grant::{AccessChangeArgs, GrantArgs, TreeCreateArgs, TreeVerb};
 pub(crate) use self::job::{FollowArgs, JobVerb, NodeVerb, RebalanceArgs};
+pub(crate) use self::limits::{Limit, QuotaVerb, SetCacheArgs};
 pub(crate) use self::operator::{
     ChainCreateArgs, ChainOrderArgs, ChainRotateArgs, ChainVerb, ForceArgs, ManagerAddArgs,
     ManagerRemoveArgs, ManagerVerb, TableAppendArgs, TableReplicasArgs, TableVerb, TargetAddArgs,
@@ -213,6 +215,9 @@ pub(crate) enum Noun {
     /// Directories for teams, to which keys can be limited.
     #[command(subcommand)]
     Tree(TreeVerb),
+    /// Limits for the bytes and files of directories.
+    #[command(subcommand)]
+    Quota(QuotaVerb),
     /// The disks of storage nodes: list, drain, prepare a new disk, check and repair a disk.
     #[command(subcommand)]
     Disk(DiskVerb),

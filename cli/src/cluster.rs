@@ -130,6 +130,18 @@ impl Cluster {
         connect(&self.env, &self.file).await
     }
 
+    /// Runs `work` with a full client.
+    pub(crate) async fn with_client<T>(
+        &self,
+        work: impl AsyncFnOnce(&Client) -> anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
+        let (client, end) = self.connect().await?;
+        let result = work(&client).await;
+        client.end_session().await;
+        end.trigger();
+        result
+    }
+
     /// Waits for a moment.
     pub(crate) async fn pause(&self, duration: Duration) {
         self.env.sleep(duration).await;

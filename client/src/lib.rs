@@ -9,6 +9,7 @@ mod client;
 mod granted;
 mod key_watch;
 mod leases;
+mod limits;
 mod meta;
 mod metrics;
 mod origin;
@@ -22,6 +23,7 @@ pub use crate::{
     client::{Client, ClientOptions},
     granted::Granted,
     leases::{Answers, Leases, Listener, MaySend, Since},
+    limits::set_limits,
     meta::MetaClient,
     origin::{Appended, Origin, Origins, unique_id},
     storage::{

@@ -74,7 +74,7 @@ pub(crate) fn statx(inode: &Inode) -> abi::fuse_statx {
         size: attributes.size,
         blocks: attributes.blocks,
         atime: sx_time((attributes.atime, attributes.atimensec)),
-        btime: sx_time(time(signed(inode.times.btime_ns))),
+        btime: sx_time(time(signed(inode.times.birth_ns()))),
         ctime: sx_time((attributes.ctime, attributes.ctimensec)),
         mtime: sx_time((attributes.mtime, attributes.mtimensec)),
         rdev_major: (device & 0xf_ff00) >> 8,
@@ -202,7 +202,7 @@ mod tests {
             times: Times {
                 mtime_ns: 1_500_000_000_123_456_789,
                 atime_ns: -1,
-                btime_ns: 2_000_000_003,
+                birth: 2_000_000_003,
                 ..Times::default()
             },
             acls: Acls::default(),

@@ -22,6 +22,7 @@ use types::{
     id::{InodeId, LockOwner, SessionId},
     inode::{FileKind, Inode},
     lease::Fact,
+    limit::LimitedDirectory,
     lock::FileLock,
     rpc::meta::StatFsReply,
     status::{Status, StatusCode},
@@ -231,6 +232,14 @@ impl Core {
         match self.space.or_last(self.env(), asked).await? {
             Known::Now(space) | Known::Earlier(space) => Ok(space),
         }
+    }
+
+    /// The quota for which an inode counts. `df` must not hang, so this is `None` if no server answers soon.
+    pub(crate) async fn quota(&self, inode: InodeId) -> Option<LimitedDirectory> {
+        let asked = self
+            .env()
+            .timeout(last_known::PATIENCE, self.files.quota(inode));
+        asked.await.ok()?.ok()?
     }
 
     /// Keeps the leases until `shutdown`.

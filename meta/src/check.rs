@@ -3,17 +3,19 @@
 //! All records are read twice, in any order: first for the inodes, then for the records that refer to them. Each inode
 //! takes 48 bytes of memory.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use types::{
     dentry::Dentry,
     id::{InodeId, ROOT_INODE},
     inode::{FileKind, Inode, InodeData},
+    limit::{Amount, LimitId, LimitKind},
     version::TruncateVersion,
 };
 
 use crate::store::{
     garbage::Garbage,
+    limit::Member,
     record::{self, Record},
 };
 
@@ -36,9 +38,17 @@ pub struct Known {
     has_extras: bool,
     is_in_data_set: bool,
     is_truncating: bool,
+    member: MemberRecord,
     /// For a file.
     chunk_size: u32,
     truncate_version: TruncateVersion,
+}
+
+/// Whether the record of an inode that counts for a quota or cache is still to come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum MemberRecord {
+    Expected,
+    NotExpected,
 }
 
 /// The state of the first pass.
@@ -50,6 +60,8 @@ pub struct Inodes {
     /// The directories of data sets. They have no name until the bucket has been listed.
     data_sets: BTreeSet<InodeId>,
     counted: u64,
+    /// For each quota and cache: what its counters say, and the sum over its members.
+    used: BTreeMap<LimitId, [Amount; 2]>,
     problems: Problems,
 }
 
@@ -113,6 +125,10 @@ impl Known {
             has_extras: inode.has_extras,
             is_in_data_set: inode.data_set.is_some(),
             is_truncating,
+            member: match inode.is_counted() {
+                true => MemberRecord::Expected,
+                false => MemberRecord::NotExpected,
+            },
             chunk_size: inode.layout().map_or(1, |layout| layout.chunk_size),
             truncate_version: inode.truncate_version(),
         }
@@ -160,6 +176,10 @@ impl Inodes {
             }
             // Shares wrap around below zero. Only their sum is meaningful.
             Ok(Record::Count(share)) => self.counted = self.counted.wrapping_add(share),
+            Ok(Record::Used(id, part)) => {
+                let [counted, _] = self.used.entry(id).or_default();
+                *counted = counted.plus(part);
+            }
             Ok(_) => {}
             Err(error) => self.problems.add(|| error.to_string()),
         }
@@ -174,6 +194,43 @@ impl Inodes {
     fn find(&self, id: InodeId) -> Option<&Known> {
         let found = self.all.binary_search_by_key(&id, |known| known.id);
         found.ok().and_then(|at| self.all.get(at))
+    }
+
+    fn read_member(&mut self, inode: InodeId, member: &Member) {
+        for id in LimitKind::ALL
+            .into_iter()
+            .filter_map(|kind| member.tops.get(kind))
+        {
+            let [_, found] = self.used.entry(id).or_default();
+            *found = found.plus(member.amount(id.kind));
+        }
+        let found = self.all.binary_search_by_key(&inode, |known| known.id);
+        let known = found.ok().and_then(|at| self.all.get_mut(at));
+        let fits = known.is_some_and(|known| {
+            let record = std::mem::replace(&mut known.member, MemberRecord::NotExpected);
+            record == MemberRecord::Expected
+                && (known.kind != FileKind::File || known.size == member.length)
+        });
+        let describe =
+            || format!("a quota or cache counts inode {inode}, which does not exist or differs");
+        self.problems.expect(fits, describe);
+    }
+
+    fn check_counters(&mut self) {
+        for (id, [counted, found]) in &self.used {
+            let describe = || {
+                format!(
+                    "directory {} counts {counted:?}, but contains {found:?}",
+                    id.top
+                )
+            };
+            self.problems.expect(counted == found, describe);
+        }
+        for known in &self.all {
+            let describe = || format!("inode {} is marked as counted, but is not", known.id);
+            self.problems
+                .expect(known.member == MemberRecord::NotExpected, describe);
+        }
     }
 
     /// Changes the number of subdirectories that were not found yet.
@@ -196,6 +253,7 @@ impl Names {
                     name,
                     dentry,
                 }) => return self.read_name(directory, &name, dentry),
+                Ok(Record::Member(id, member)) => return inodes.read_member(id, &member),
                 Ok(Record::DirectoryTimes(id)) => (id, "the times of a directory", |known| {
                     known.kind == FileKind::Directory
                 }),
@@ -220,6 +278,7 @@ impl Names {
                     | Record::Garbage(_)
                     | Record::DataSet(_)
                     | Record::Count(_)
+                    | Record::Used(..)
                     | Record::Other,
                 )
                 | Err(_) => return,
@@ -268,7 +327,8 @@ impl Names {
     }
 
     /// Ends the second pass.
-    pub fn finish(self) -> Checked {
+    pub fn finish(mut self) -> Checked {
+        self.0.check_counters();
         let Inodes {
             all,
             sessions,
@@ -276,6 +336,7 @@ impl Names {
             data_sets,
             counted,
             mut problems,
+            ..
         } = self.0;
         for known in &all {
             let id = known.id;

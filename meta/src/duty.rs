@@ -14,6 +14,8 @@ pub const SESSIONS: u8 = SHARDS;
 pub const RESULTS: u8 = SHARDS + 1;
 /// Removes chunks without an inode.
 pub const ORPHANS: u8 = SHARDS + 2;
+/// Removes old files from cache directories.
+pub const CACHES: u8 = SHARDS + 3;
 
 /// The server that has a duty; `None` when the map has no live metadata server.
 pub fn owner(duty: u8, map: &RoutingInfo) -> Option<NodeId> {

@@ -12,6 +12,8 @@ use types::{
     version::TruncateVersion,
 };
 
+use crate::gates::Growth;
+
 /// Why an operation failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MetaError {
@@ -69,6 +71,17 @@ pub enum MetaError {
     /// EXDEV
     #[error("a name cannot be moved or linked into another tree; copy the file instead")]
     OtherTree,
+    /// EXDEV
+    #[error(
+        "directories and files with several names cannot move into or out of a quota or cache directory; copy them instead"
+    )]
+    OtherLimits,
+    /// EDQUOT
+    #[error("the quota of directory {top} is used up; `df` on the directory shows it")]
+    QuotaExceeded {
+        /// The directory that has the quota.
+        top: InodeId,
+    },
     /// ENAMETOOLONG
     #[error("{length} bytes are too many for {what}")]
     TooLong {
@@ -216,6 +229,8 @@ pub enum Need {
     },
     /// The operation creates this many inodes.
     Inodes(usize),
+    /// The operation adds to a quota or cache that is nearly full.
+    Admission(Growth),
     /// A client that manages the locks of a file must store them first.
     Locks {
         /// The file.
@@ -245,7 +260,8 @@ impl From<MetaError> for Status {
             MetaError::AccessDenied { .. } => StatusCode::AccessDenied,
             MetaError::NotPermitted { .. } => StatusCode::NotPermitted,
             MetaError::ReadOnly => StatusCode::ReadOnly,
-            MetaError::OtherTree => StatusCode::OtherTree,
+            MetaError::OtherTree | MetaError::OtherLimits => StatusCode::OtherTree,
+            MetaError::QuotaExceeded { .. } => StatusCode::QuotaExceeded,
             MetaError::TooLong { .. } => StatusCode::NameTooLong,
             MetaError::InvalidArgument { .. } => StatusCode::InvalidArgument,
             MetaError::LinkLimit { .. } => StatusCode::LinkLimit,

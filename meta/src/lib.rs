@@ -19,6 +19,7 @@ pub mod resolve;
 
 pub mod chain_picker;
 mod free_space;
+pub mod gates;
 pub mod inode_ids;
 pub mod store;
 
@@ -34,6 +35,7 @@ pub mod ops;
 pub mod truncate;
 
 pub mod bootstrap;
+pub mod cache_trimmer;
 pub mod gc;
 pub mod orphans;
 pub mod prune;

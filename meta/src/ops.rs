@@ -6,15 +6,18 @@
 
 pub mod accept_loss;
 pub mod add_data_set;
+pub mod caches;
 pub mod change_data_set;
 pub mod close;
 pub mod count_use;
+mod counting;
 pub mod create;
 pub mod create_tree;
 pub mod get_attr;
 pub mod get_lock;
 pub mod get_xattr;
 pub mod import_objects;
+pub mod limits;
 pub mod link;
 pub mod list_data_sets;
 pub mod list_lacking;
@@ -30,6 +33,7 @@ pub mod read_dir;
 pub mod remove_tree;
 pub mod remove_xattr;
 pub mod rename;
+pub mod reserve;
 pub mod rmdir;
 pub mod set_attr;
 pub mod set_layout;
@@ -67,6 +71,7 @@ use types::{
 use crate::{
     chain_picker::ChainPicker,
     error::MetaError,
+    gates::Admission,
     leases::OpenElsewhere,
     permission::Ownership,
     store::{
@@ -191,6 +196,8 @@ pub struct Context<'a> {
     pub picker: &'a ChainPicker,
     /// The answer to `Need::AskChains`.
     pub asked: Option<AskedChains>,
+    /// The answers to `Need::Admission`.
+    pub admissions: Vec<Admission>,
     /// Set when chunks or a directory were queued for removal, so that the collector is woken.
     pub queued: AtomicBool,
     /// Set when the response is that of an earlier attempt, so that it may be old.
@@ -347,12 +354,14 @@ fn add_inode(
     inode
 }
 
-/// The result of adding a name for `inode` to `directory`. The operation has read `resolve::keys_to_change`.
+/// Counts an inode that has got a name in `directory`, and returns the result. The operation has read `resolve::keys_to_change`.
 async fn new_name(
     txn: &mut dyn Transaction,
-    inode: Inode,
-    directory: Inode,
+    ctx: &Context<'_>,
+    mut inode: Inode,
+    (directory, name): (Inode, &[u8]),
 ) -> Result<NewName, MetaError> {
+    counting::enter(txn, ctx, &mut inode, (&directory, Some(name))).await?;
     let directory = store::merge_content(txn, directory).await?;
     Ok(NewName { inode, directory })
 }

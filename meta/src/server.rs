@@ -29,6 +29,7 @@ use types::{
 use crate::{
     backup::snapshots::SnapshotPruner,
     bootstrap,
+    cache_trimmer::CacheTrimmer,
     chain_picker::ChainPicker,
     config::{KvKind, MetaConfig},
     error::MetaError,
@@ -247,6 +248,7 @@ fn start_workers(
     starting.start(serves.then(IdRecorder(namespace.ids.clone())));
     starting.start(serves.then(SnapshotPruner::new(namespace.snapshots.clone())));
     starting.start(serves.then(orphans));
+    starting.start(serves.then(CacheTrimmer::new(namespace.clone())));
 }
 
 fn namespace(

@@ -1,6 +1,7 @@
 //! Runs the operations on the namespace: in transactions, with retries and stored results. Gets for them what they need
 //! from outside.
 
+mod admissions;
 mod capabilities;
 mod changes;
 mod leasing;
@@ -26,11 +27,12 @@ use types::{
         Caller,
         meta::{
             AcceptLoss, AddDataSet, BeginBackup, BindUpload, ChangeDataSet, Close, CloseAll,
-            CountUse, Create, CreateTree, EndBackup, GetAttr, GetLock, GetWriters, GetXattr,
-            GiveBack, ImportObjects, LastBackup, Link, ListDataSets, ListLacking, ListObjects,
-            ListUploaded, ListUploads, ListXattrs, Lookup, MakeNode, Mkdir, NoteBackup, NoteUpload,
-            Open, Poll, PruneDataSet, ReadBackup, ReadDir, RemoveTree, RemoveXattr, Rename, Rmdir,
-            Run, SetAttr, SetAttrRequest, SetLayout, SetXattr, StatFs, StatFsReply, Symlink, Sync,
+            CountUse, Create, CreateTree, EndBackup, GetAttr, GetLock, GetQuota, GetWriters,
+            GetXattr, GiveBack, ImportObjects, LastBackup, Link, ListDataSets, ListLacking,
+            ListLimits, ListObjects, ListUploaded, ListUploads, ListXattrs, Lookup, MakeNode,
+            Mkdir, NoteBackup, NoteUpload, NoteUses, Open, Poll, PruneDataSet, ReadBackup, ReadDir,
+            Recount, RemoveTree, RemoveXattr, Rename, Reserve, Rmdir, Run, SetAttr, SetAttrRequest,
+            SetCache, SetLayout, SetQuota, SetXattr, StatFs, StatFsReply, Symlink, Sync,
             SyncRequest, Unlink,
         },
     },
@@ -47,6 +49,7 @@ use crate::{
     duty,
     error::{MetaError, Need},
     free_space,
+    gates::Gates,
     inode_ids::InodeIds,
     leases::{Author, LeasedKv, Leases},
     merge,
@@ -83,6 +86,7 @@ pub struct Namespace {
     /// The inode ids that this server hands out.
     pub ids: Arc<InodeIds>,
     pub(crate) lock_waits: LockWaits,
+    pub(crate) gates: Gates,
     picker: ChainPicker,
     clock: RisingClock,
     merging: Arc<merge::Queues>,
@@ -110,6 +114,7 @@ impl Namespace {
             snapshots: Arc::new(Snapshots::new(env)),
             ids: Arc::new(InodeIds::new(env, kv, cluster.clone())),
             lock_waits: LockWaits::default(),
+            gates: Gates::default(),
             picker,
             clock: RisingClock::default(),
             merging: Arc::default(),
@@ -179,6 +184,7 @@ impl Namespace {
             match result {
                 Err(MetaError::Needs(need)) => self.satisfy(&mut ctx, need, deadline).await?,
                 result => {
+                    ctx.admissions.clear();
                     self.wake_collector(&ctx);
                     self.end_closed(&ctx, deadline).await;
                     let hides_names = ctx.hides_names.load(Ordering::Relaxed);
@@ -372,6 +378,7 @@ impl Namespace {
             routing: self.cluster.routing(),
             picker: &self.picker,
             asked: None,
+            admissions: Vec::new(),
             queued: AtomicBool::new(false),
             replayed: AtomicBool::new(false),
             hides_names: AtomicBool::new(false),
@@ -416,6 +423,12 @@ impl Namespace {
                 while ctx.more_inodes.len() < count {
                     ctx.more_inodes.push(self.ids.next(deadline).await?);
                 }
+            }
+            Need::Admission(growth) => {
+                // Operations wait for a quota first and for a cache second, so they never wait for each other in a circle.
+                ctx.admissions.retain(|held| held.id.kind < growth.id.kind);
+                let admission = Box::pin(self.admit(growth, deadline)).await?;
+                ctx.admissions.push(admission);
             }
             Need::Locks { inode, client } => {
                 let are_stored = self.ask_for_locks((inode, client), deadline).await?;
@@ -514,6 +527,7 @@ pub fn router(namespace: &Arc<Namespace>) -> Router {
         .merge(capabilities::routes(namespace))
         .merge(lock_waits::routes(namespace))
         .merge(change_routes(namespace))
+        .merge(limit_routes(namespace))
         .on::<Poll, _, _>(move |request, incoming| {
             let namespace = polls.clone();
             async move {
@@ -535,6 +549,17 @@ pub fn router(namespace: &Arc<Namespace>) -> Router {
                 result.map_err(Status::from)
             }
         })
+}
+
+/// Routes the requests about quotas and cache directories.
+fn limit_routes(namespace: &Arc<Namespace>) -> Router {
+    let router = on::<SetQuota>(Router::new(), namespace);
+    let router = on::<SetCache>(router, namespace);
+    let router = on::<Recount>(router, namespace);
+    let router = on::<ListLimits>(router, namespace);
+    let router = on::<GetQuota>(router, namespace);
+    let router = on::<Reserve>(router, namespace);
+    on::<NoteUses>(router, namespace)
 }
 
 /// Routes the changes of one inode, which are made together with others if possible.

@@ -14,6 +14,7 @@ pub mod inode;
 pub mod lacking;
 pub mod last_backup;
 pub mod leased;
+pub mod limit;
 pub mod lock;
 pub mod object;
 pub mod record;
@@ -101,6 +102,7 @@ pub async fn merge_content(
 pub async fn forget(txn: &mut dyn Transaction, inode: &Inode) -> Result<(), MetaError> {
     inode::clear(txn, inode.id);
     counters::count(txn, inode.id, -1);
+    limit::forget(txn, inode).await?;
     if inode.has_extras {
         clear_if_any(txn, xattr::range(inode.id)).await?;
         clear_if_any(txn, lock::range(inode.id)).await?;

@@ -14,6 +14,7 @@ mod garbage;
 mod grants;
 mod hostile;
 mod idempotency;
+mod limits;
 mod locks;
 mod merging;
 mod model;

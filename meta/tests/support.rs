@@ -31,8 +31,8 @@ use meta::{
 use types::{
     chain::{Chain, ChainTable},
     id::{
-        ChainId, ClientId, ClusterId, InodeId, NamespaceId, NodeId, ROOT_INODE, RequestId,
-        SessionId,
+        ChainId, ClientId, ClusterId, DiskIndex, InodeId, NamespaceId, NodeId, ROOT_INODE,
+        RequestId, SessionId, TargetId,
     },
     inode::{Inode, Modified, SpecialKind},
     routing::RoutingInfo,
@@ -44,10 +44,11 @@ use types::{
             Open, OpenRequest, ReadDir, ReadDirReply, ReadDirRequest, Rename, RenameMode,
             RenameRequest, SetAttrRequest, Unlink, UnlinkRequest,
         },
-        mgmtd::SpaceReply,
+        mgmtd::{DiskSpace, DiskTimes, SpaceReply},
     },
     session::ClientSession,
     status::{Status, StatusCode},
+    target::Target,
     user::{Groups, Identity},
     version::{ChainTableVersion, ChainVersion, RoutingVersion},
 };
@@ -170,6 +171,30 @@ impl World {
             ..routing()
         };
         *self.cluster.routing.lock() = Arc::new(map);
+    }
+
+    /// Makes the cluster consist of one disk, which is this full and has a target of this chain.
+    pub(crate) fn set_disk(&self, chain: ChainId, percent: u64) {
+        let (id, node, disk) = (TargetId(1), NodeId(1), DiskIndex(0));
+        let target = Target {
+            id,
+            node,
+            disk,
+            chain,
+            opened_on: None,
+        };
+        *self.cluster.routing.lock() = Arc::new(RoutingInfo {
+            targets: BTreeMap::from([(id, target)]),
+            ..routing()
+        });
+        self.cluster.space.lock().disks = vec![DiskSpace {
+            node,
+            disk,
+            capacity_bytes: 100 << 30,
+            used_bytes: percent << 30,
+            failure: None,
+            times: DiskTimes::default(),
+        }];
     }
 
     pub(crate) async fn new() -> Self {

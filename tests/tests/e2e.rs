@@ -23,6 +23,7 @@ mod large_file;
 mod layouts;
 mod leases;
 mod lifecycle;
+mod limits;
 mod local_users;
 mod lost_disks;
 mod lost_keys;

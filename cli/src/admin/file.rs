@@ -2,6 +2,7 @@
 //! it is mounted.
 
 mod layout;
+pub(super) mod limits;
 mod lost;
 mod orphans;
 
@@ -11,6 +12,7 @@ use common::env::Env;
 use types::{
     id::{InodeId, ROOT_INODE},
     inode::{FileKind, Inode},
+    limit::LimitKind,
     rpc::{
         Rpc,
         meta::{GetAttr, InodeRequest, Lookup, NameRequest, RemoveTree},
@@ -38,6 +40,8 @@ pub(super) async fn run(
         FileVerb::AcceptLoss { paths } => lost::accept(&client, paths, json).await,
         FileVerb::Show { path } => layout::show(&client, path, json).await,
         FileVerb::SetLayout(set) => layout::set(&client, set, json).await,
+        FileVerb::SetCache(set) => limits::set_cache(&client, set, json).await,
+        FileVerb::Caches => limits::list(&client, LimitKind::Cache, json).await,
         FileVerb::RemoveTree { path } => remove_tree(&client, path, json).await,
     };
     client.end_session().await;

@@ -21,7 +21,9 @@ use crate::{
 /// Runs one command.
 pub(super) async fn run(cluster: &Cluster, verb: &TreeVerb, json: bool) -> anyhow::Result<()> {
     let TreeVerb::Create(args) = verb;
-    let top = with_client(cluster, async |client| create(client, args).await).await;
+    let top = cluster
+        .with_client(async |client| create(client, args).await)
+        .await;
     let top = top.with_context(|| format!("cannot create the tree {}", args.path))?;
     let path = args.path.clone();
     if json {
@@ -36,7 +38,9 @@ pub(super) async fn run(cluster: &Cluster, verb: &TreeVerb, json: bool) -> anyho
 
 /// The tree with this path, for a grant.
 pub(super) async fn named(cluster: &Cluster, path: &str) -> anyhow::Result<Tree> {
-    let top = with_client(cluster, async |client| find(client, path).await).await?;
+    let top = cluster
+        .with_client(async |client| find(client, path).await)
+        .await?;
     if top.tree != Some(top.id) {
         bail!(
             "{path} is not the top of a tree; `penstock admin tree create` makes one of a new or empty directory"
@@ -46,17 +50,6 @@ pub(super) async fn named(cluster: &Cluster, path: &str) -> anyhow::Result<Tree>
         top: top.id,
         path: path.to_owned(),
     })
-}
-
-async fn with_client(
-    cluster: &Cluster,
-    work: impl AsyncFnOnce(&Client) -> anyhow::Result<Inode>,
-) -> anyhow::Result<Inode> {
-    let (client, end) = cluster.connect().await?;
-    let result = work(&client).await;
-    client.end_session().await;
-    end.trigger();
-    result
 }
 
 async fn create(client: &Client, args: &TreeCreateArgs) -> anyhow::Result<Inode> {

@@ -3,7 +3,7 @@
 use clap::{Args, Subcommand};
 use types::layout::{CHUNK_SIZE_MAX, CHUNK_SIZE_MIN};
 
-use super::units;
+use super::{limits::SetCacheArgs, units};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum FileVerb {
@@ -65,6 +65,17 @@ Examples:
     },
     /// Set the layout of new files in a directory. New subdirectories inherit it.
     SetLayout(SetLayoutArgs),
+    /// Make a directory a cache, from which the cluster removes the files that are not used.
+    SetCache(SetCacheArgs),
+    /// List the cache directories, with their sizes, hits and misses.
+    #[command(after_help = "\
+OLDEST is the time since the last use of the file that is removed next. If it is short, the cache
+is too small. A hit is a file that was opened for reading. Only penstock.kv counts misses.
+
+Examples:
+  penstock admin file caches
+  penstock admin file caches --json     [{id, limits, used, hits, misses, removals, oldest_seconds}]")]
+    Caches,
     /// Remove a directory and everything in it in one step. This cannot be undone.
     #[command(after_help = "\
 WARNING: this CANNOT BE UNDONE. The whole tree disappears immediately, however large it is.

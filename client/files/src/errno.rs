@@ -29,6 +29,7 @@ pub fn errno(code: StatusCode) -> i32 {
         StatusCode::ProgramRuns => libc::ETXTBSY,
         StatusCode::ReadOnly => libc::EROFS,
         StatusCode::OtherTree => libc::EXDEV,
+        StatusCode::QuotaExceeded => libc::EDQUOT,
         StatusCode::Internal
         | StatusCode::Malformed
         | StatusCode::DeadlineExceeded

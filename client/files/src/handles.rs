@@ -43,6 +43,7 @@ use serde::{Deserialize, Serialize};
 use types::{
     id::{ClientId, InodeId, SessionId},
     inode::Inode,
+    rpc::meta::Reserved,
     status::{Status, StatusCode},
     user::Identity,
 };
@@ -74,6 +75,15 @@ pub(crate) enum Writer {
     Resting,
     /// It was closed, or was never opened for writing.
     Closed,
+}
+
+/// What a handle knows about the quota of its file (`quotas`).
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Allowance {
+    /// The directory in which this handle has created the file.
+    pub(crate) directory: Option<InodeId>,
+    /// The space of the file, and the session that has reserved it.
+    pub(crate) reserved: Option<(SessionId, Reserved)>,
 }
 
 /// An open file as a successor finds it. The first note of the record belongs to the page cache, the second one is a
@@ -154,6 +164,7 @@ pub(crate) struct KeptDirectory {
 /// An open file.
 #[derive(Debug)]
 pub(crate) struct FileHandle {
+    pub(crate) allowance: Mutex<Allowance>,
     /// The number that it got when it was opened.
     pub(crate) id: HandleId,
     pub(crate) kept: Kept,

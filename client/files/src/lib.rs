@@ -43,6 +43,7 @@
 
 mod admission;
 mod background;
+mod cache_uses;
 mod closes;
 mod cut_off;
 mod data_sets;
@@ -56,6 +57,7 @@ mod metrics;
 mod open_file;
 mod ops;
 mod outages;
+mod quotas;
 mod read_ahead;
 mod reporter;
 mod reports;
@@ -103,6 +105,7 @@ use types::{
 use self::{
     admission::Admission,
     background::Background,
+    cache_uses::CacheUses,
     closes::Closes,
     data_sets::Uses,
     endings::Closed,
@@ -112,6 +115,7 @@ use self::{
     open_file::{OpenFile, OpenFiles},
     ops::lock::LockQueues,
     outages::Outages,
+    quotas::Unlimited,
     read_ahead::ReadAhead,
     reporter::Reporter,
     reports::ENDING_MAX,
@@ -234,6 +238,8 @@ struct Shared {
     behind: WriteBehind,
     errors: WriteErrors,
     space: FreeSpace,
+    unlimited: Unlimited,
+    cache_uses: CacheUses,
     outages: Outages,
     resting: Resting,
     resuming: Resuming,
@@ -319,6 +325,8 @@ impl FileSystem {
                 behind: WriteBehind::default(),
                 errors: WriteErrors::new(&client.handover),
                 space: FreeSpace::default(),
+                unlimited: Unlimited::default(),
+                cache_uses: CacheUses::default(),
                 outages: Outages::default(),
                 resting: Resting::default(),
                 resuming: Resuming::default(),

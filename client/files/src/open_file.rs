@@ -268,6 +268,12 @@ impl OpenFile {
         inode
     }
 
+    /// See `Inode::is_counted`.
+    pub(crate) fn is_counted(&self) -> bool {
+        let view = self.view.lock();
+        view.attributes.as_ref().is_some_and(Inode::is_counted)
+    }
+
     /// Whether a program has the file open. Otherwise it is being closed at the servers.
     pub(crate) fn is_open(&self) -> bool {
         self.handles.load(Ordering::SeqCst) > 0

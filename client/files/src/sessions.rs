@@ -38,6 +38,7 @@ const SHORT_USE: Duration = Duration::from_secs(1);
 /// A write under way. See `FileSystem::begin_write`.
 #[derive(Debug)]
 pub(crate) struct WriteGuard<'a> {
+    pub(crate) session: SessionId,
     _is_open: RwLockReadGuard<'a, Writer>,
     _no_truncate: RwLockReadGuard<'a, ()>,
 }
@@ -59,9 +60,12 @@ impl FileHandle {
         self.check_writable().ok()?;
         let is_open = self.writer.try_read().ok()?;
         let no_truncate = self.file.truncation.try_read().ok()?;
-        let is_ready =
-            matches!(*is_open, Writer::Open(_)) && self.file.unended_truncate().is_none();
+        let Writer::Open(session) = *is_open else {
+            return None;
+        };
+        let is_ready = self.file.unended_truncate().is_none();
         is_ready.then_some(WriteGuard {
+            session,
             _is_open: is_open,
             _no_truncate: no_truncate,
         })
@@ -129,6 +133,7 @@ impl FileSystem {
             self.end_truncate(handle, session, tries).await?;
         }
         Ok(WriteGuard {
+            session,
             _is_open: is_open,
             _no_truncate: no_truncate,
         })

@@ -41,6 +41,7 @@ use super::{
     handles::HandleId,
     open_file::OpenFile,
     ops::file::WriteOptions,
+    quotas::Extent,
     reports::Durable,
     time_limit,
     write_buffer::{Memory, Source},
@@ -130,7 +131,11 @@ impl FileSystem {
         if self.known_space(&handle.file, &range) != Space::Enough {
             return None;
         }
-        let _no_truncate = handle.try_begin_write()?;
+        let write = handle.try_begin_write()?;
+        let extent = Extent::new(offset, data.len(), appends);
+        if self.unreserved((&handle, &write), extent).is_some() {
+            return None;
+        }
         let how = Taken {
             offset,
             losses,
@@ -202,7 +207,9 @@ impl FileSystem {
             // As in `try_write_behind`. A lock can end while this waits for space in the buffer.
             let losses = self.losses();
             self.writable(handle)?;
-            let _no_truncate = self.begin_write(&open).await?;
+            let write = self.begin_write(&open).await?;
+            self.reserve((&open, &write), Extent::new(offset, length, appends))
+                .await?;
             let mut progress = pin!(file.progress.notified());
             progress.as_mut().enable();
             let how = Taken {

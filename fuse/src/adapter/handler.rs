@@ -164,9 +164,10 @@ impl Adapter {
     }
 
     fn statfs(&self, header: Header, reply: Reply) {
-        let identity = self.identity(header);
+        let (identity, inode) = (self.identity(header), self.inode(header.inode));
         let work = move |core: Arc<Core>| async move {
-            replies::space(core.space(&identity).await, reply);
+            let (space, quota) = tokio::join!(core.space(&identity), core.quota(inode));
+            replies::space(space, quota.as_ref(), reply);
         };
         self.run(header, Needs::Metadata, "statfs", work);
     }

@@ -4,7 +4,8 @@ use files::Listing;
 use fuse_session::{Entries, Entry, Reply, abi};
 use rustix::io::Errno;
 use types::{
-    dentry::NAME_LENGTH_MAX, id::InodeId, lock::FileLock, rpc::meta::StatFsReply, status::Status,
+    dentry::NAME_LENGTH_MAX, id::InodeId, limit::LimitedDirectory, lock::FileLock,
+    rpc::meta::StatFsReply, status::Status,
 };
 
 use crate::{attr, core::Core, errno};
@@ -135,36 +136,52 @@ struct Space {
     fragment: u32,
     blocks: u64,
     free: u64,
+    /// Less than `free` if a quota promises more than the disks have.
+    available: u64,
     inodes: u64,
     inodes_free: u64,
 }
 
 impl Space {
-    fn of(space: &StatFsReply) -> Self {
+    /// A quota takes the place of the whole file system, in what it limits.
+    fn of(space: &StatFsReply, quota: Option<&LimitedDirectory>) -> Self {
+        let (capacity, free) = match quota.and_then(|it| Some((it.limits.bytes?, it.used.bytes))) {
+            Some((most, used)) => (most, most.saturating_sub(used)),
+            None => (space.capacity_bytes, space.free_bytes),
+        };
+        let (inodes, inodes_free) =
+            match quota.and_then(|it| Some((it.limits.files?, it.used.files))) {
+                Some((most, used)) => (most, most.saturating_sub(used)),
+                None => (space.inode_count.saturating_add(INODES_FREE), INODES_FREE),
+            };
         let mut fragment = FRAGMENT;
-        while space.capacity_bytes / u64::from(fragment) > u64::from(u32::MAX) && fragment < 1 << 30
-        {
+        while capacity / u64::from(fragment) > u64::from(u32::MAX) && fragment < 1 << 30 {
             fragment *= 2;
         }
         Self {
             fragment,
-            blocks: space.capacity_bytes / u64::from(fragment),
-            free: space.free_bytes / u64::from(fragment),
-            inodes: space.inode_count.saturating_add(INODES_FREE),
-            inodes_free: INODES_FREE,
+            blocks: capacity / u64::from(fragment),
+            free: free / u64::from(fragment),
+            available: free.min(space.free_bytes) / u64::from(fragment),
+            inodes,
+            inodes_free,
         }
     }
 }
 
-pub(super) fn space(found: Result<StatFsReply, Status>, reply: Reply) {
+pub(super) fn space(
+    found: Result<StatFsReply, Status>,
+    quota: Option<&LimitedDirectory>,
+    reply: Reply,
+) {
     let space = match found {
-        Ok(found) => Space::of(&found),
+        Ok(found) => Space::of(&found, quota),
         Err(status) => return reply.error(errno::of("statfs", &status)),
     };
     reply.space(abi::fuse_kstatfs {
         blocks: space.blocks,
         bfree: space.free,
-        bavail: space.free,
+        bavail: space.available,
         files: space.inodes,
         ffree: space.inodes_free,
         bsize: space.fragment,
@@ -180,26 +197,32 @@ mod tests {
 
     #[test]
     fn space_is_counted_in_fragments() {
-        let space = Space::of(&StatFsReply {
-            capacity_bytes: 1 << 30,
-            free_bytes: (1 << 20) + 5,
-            inode_count: 3,
-            full_chains: Vec::new(),
-            filling_chains: Vec::new(),
-        });
+        let space = Space::of(
+            &StatFsReply {
+                capacity_bytes: 1 << 30,
+                free_bytes: (1 << 20) + 5,
+                inode_count: 3,
+                full_chains: Vec::new(),
+                filling_chains: Vec::new(),
+            },
+            None,
+        );
         assert_eq!((space.blocks, space.free), (1 << 18, 256));
         assert_eq!(space.inodes - space.inodes_free, 3);
     }
 
     #[test]
     fn programs_of_32_bits_can_count_the_space_of_a_large_cluster() {
-        let space = Space::of(&StatFsReply {
-            capacity_bytes: 100 << 50,
-            free_bytes: 1 << 50,
-            inode_count: 1 << 30,
-            full_chains: Vec::new(),
-            filling_chains: Vec::new(),
-        });
+        let space = Space::of(
+            &StatFsReply {
+                capacity_bytes: 100 << 50,
+                free_bytes: 1 << 50,
+                inode_count: 1 << 30,
+                full_chains: Vec::new(),
+                filling_chains: Vec::new(),
+            },
+            None,
+        );
         assert_eq!(space.blocks * u64::from(space.fragment), 100 << 50);
         assert!(space.blocks.max(space.inodes) <= u64::from(u32::MAX));
     }

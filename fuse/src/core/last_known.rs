@@ -8,7 +8,7 @@ use common::{env::Env, sync::Mutex};
 use types::status::Status;
 
 /// How long the servers may take.
-const PATIENCE: Duration = Duration::from_secs(2);
+pub(super) const PATIENCE: Duration = Duration::from_secs(2);
 
 /// The last answer to a question.
 #[derive(Debug)]

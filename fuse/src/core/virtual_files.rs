@@ -67,7 +67,7 @@ fn link(link: Link) -> Inode {
             atime_ns: made,
             mtime_ns: made,
             ctime_ns: link.made.0,
-            btime_ns: link.made.0,
+            birth: link.made.0,
         },
         ..inode(
             id,

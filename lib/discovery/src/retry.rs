@@ -119,7 +119,11 @@ fn cause(code: StatusCode) -> Cause {
         | C::LockLimit
         | C::DataLost
         | C::ProgramRuns => Cause::Other,
-        C::TruncateVersionMismatch | C::NoChains | C::ReadOnly | C::OtherTree => Cause::Other,
+        C::TruncateVersionMismatch
+        | C::NoChains
+        | C::ReadOnly
+        | C::OtherTree
+        | C::QuotaExceeded => Cause::Other,
         C::TransactionConflict | C::StoreFailed | C::TransactionTooLarge => Cause::Other,
         C::BucketRefused | C::BucketUnavailable => Cause::Other,
     }
@@ -310,6 +314,7 @@ mod tests {
         C::BucketRefused,
         C::ReadOnly,
         C::OtherTree,
+        C::QuotaExceeded,
     ];
     const TRANSIENT: &[C] = &[
         C::Overloaded,

@@ -49,9 +49,13 @@ pub struct Times {
     pub mtime_ns: i64,
     /// Last change of the inode.
     pub ctime_ns: u64,
-    /// Creation.
-    pub btime_ns: u64,
+    /// Creation, and `Inode::is_counted` in the highest bit. `birth_ns` returns the time alone.
+    pub birth: u64,
 }
+
+/// The bit of `Times::birth` that marks a counted inode. The encoding of inodes cannot change, because older clients read it, and they use
+/// that field only for display (ADR 0051).
+const COUNTED: u64 = 1 << 63;
 
 /// A client's clock may be ahead of the server's by this much: an hour. Otherwise the server's time counts.
 const CLOCKS_DIFFER_NS: u64 = 3600 * 1_000_000_000;
@@ -75,8 +79,13 @@ impl Times {
             atime_ns: signed(now_ns),
             mtime_ns: signed(now_ns),
             ctime_ns: now_ns,
-            btime_ns: now_ns,
+            birth: now_ns & !COUNTED,
         }
+    }
+
+    /// The time of creation.
+    pub fn birth_ns(&self) -> u64 {
+        self.birth & !COUNTED
     }
 
     /// Updates the times after a change of the content.
@@ -290,6 +299,16 @@ impl Inode {
         if let InodeData::File { written_by, .. } = &mut self.data {
             written_by.note(client, now_ns);
         }
+    }
+
+    /// Whether the inode counts for a quota or a cache directory.
+    pub fn is_counted(&self) -> bool {
+        self.times.birth & COUNTED != 0
+    }
+
+    /// Changes `is_counted`.
+    pub fn set_counted(&mut self, is_counted: bool) {
+        self.times.birth = self.times.birth_ns() | if is_counted { COUNTED } else { 0 };
     }
 
     /// The layout of a file; `None` for other inodes.

@@ -22,6 +22,7 @@ pub mod inode;
 pub mod job;
 pub mod layout;
 pub mod lease;
+pub mod limit;
 pub mod lock;
 pub mod node;
 pub mod release;

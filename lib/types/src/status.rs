@@ -175,8 +175,10 @@ status_codes! {
     ProgramRuns = 320, Retry::Never;
     /// EROFS: the grant of the client allows no changes.
     ReadOnly = 321, Retry::Never;
-    /// EXDEV: a name cannot be moved or linked into another tree.
+    /// EXDEV: a name cannot be moved or linked into another tree, or to other limits.
     OtherTree = 322, Retry::Never;
+    /// EDQUOT
+    QuotaExceeded = 323, Retry::Never;
 
     // 400..499: the key-value store.
     /// Too many conflicts before the deadline.

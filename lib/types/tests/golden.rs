@@ -1,6 +1,7 @@
 //! Compares encodings with expected bytes. A failure means that a format has changed which other releases read.
 
 mod data_sets;
+mod limits;
 mod managers;
 
 use std::{collections::BTreeMap, fmt::Write as _};
@@ -89,7 +90,7 @@ fn inode(data: InodeData) -> Inode {
         atime_ns: 1,
         mtime_ns: 2,
         ctime_ns: 3,
-        btime_ns: 4,
+        birth: 4,
     };
     Inode {
         id: InodeId(300),

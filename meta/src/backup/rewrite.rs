@@ -67,6 +67,14 @@ impl Rewriter {
                 self.paths.note(directory, &name, dentry, is_wanted);
                 txn.set(key, value);
             }
+            Ok(Record::Member(inode, old)) => {
+                txn.set(key, value);
+                if let Some(Change::Length { length, .. }) = self.changes.get(&inode) {
+                    let mut new = old.clone();
+                    new.length = *length;
+                    store::limit::replace(txn, inode, &old, &new);
+                }
+            }
             // A record that was already damaged in the original store must not prevent the restore of the others.
             Ok(_) | Err(_) => txn.set(key, value),
         }

@@ -15,7 +15,11 @@ use types::{
     rpc::meta::{Close, CloseRequest, LengthReport},
 };
 
-use super::{AskedChains, Context, Operation, shown};
+use super::{
+    AskedChains, Context, Operation,
+    counting::{self, Resize},
+    shown,
+};
 use crate::{
     chunks::chains_of,
     error::{MetaError, Need},
@@ -113,6 +117,7 @@ async fn report(
         store::unreported::set(txn, inode.id);
     }
     store::xattr::drop_capability(txn, &inode).await?;
+    counting::resized(txn, ctx, &inode, Resize::Report).await?;
     if inode != before {
         store::inode::store(txn, &inode);
     }
@@ -160,6 +165,7 @@ pub async fn end(
             }
         }
     }
+    counting::resized(txn, ctx, &inode, Resize::Close).await?;
     if inode != before {
         store::inode::store(txn, &inode);
     }

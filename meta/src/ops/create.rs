@@ -15,7 +15,7 @@ use types::{
     version::TruncateVersion,
 };
 
-use super::{Context, Operation, add_inode, new_inode, new_name, open, seen_name, shown};
+use super::{Context, Operation, add_inode, counting, new_inode, new_name, open, seen_name, shown};
 use crate::{
     chain_picker,
     error::MetaError,
@@ -72,7 +72,7 @@ impl Operation for Create {
         if let Some(session) = request.session {
             open::store_session(txn, ctx, inode.id, session);
         }
-        let NewName { inode, directory } = new_name(txn, inode, directory).await?;
+        let NewName { inode, directory } = new_name(txn, ctx, inode, (directory, name)).await?;
         Ok(CreateReply {
             inode,
             directory: Some(directory),
@@ -93,12 +93,13 @@ async fn without_name(
     let directory = resolve::directory(txn, ctx.identity(), request.parent, mode).await?;
     permission::check(ctx.identity(), &directory, Access::WRITE)?;
     let data = new_data(ctx, request, &directory)?;
-    let inode = Inode {
+    let mut inode = Inode {
         nlink: 0,
         ..new_inode(ctx, owner_of(ctx, request, &directory), data)
     };
     store::inode::store(txn, &inode);
     store::counters::count(txn, inode.id, 1);
+    counting::enter(txn, ctx, &mut inode, (&directory, None)).await?;
     open::store_session(txn, ctx, inode.id, session);
     Ok(CreateReply {
         inode,

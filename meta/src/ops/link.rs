@@ -73,7 +73,8 @@ impl Operation for Link {
         store::inode::store(txn, &inode);
         store::dentry::store(txn, *parent, name, &dentry);
         store::directory_times::raise(txn, *parent, ctx.now_ns);
+        let NewName { inode, directory } = new_name(txn, ctx, inode, (directory, name)).await?;
         let inode = shown(txn, inode).await?;
-        new_name(txn, inode, directory).await
+        Ok(NewName { inode, directory })
     }
 }

@@ -62,6 +62,6 @@ impl Operation for MakeNode {
         let owner = permission::of_new(who, &directory, FileKind::Special(kind), mode);
         let data = InodeData::Special { kind, device };
         let made = add_inode(txn, ctx, (*parent, name), owner, data);
-        new_name(txn, made, directory).await
+        new_name(txn, ctx, made, (directory, name)).await
     }
 }

@@ -56,6 +56,6 @@ impl Operation for Mkdir {
             nlink: store::subdirectories::LINKS_MIN,
             ..made
         };
-        new_name(txn, made, directory).await
+        new_name(txn, ctx, made, (directory, name)).await
     }
 }

@@ -15,7 +15,7 @@ use types::{
     user::Identity,
 };
 
-use super::{Context, Operation, rmdir, seen_change, unlink};
+use super::{Context, Operation, counting, rmdir, seen_change, unlink};
 use crate::{
     error::MetaError,
     permission::{self, Access},
@@ -68,8 +68,14 @@ impl Operation for Rename {
         {
             return Err(MetaError::OtherTree);
         }
-        directories.dedup_by_key(|directory| directory.id);
+        let is_counted = old.inode.is_counted() || directories.iter().any(Inode::is_counted);
         let held = change(txn, ctx, request, old, new).await?;
+        if let [from, to] = &directories[..]
+            && is_counted
+        {
+            count(txn, ctx, request, (from, to), &inodes).await?;
+        }
+        directories.dedup_by_key(|directory| directory.id);
         for directory in &mut directories {
             *directory = store::merge_content(txn, directory.clone()).await?;
         }
@@ -79,6 +85,24 @@ impl Operation for Rename {
             held,
         })
     }
+}
+
+/// Counts what has moved for the quota and the cache of its new directory. `inodes` are those that had the old and the new name.
+async fn count(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    request: &RenameRequest,
+    (from, to): (&Inode, &Inode),
+    inodes: &[InodeId],
+) -> Result<(), MetaError> {
+    // An exchange between two quotas would need admissions to both.
+    let is_exchange = request.mode == RenameMode::Exchange;
+    let moves = [(from, to, &*request.new_name), (to, from, &*request.name)];
+    for (inode, way) in inodes.iter().zip(moves).take(1 + usize::from(is_exchange)) {
+        let inode = store::inode::require(txn, *inode, ReadMode::Serializable).await?;
+        counting::moved(txn, ctx, (inode, is_exchange), way).await?;
+    }
+    Ok(())
 }
 
 /// Changes the names. Returns the file that is replaced and that the request's `Hold` keeps.

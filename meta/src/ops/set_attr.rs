@@ -16,7 +16,11 @@ use types::{
     version::TruncateVersion,
 };
 
-use super::{Context, Operation, open};
+use super::{
+    Context, Operation,
+    counting::{self, Resize},
+    open,
+};
 use crate::{
     error::{MetaError, Need},
     length::{self, Plan},
@@ -63,6 +67,7 @@ impl Operation for SetAttr {
             check_length(ctx.identity(), &inode, wanted, opened)?;
             open::check_not_running(txn, ctx, &inode).await?;
             set_length(txn, ctx, &mut inode, wanted).await?;
+            counting::resized(txn, ctx, &inode, Resize::Truncate).await?;
             if wanted == 0 && inode.has_extras {
                 // An empty file cannot lack any data.
                 store::lacking::clear(txn, inode.id).await?;

@@ -48,7 +48,7 @@ impl Operation for Symlink {
             target: target.clone(),
         };
         let made = add_inode(txn, ctx, (*parent, name), owner, data);
-        new_name(txn, made, directory).await
+        new_name(txn, ctx, made, (directory, name)).await
     }
 }
 

@@ -14,6 +14,7 @@ use types::{
 use super::{
     Context, Operation,
     close::{Count, can_count, take_asked},
+    counting::{self, Resize},
     shown,
 };
 use crate::{
@@ -99,6 +100,7 @@ impl Operation for Sync {
             store::unreported::set(txn, inode.id);
         }
         store::xattr::drop_capability(txn, &inode).await?;
+        counting::resized(txn, ctx, &inode, Resize::Report).await?;
         store::inode::store(txn, &inode);
         shown(txn, inode).await
     }

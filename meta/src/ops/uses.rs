@@ -93,6 +93,21 @@ uses! {
     SetLock(it): true, [it.inode => when(matches!(it.change, LockChange::Lock(_)), Use::Lock)];
     GetLock(it): true, [it.inode => Use::Look];
     CountUse(it): true, [it.data_set => Use::Look];
+    SetCache(it): false, [it.top => Use::Change];
+    Recount(it): false, [it.directory => Use::Change, it.directory => Use::Read];
+    GetQuota(it): true, [it.inode => Use::Look];
+    Reserve(it): true, [it.inode => Use::Write];
+}
+
+impl Using for rpc::NoteUses {
+    fn uses(request: &Self::Request) -> Option<Uses> {
+        // The operation refuses a longer request.
+        let inodes = request.iter().take(rpc::USES_MAX);
+        Some(Uses {
+            inodes: inodes.map(|(inode, _)| (*inode, Use::Look)).collect(),
+            is_for_client: true,
+        })
+    }
 }
 
 macro_rules! not_for_grants {
@@ -107,5 +122,6 @@ macro_rules! not_for_grants {
 
 not_for_grants! {
     AcceptLoss, AddDataSet, BindUpload, ChangeDataSet, CreateTree, GetWriters, ImportObjects, LastBackup, ListDataSets, ListLacking,
-    ListObjects, ListUploaded, ListUploads, NoteBackup, NoteUpload, PruneDataSet, RemoveTree, SetLayout
+    ListObjects, ListUploaded, ListUploads, NoteBackup, NoteUpload, PruneDataSet, RemoveTree, SetLayout,
+    ListLimits, SetQuota
 }

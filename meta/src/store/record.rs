@@ -1,15 +1,22 @@
 //! Decodes any record of the store, for checks and backups, which read all of them.
 
 use types::{
-    codec::DecodeError, data_set::DataSet, dentry::Dentry, id::InodeId, inode::Inode,
+    codec::DecodeError,
+    data_set::DataSet,
+    dentry::Dentry,
+    id::InodeId,
+    inode::Inode,
+    limit::{Amount, LimitId},
     session::FileSession,
 };
 
 use super::{
     bad_key, counters, data_set, decode, dentry, directory_times, format,
     garbage::{self, Entry},
-    id_block, idempotency, inode, lacking, last_backup, leased, lock, object, printable, serving,
-    session, split_inode_key, subdirectories, unreported, upload, xattr,
+    id_block, idempotency, inode, lacking, last_backup, leased,
+    limit::{self, Member},
+    lock, object, printable, serving, session, split_inode_key, subdirectories, unreported, upload,
+    xattr,
 };
 use crate::error::MetaError;
 
@@ -43,6 +50,10 @@ pub enum Record {
     DataSet(Box<DataSet>),
     /// One part of the number of inodes.
     Count(u64),
+    /// How an inode counts for a quota or cache.
+    Member(InodeId, Member),
+    /// A part of what a quota or cache contains.
+    Used(LimitId, Amount),
     /// A record that does not refer to an inode.
     Other,
 }
@@ -92,7 +103,13 @@ pub fn read(key: &[u8], value: &[u8]) -> Result<Record, MetaError> {
         garbage::PREFIX => Record::Garbage(garbage::read(key)?),
         data_set::PREFIX => Record::DataSet(Box::new(decode(key, value)?)),
         counters::INODE_COUNT => Record::Count(counters::number(key, value)?),
+        limit::MEMBER => Record::Member(inode()?, decode(key, value)?),
+        limit::COUNTER => {
+            limit::read_counter(key, value).map(|(id, part)| Record::Used(id, part))?
+        }
         format::KEY
+        | limit::LIMITS
+        | limit::LAST_USE
         | last_backup::KEY
         | leased::PREFIX
         | id_block::PREFIX

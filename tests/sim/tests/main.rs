@@ -94,3 +94,9 @@ fn a_deletion_is_reported_when_it_is_durable() {
 fn a_read_that_outlasts_its_term_heeds_the_notices_that_came_before() {
     expect_clean(Load::Files, &[461]);
 }
+
+/// A timer of a drifting clock ended a nanosecond before its deadline, so a task waited for it in a loop that never let time advance.
+#[test]
+fn a_run_with_drifting_clocks_comes_to_an_end() {
+    expect_clean(Load::Access, &[60527]);
+}

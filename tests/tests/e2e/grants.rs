@@ -40,7 +40,7 @@ fn as_user(uid: u32, dir: &Path, script: &str) -> Ended {
     run::run(command.current_dir(dir))
 }
 
-fn admin(cluster: &Cluster, line: &str) -> Ended {
+pub(super) fn admin(cluster: &Cluster, line: &str) -> Ended {
     let words: Vec<&str> = ["admin"].into_iter().chain(line.split(' ')).collect();
     cluster.command(&words)
 }

@@ -10,7 +10,7 @@ use types::{
     user::Identity,
 };
 
-use crate::{FileSystem, handles::HandleId, open_file::OpenFile};
+use crate::{FileSystem, handles::HandleId, open_file::OpenFile, quotas::Extent};
 
 /// Zeros written at a time, at the borders of a hole.
 const ZEROS_BYTES: u64 = 1 << 20;
@@ -76,7 +76,7 @@ impl FileSystem {
                 return Err(Status::new(StatusCode::FileTooLarge, message));
             }
             let file = &handle.file;
-            let _no_truncate = self.begin_write(&handle).await?;
+            let write = self.begin_write(&handle).await?;
             let file_length = self.settled(identity, file).await?.length();
             let new = range.end.saturating_sub(range.start.max(file_length));
             let reserves = !allocation.zeroes || allocation.extends;
@@ -86,6 +86,10 @@ impl FileSystem {
                     let message = format!("{new} bytes are needed, and {free} are free");
                     return Err(Status::new(StatusCode::NoSpace, message).refused());
                 }
+            }
+            if allocation.extends {
+                self.reserve((&handle, &write), Extent::new(range.end, 0, false))
+                    .await?;
             }
             // Read after that: a report with a version from before a truncate by another client would not extend the file.
             let began = file.truncate_version();

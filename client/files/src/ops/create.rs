@@ -103,6 +103,9 @@ impl FileSystem {
             let stored = self.as_stored(&current);
             let opened = self.opened(identity, stored, options.access, session)?;
             self.lent(&opened, session, &answers);
+            if let Ok(handle) = self.shared.handles.file(opened.handle) {
+                handle.allowance.lock().directory = Some(parent);
+            }
             if name.is_empty()
                 && let Err(status) = self.keep_nameless(id).await
             {

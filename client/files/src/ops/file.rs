@@ -9,7 +9,7 @@ use std::{
 };
 
 use client::{Answers, AppendRecord, Since};
-use common::{backoff::Backoff, buf::SharedBuf};
+use common::{backoff::Backoff, buf::SharedBuf, sync::Mutex};
 use futures::future::BoxFuture;
 use handover::{Kept, Kind};
 use tokio::sync::RwLock;
@@ -19,7 +19,7 @@ use types::{
     lease::Fact,
     rpc::{
         Rpc,
-        meta::{GiveBack, GiveBackRequest, Open, OpenRequest, Run, RunRequest},
+        meta::{CacheUse, GiveBack, GiveBackRequest, Open, OpenRequest, Run, RunRequest},
     },
     status::{Outcome, Retry, Status, StatusCode},
     user::Identity,
@@ -30,6 +30,7 @@ use crate::{
     FileSystem, disconnected,
     handles::{Access, FileHandle, HandleId, KeptFile, Writer, WriterNote},
     open_file::OpenFile,
+    quotas::Extent,
     time_limit,
     write_errors::{SeenErrors, WriteErrors},
 };
@@ -235,6 +236,9 @@ impl FileSystem {
             let message = format!("inode {} is no file", inode.id);
             return Err(Status::new(StatusCode::IsDirectory, message));
         };
+        if access == Access::Read {
+            self.note_use(&inode, CacheUse { hits: 1, misses: 0 });
+        }
         let errors = self.shared.errors.opened(inode.id);
         let handle = KeptFile {
             failures: WriteErrors::opened_after(&errors),
@@ -279,6 +283,7 @@ impl FileSystem {
         }
         let handle = Arc::new(FileHandle {
             id: open.handle,
+            allowance: Mutex::default(),
             kept,
             seed: AtomicU64::new(note.seed()),
             is_closed: AtomicBool::new(note.is_closed()),
@@ -305,7 +310,7 @@ impl FileSystem {
     /// nothing, also when `offset` is behind the end of the file.
     ///
     /// # Errors
-    /// `BadSession` when the handle is not open for writing, `NoSpace`, `FileTooLarge`, `Stale` when the file is lost.
+    /// `BadSession` when the handle is not open for writing, `NoSpace`, `QuotaExceeded`, `FileTooLarge`, `Stale` when the file is lost.
     pub fn write<'a>(
         &'a self,
         handle: HandleId,
@@ -340,7 +345,9 @@ impl FileSystem {
         data: SharedBuf,
     ) -> Result<usize, Status> {
         let (file, length) = (&handle.file, data.len());
-        let _no_truncate = self.begin_write(handle).await?;
+        let write = self.begin_write(handle).await?;
+        self.reserve((handle, &write), Extent::new(offset, length, false))
+            .await?;
         let began = file.truncate_version();
         let changes_holes = file.changes_holes(offset);
         let (storage, before) = (self.storage()?, file.length());
@@ -365,14 +372,18 @@ impl FileSystem {
         data: SharedBuf,
     ) -> Result<usize, Status> {
         let (length, expected_end) = (data.len(), offset + data.len() as u64);
-        let _no_truncate = self.begin_write(handle).await?;
-        self.note_time(&handle.file);
+        let write = self.begin_write(handle).await?;
         let before = handle.file.length();
         let (origin, none) = (time_limit::origin(), Kept::default());
         let earlier = origin.as_ref().map(|origin| origin.appended());
         // What a predecessor has appended for the same request.
         let done = earlier.map_or(0, |earlier| earlier.done());
         let done = usize::try_from(done).unwrap_or(usize::MAX).min(length);
+        if done == 0 {
+            self.reserve((handle, &write), Extent::new(offset, length, true))
+                .await?;
+        }
+        self.note_time(&handle.file);
         if done > 0 {
             handle.file.has_grown();
             self.invalidate_later(&handle.file);

@@ -2,11 +2,15 @@
 //! Retries of changes with the same `Caller::request` take effect only once (protocol N2).
 
 mod data_sets;
+mod limits;
 
 pub use self::data_sets::{
     AddDataSetRequest, BindUploadRequest, ChangeDataSetRequest, CountUseRequest, DataSetChange,
     IMPORTED_MAX, ImportRequest, LISTED_MAX, ListObjectsReply, ListObjectsRequest,
     ListUploadedReply, ListUploadedRequest, ListedObject, NoteUploadRequest, inodes_needed,
+};
+pub use self::limits::{
+    CacheUse, RecountReply, RecountRequest, ReserveRequest, Reserved, SetLimitsRequest, USES_MAX,
 };
 
 use serde::{Deserialize, Serialize};
@@ -19,6 +23,7 @@ use crate::{
     inode::{Inode, Modified, SpecialKind},
     layout::Layout,
     lease::Fact,
+    limit::{LimitId, LimitedDirectory},
     lock::FileLock,
     rpc::{
         backup::{BeginBackupReply, ReadBackupReply, ReadBackupRequest},
@@ -136,6 +141,20 @@ methods! { Meta:
     ListUploaded = 63, "meta.list_uploaded", ListUploadedRequest => ListUploadedReply, by MOVERS.and(ADMINS);
     /// The attributes of a file, and whether another client has it open for writing.
     GetWriters = 64, "meta.get_writers", InodeRequest => (Inode, bool), by MOVERS;
+    /// Sets or removes the quota of a directory (protocol QU1). Returns false if its content needs `Recount`.
+    SetQuota = 75, "meta.set_quota", SetLimitsRequest => bool, by ADMINS;
+    /// The same for the limits of a cache directory (protocol TR6). Only for its owner.
+    SetCache = 76, "meta.set_cache", SetLimitsRequest => bool, by CLIENTS;
+    /// Counts a page of the names in a directory for the same limits as the directory (protocol QU4).
+    Recount = 77, "meta.recount", RecountRequest => RecountReply, by CLIENTS;
+    /// A page of the quotas and cache directories that follow the given one. The last page is empty.
+    ListLimits = 78, "meta.list_limits", Option<LimitId> => Vec<LimitedDirectory>, by ADMINS;
+    /// The quota for which an inode counts.
+    GetQuota = 79, "meta.get_quota", InodeRequest => Option<LimitedDirectory>, by CLIENTS;
+    /// Takes space in the quota of a file (protocol QU3). `None` if its bytes are not limited.
+    Reserve = 80, "meta.reserve", ReserveRequest => Option<Reserved>, by CLIENTS;
+    /// Notes that files of cache directories were used.
+    NoteUses = 81, "meta.note_uses", Vec<(InodeId, CacheUse)> => (), by CLIENTS;
 }
 
 /// Confirms notices and asks for the next ones. A client sends one after the other.

@@ -1,0 +1,72 @@
+//! The messages about quotas and cache directories (protocol TR6 and QU1 to QU4).
+
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    id::{InodeId, SessionId},
+    limit::Limits,
+    version::TruncateVersion,
+};
+
+/// Sets or removes the limits of a directory.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SetLimitsRequest {
+    /// The directory.
+    pub top: InodeId,
+    /// The limits, or `None` to remove them. With `is_complete`, the client says that it has sent `Recount` for all directories.
+    pub limits: Option<Limits>,
+    /// Whether a directory without limits may have content. A cache may remove that.
+    pub includes_content: bool,
+}
+
+/// Makes a page of the inodes in a directory count for the same limits as the directory.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecountRequest {
+    /// The directory.
+    pub directory: InodeId,
+    /// The last name of the previous page; empty for the first one.
+    pub after: Vec<u8>,
+}
+
+/// The result of `Recount`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecountReply {
+    /// The number of names on the page.
+    pub names: u64,
+    /// The directories among them.
+    pub directories: Vec<InodeId>,
+    /// The last name, if there are more.
+    pub last: Option<Vec<u8>>,
+}
+
+/// Asks whether a file may grow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReserveRequest {
+    /// The file.
+    pub inode: InodeId,
+    /// The session of the writer.
+    pub session: SessionId,
+    /// The length that the file needs.
+    pub end: u64,
+}
+
+/// The space that a file has in its quota, until its last session ends or it is truncated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Reserved {
+    /// The length to which it may grow.
+    pub end: u64,
+    /// Its truncate version.
+    pub truncate_version: TruncateVersion,
+}
+
+/// The most entries in a request of `NoteUses`.
+pub const USES_MAX: usize = 256;
+
+/// What programs have done with an inode of a cache directory.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CacheUse {
+    /// How often a file was opened for reading.
+    pub hits: u32,
+    /// How often a value was not found in a directory.
+    pub misses: u32,
+}

@@ -1,0 +1,68 @@
+//! Quotas and cache directories.
+
+use types::limit::{Amount, LimitId, LimitKind, LimitedDirectory, Limits};
+
+use super::*;
+
+fn limits() -> Limits {
+    Limits {
+        bytes: Some(300),
+        files: None,
+        age_seconds: Some(7),
+        path: "/k".to_owned(),
+        is_complete: true,
+    }
+}
+
+#[test]
+fn limits_and_their_counters() {
+    persisted(&limits(), "010001ac02000107022f6b01");
+    let (kind, top) = (LimitKind::Cache, InodeId(5));
+    let directory = LimitedDirectory {
+        id: LimitId { kind, top },
+        limits: limits(),
+        used: Amount { bytes: 1, files: 2 },
+        hits: 3,
+        misses: 4,
+        removals: 5,
+        oldest_seconds: Some(6),
+    };
+    on_the_wire(&directory, "010501ac02000107022f6b0101020304050106");
+    let request = meta::SetLimitsRequest {
+        top,
+        limits: None,
+        includes_content: true,
+    };
+    on_the_wire(&request, "050001");
+}
+
+#[test]
+fn requests_of_counted_files() {
+    let (inode, after) = (InodeId(5), b"a".to_vec());
+    let reply = meta::RecountReply {
+        names: 2,
+        directories: vec![inode],
+        last: Some(after.clone()),
+    };
+    on_the_wire(&reply, "020105010161");
+    let directory = inode;
+    on_the_wire(&meta::RecountRequest { directory, after }, "050161");
+    let (session, end) = (SessionId(6), 300);
+    on_the_wire(
+        &meta::ReserveRequest {
+            inode,
+            session,
+            end,
+        },
+        "0506ac02",
+    );
+    let truncate_version = TruncateVersion(2);
+    on_the_wire(
+        &meta::Reserved {
+            end,
+            truncate_version,
+        },
+        "ac0202",
+    );
+    on_the_wire(&meta::CacheUse { hits: 1, misses: 2 }, "0102");
+}

@@ -1,0 +1,178 @@
+//! Removes files from cache directories in the background: those that are too old, and the oldest ones if a cache is nearly full or its
+//! disks are (protocol TR6). So programs seldom have to wait for a removal.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use common::{
+    env::Instant,
+    worker::{Next, Worker},
+};
+use kv::{Kv as _, ReadMode};
+use types::{
+    id::ChainTableId,
+    inode::InodeData,
+    limit::{LimitId, LimitKind, Limits},
+    routing::RoutingInfo,
+    rpc::mgmtd::SpaceReply,
+};
+
+use crate::{
+    chain_picker::DEFAULT_TABLE,
+    duty,
+    error::MetaError,
+    gates::Gate,
+    service::Namespace,
+    store::{self, limit},
+};
+
+/// The pause between two rounds, with and without caches.
+const EVERY: Duration = Duration::from_secs(1);
+const EVERY_IDLE: Duration = Duration::from_secs(3);
+/// How often the disks are checked, and the search for old files starts from the beginning. Space that was freed shows after this time.
+const THOROUGH_EVERY: Duration = Duration::from_secs(20);
+/// How long one cache is trimmed before it is the turn of the next one.
+const TRIM_TIME: Duration = Duration::from_secs(2);
+/// The time limit of a transaction.
+const TRANSACTION_TIME: Duration = Duration::from_secs(10);
+/// How many directories are read in one transaction.
+const PAGE: usize = 1000;
+/// This part of the limit is kept free.
+const FREE_SHARE: u64 = 50;
+/// If a disk is fuller than this percentage, the caches on it lose a part of their bytes at each check.
+const DISK_PERCENT: u64 = 90;
+const DISK_SHARE: u64 = 10;
+
+/// The background worker.
+#[derive(Debug)]
+pub struct CacheTrimmer {
+    namespace: Arc<Namespace>,
+    /// The gates of all caches, which remember where their searches continue.
+    caches: BTreeMap<LimitId, Arc<Gate>>,
+    last_thorough: Option<Instant>,
+}
+
+impl CacheTrimmer {
+    /// Creates the worker for `namespace`.
+    pub fn new(namespace: Arc<Namespace>) -> Self {
+        Self {
+            namespace,
+            caches: BTreeMap::new(),
+            last_thorough: None,
+        }
+    }
+
+    /// Trims each cache once.
+    ///
+    /// # Errors
+    /// When the store fails.
+    pub async fn trim(&mut self) -> Result<(), MetaError> {
+        let namespace = self.namespace.clone();
+        let caches = match namespace.is_in_charge(duty::CACHES) {
+            true => self.list().await?,
+            false => Vec::new(),
+        };
+        let gates = caches.iter().map(|(id, _)| (*id, namespace.gates.of(*id)));
+        self.caches = gates.collect();
+        namespace.gates.prune();
+        let now = namespace.env.now();
+        let is_due = |last| now.saturating_duration_since(last) >= THOROUGH_EVERY;
+        let mut space = None;
+        if !caches.is_empty() && self.last_thorough.is_none_or(is_due) {
+            self.last_thorough = Some(now);
+            // Without an answer, no disk counts as full.
+            let asked = namespace.cluster.space(now + EVERY).await;
+            space = Some(asked.unwrap_or_default());
+        }
+        let mut result = Ok(());
+        for (id, limits) in caches {
+            result = result.and(self.trim_one(id, &limits, space.as_ref()).await);
+        }
+        result
+    }
+
+    async fn list(&self) -> Result<Vec<(LimitId, Limits)>, MetaError> {
+        let (mut caches, mut after) = (Vec::new(), None);
+        loop {
+            let page = limit::list(&mut *self.namespace.kv.begin(), after, PAGE).await?;
+            let Some((last, _)) = page.last() else {
+                return Ok(caches);
+            };
+            after = Some(*last);
+            let page = page.into_iter();
+            caches.extend(page.filter(|(id, _)| id.kind == LimitKind::Cache));
+        }
+    }
+
+    /// `space` is given in the thorough rounds.
+    async fn trim_one(
+        &self,
+        id: LimitId,
+        limits: &Limits,
+        space: Option<&SpaceReply>,
+    ) -> Result<(), MetaError> {
+        let namespace = &*self.namespace;
+        let (env, gate) = (&namespace.env, namespace.gates.of(id));
+        let mut kept = limits.bytes.map_or(u64::MAX, |it| it - it / FREE_SHARE);
+        if let Some(space) = space {
+            let mut txn = namespace.kv.begin();
+            let top = store::inode::require(&mut *txn, id.top, ReadMode::Snapshot).await?;
+            let table = match top.data {
+                InodeData::Directory { layout, .. } => layout.map(|layout| layout.table),
+                _ => None,
+            };
+            let table = table.unwrap_or(DEFAULT_TABLE);
+            if has_full_disk(&namespace.cluster.routing(), table, space) {
+                let used = limit::used(&mut *txn, id).await?.bytes;
+                kept = kept.min(used - used / DISK_SHARE);
+            }
+            *gate.turn.lock().await = 0;
+        }
+        let end = env.now() + TRIM_TIME;
+        while env.now() < end {
+            let mut from_ns = gate.turn.lock().await;
+            let used = limit::used(&mut *namespace.kv.begin(), id).await?;
+            let excess = used.bytes.saturating_sub(kept);
+            if excess == 0 && limits.age_seconds.is_none() {
+                break;
+            }
+            let deadline = env.now() + TRANSACTION_TIME;
+            let evicted = namespace.evict(id, (excess, &mut from_ns), deadline);
+            if !evicted.await?.has_progress {
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Whether a chain of the table has a replica on a disk that is nearly full.
+fn has_full_disk(map: &RoutingInfo, table: ChainTableId, space: &SpaceReply) -> bool {
+    let tables = map.tables.values().filter(|it| it.id == table);
+    let newest = tables.last().map_or(&[][..], |table| &table.chains);
+    let disks = space.disks.iter().filter(|disk| disk.failure.is_none());
+    let mut full = disks.filter(|disk| disk.used_bytes > disk.capacity_bytes / 100 * DISK_PERCENT);
+    full.any(|disk| {
+        let mut targets = map.targets.values();
+        targets.any(|it| (it.node, it.disk) == (disk.node, disk.disk) && newest.contains(&it.chain))
+    })
+}
+
+impl Worker for CacheTrimmer {
+    fn name(&self) -> &'static str {
+        "cache-trimmer"
+    }
+
+    async fn step(&mut self) -> Next {
+        if let Err(error) = self.trim().await {
+            tracing::warn!(%error, "cannot remove old files from a cache directory now, will retry");
+        }
+        Next::Wait(match self.caches.is_empty() {
+            true => EVERY_IDLE,
+            false => EVERY,
+        })
+    }
+
+    fn status(&self) -> String {
+        format!("{} cache directories", self.caches.len())
+    }
+}

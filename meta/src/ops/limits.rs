@@ -1,0 +1,227 @@
+//! Sets and shows the limits of directories, and counts what was in a directory before (protocol QU1, QU4, TR6).
+
+use async_trait::async_trait;
+use kv::{ReadMode, Transaction};
+use types::{
+    id::ROOT_INODE,
+    inode::{FileKind, Inode, InodeData},
+    limit::{LimitId, LimitKind, LimitedDirectory, Limits},
+    rpc::meta::{
+        GetQuota, InodeRequest, ListLimits, Recount, RecountReply, RecountRequest, SetCache,
+        SetLimitsRequest, SetQuota,
+    },
+};
+
+use super::{Context, Operation, counting};
+use crate::{
+    error::MetaError,
+    permission::{self, Access},
+    resolve,
+    store::{
+        self,
+        limit::{self, Counter},
+    },
+};
+
+/// How many names one transaction counts, and how many directories it lists.
+const PAGE: usize = 128;
+/// The longest path that is stored with limits (PATH_MAX).
+const PATH_BYTES_MAX: usize = 4096;
+
+#[async_trait]
+impl Operation for SetQuota {
+    const RECORDED: bool = true;
+
+    async fn run(
+        txn: &mut dyn Transaction,
+        ctx: &Context<'_>,
+        request: &SetLimitsRequest,
+    ) -> Result<bool, MetaError> {
+        if ctx.identity().uid != 0 {
+            return Err(MetaError::NotPermitted {
+                reason: "only the superuser can set a quota",
+            });
+        }
+        set(txn, ctx, LimitKind::Quota, request).await
+    }
+}
+
+#[async_trait]
+impl Operation for SetCache {
+    const RECORDED: bool = true;
+
+    async fn run(
+        txn: &mut dyn Transaction,
+        ctx: &Context<'_>,
+        request: &SetLimitsRequest,
+    ) -> Result<bool, MetaError> {
+        set(txn, ctx, LimitKind::Cache, request).await
+    }
+}
+
+fn check(kind: LimitKind, top: &Inode, limits: &Limits) -> Result<(), MetaError> {
+    let reason = match kind {
+        _ if limits.path.len() > PATH_BYTES_MAX => "the path is too long",
+        _ if top.data_set.is_some() => "the directory belongs to a data set",
+        LimitKind::Quota if limits.age_seconds.is_some() => "a quota has no limit of age",
+        LimitKind::Cache if limits.files.is_some() => "a cache has no limit of files",
+        LimitKind::Cache if top.id == ROOT_INODE => "the root directory cannot be a cache",
+        LimitKind::Cache if [limits.bytes, limits.age_seconds].contains(&Some(0)) => {
+            "a cache with a limit of zero would remove all files"
+        }
+        LimitKind::Quota | LimitKind::Cache => return Ok(()),
+    };
+    Err(MetaError::InvalidArgument { reason })
+}
+
+/// Returns whether everything below the directory is counted rightly now.
+async fn set(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    kind: LimitKind,
+    request: &SetLimitsRequest,
+) -> Result<bool, MetaError> {
+    let mode = ReadMode::Serializable;
+    let mut top = resolve::directory(txn, ctx.identity(), request.top, mode).await?;
+    let id = LimitId { kind, top: top.id };
+    let (before, old) = (limit::load(txn, id).await?, limit::member(txn, &top).await?);
+    let mut tops = old.tops;
+    let Some(wanted) = &request.limits else {
+        permission::check_owner(ctx.identity(), &top)?;
+        limit::store(txn, id, None);
+        *tops.top_mut(kind) = match top.data {
+            InodeData::Directory { parent, .. } if parent != top.id && before.is_some() => {
+                *limit::load_member(txn, parent).await?.tops.top_mut(kind)
+            }
+            _ => tops.get(kind).map(|id| id.top).filter(|it| *it != top.id),
+        };
+        counting::assign(txn, ctx, (&mut top, &old), tops, None).await?;
+        return Ok(false);
+    };
+    check(kind, &top, wanted)?;
+    let is_complete = match &before {
+        Some(before) => before.is_complete || wanted.is_complete,
+        None => store::dentry::is_empty(txn, top.id).await?,
+    };
+    let limits = Limits {
+        is_complete,
+        ..wanted.clone()
+    };
+    if before.as_ref() == Some(&limits) {
+        // All users of a cache may state its limits when they start.
+        return Ok(is_complete);
+    }
+    permission::check_owner(ctx.identity(), &top)?;
+    if before.is_none() && !is_complete && !request.includes_content {
+        return Err(MetaError::NotEmpty { inode: top.id });
+    }
+    limit::store(txn, id, Some(&limits));
+    *tops.top_mut(kind) = Some(top.id);
+    counting::assign(txn, ctx, (&mut top, &old), tops, None).await?;
+    Ok(is_complete)
+}
+
+#[async_trait]
+impl Operation for Recount {
+    const RECORDED: bool = false;
+
+    async fn run(
+        txn: &mut dyn Transaction,
+        ctx: &Context<'_>,
+        request: &RecountRequest,
+    ) -> Result<RecountReply, MetaError> {
+        let (who, mode) = (ctx.identity(), ReadMode::Serializable);
+        let directory = resolve::directory(txn, who, request.directory, mode).await?;
+        permission::check(who, &directory, Access::READ)?;
+        let above = limit::member(txn, &directory).await?.tops;
+        let (names, more) = store::dentry::list(txn, directory.id, &request.after, PAGE).await?;
+        store::inode::prefetch(txn, names.iter().map(|(_, dentry)| dentry.inode)).await?;
+        let last = names.last().filter(|_| more);
+        let mut reply = RecountReply {
+            names: names.len() as u64,
+            last: last.map(|(name, _)| name.clone()),
+            ..RecountReply::default()
+        };
+        let owns = |inode: &Inode| permission::check_owner(who, inode).is_ok();
+        for (name, dentry) in names {
+            // Every change of the name writes the inode, so this read conflicts with it.
+            let found = store::inode::load(txn, dentry.inode, mode).await?;
+            let Some(mut inode) = found.filter(|inode| inode.data_set.is_none()) else {
+                continue;
+            };
+            let (old, mut tops) = (limit::member(txn, &inode).await?, above);
+            let is_directory = inode.kind() == FileKind::Directory;
+            // A user must not let a cache remove files that this user could not remove.
+            let is_foreign = !owns(&directory) || is_directory && !owns(&inode);
+            if old.tops.cache == Some(inode.id) || is_foreign && above.cache.is_some() {
+                tops.cache = old.tops.cache;
+            }
+            if old.tops.quota == Some(inode.id) {
+                tops.quota = old.tops.quota;
+            }
+            let name = Some((&directory, &*name)).filter(|_| tops.cache == above.cache);
+            counting::assign(txn, ctx, (&mut inode, &old), tops, name).await?;
+            reply.directories.extend(is_directory.then_some(inode.id));
+        }
+        Ok(reply)
+    }
+}
+
+async fn shown(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    (id, limits): (LimitId, Limits),
+) -> Result<LimitedDirectory, MetaError> {
+    let oldest = match id.kind {
+        LimitKind::Cache => limit::oldest(txn, id.top, 0, 1).await?.pop(),
+        LimitKind::Quota => None,
+    };
+    Ok(LimitedDirectory {
+        id,
+        limits,
+        used: limit::used(txn, id).await?,
+        hits: limit::counter(txn, id, Counter::Hits).await?,
+        misses: limit::counter(txn, id, Counter::Misses).await?,
+        removals: limit::counter(txn, id, Counter::Removals).await?,
+        oldest_seconds: oldest.map(|(ns, _)| ctx.now_ns.saturating_sub(ns) / 1_000_000_000),
+    })
+}
+
+#[async_trait]
+impl Operation for GetQuota {
+    const RECORDED: bool = false;
+
+    async fn run(
+        txn: &mut dyn Transaction,
+        ctx: &Context<'_>,
+        request: &InodeRequest,
+    ) -> Result<Option<LimitedDirectory>, MetaError> {
+        let tops = limit::load_member(txn, request.inode).await?.tops;
+        let Some(id) = tops.get(LimitKind::Quota) else {
+            return Ok(None);
+        };
+        let Some(mut limits) = limit::load(txn, id).await? else {
+            return Ok(None);
+        };
+        // The caller may not be allowed to see the directories above.
+        limits.path.clear();
+        shown(txn, ctx, (id, limits)).await.map(Some)
+    }
+}
+
+#[async_trait]
+impl Operation for ListLimits {
+    const RECORDED: bool = false;
+
+    async fn run(
+        txn: &mut dyn Transaction,
+        ctx: &Context<'_>,
+        after: &Option<LimitId>,
+    ) -> Result<Vec<LimitedDirectory>, MetaError> {
+        let mut all = Vec::new();
+        for found in limit::list(txn, *after, PAGE).await? {
+            all.push(shown(txn, ctx, found).await?);
+        }
+        Ok(all)
+    }
+}

@@ -1,0 +1,73 @@
+//! reserve: takes space in a quota before a client writes beyond the end of a file (protocol QU3).
+
+use async_trait::async_trait;
+use kv::{ReadMode, Transaction};
+use types::{
+    layout::FILE_LENGTH_MAX,
+    limit::{Amount, LimitKind},
+    rpc::meta::{Reserve, ReserveRequest, Reserved},
+};
+
+use super::{Context, Operation, counting};
+use crate::{
+    error::MetaError,
+    gates::Growth,
+    store::{
+        self,
+        limit::{self, Member},
+    },
+};
+
+/// A file gets space to double its length, but at least and at most this much.
+const SPARE_MIN: u64 = 64 << 10;
+const SPARE_MAX: u64 = 1 << 30;
+
+#[async_trait]
+impl Operation for Reserve {
+    /// A retry finds the space that the first attempt has taken.
+    const RECORDED: bool = false;
+
+    async fn run(
+        txn: &mut dyn Transaction,
+        ctx: &Context<'_>,
+        request: &ReserveRequest,
+    ) -> Result<Option<Reserved>, MetaError> {
+        let inode = store::inode::require(txn, request.inode, ReadMode::Serializable).await?;
+        let old = limit::member(txn, &inode).await?;
+        let Some(id) = old.tops.get(LimitKind::Quota) else {
+            return Ok(None);
+        };
+        let limits = limit::load(txn, id).await?;
+        if limits.is_none_or(|limits| limits.bytes.is_none()) {
+            return Ok(None);
+        }
+        if request.end > FILE_LENGTH_MAX {
+            let length = request.end;
+            return Err(MetaError::FileTooLarge { length });
+        }
+        // Without a session, nothing would release the space. The limit is checked all the same.
+        let is_open = ctx.session(txn, inode.id, request.session).await?.is_some();
+        let has = old.amount(LimitKind::Quota).bytes;
+        let growth = Growth {
+            id,
+            needed: Amount {
+                bytes: request.end.saturating_sub(has),
+                files: 0,
+            },
+            spare_bytes: request.end.clamp(SPARE_MIN, SPARE_MAX) * u64::from(is_open),
+        };
+        let end = has + counting::grow(txn, ctx, growth).await?.bytes;
+        if is_open && end > has {
+            let new = Member {
+                reserved: end,
+                ..old.clone()
+            };
+            limit::replace(txn, inode.id, &old, &new);
+        }
+        let truncate_version = inode.truncate_version();
+        Ok(Some(Reserved {
+            end,
+            truncate_version,
+        }))
+    }
+}

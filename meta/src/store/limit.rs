@@ -1,0 +1,305 @@
+//! The records of quotas and cache directories:
+//!
+//! - `LIMS` + top directory + kind -> `Limits`.
+//! - `LNUM` + top directory + kind + counter -> a number. Changes of counters conflict with no other change.
+//! - `MEMB` + inode id -> `Member`, for each inode that `is_counted`.
+//! - `LRUS` + top directory + time of the last use + inode id -> nothing, for each file that a cache may remove.
+//!
+//! Invariant: the bytes and files of a directory are the sums over its members, also after its limits were removed. `replace` keeps it.
+
+use kv::{KeyRange, RangeOptions, ReadMode, Transaction, key};
+use serde::{Deserialize, Serialize};
+use types::{
+    codec::{self, Versioned},
+    id::InodeId,
+    inode::Inode,
+    limit::{Amount, LimitId, LimitKind, Limits},
+};
+
+use super::{bad_key, counters, decode, inode_key, split_inode_key};
+use crate::error::MetaError;
+
+pub(super) const LIMITS: [u8; 4] = *b"LIMS";
+/// It sorts before `MEMBER`, so a restore has written the counters when it corrects a member.
+pub(super) const COUNTER: [u8; 4] = *b"LNUM";
+pub(super) const MEMBER: [u8; 4] = *b"MEMB";
+pub(super) const LAST_USE: [u8; 4] = *b"LRUS";
+
+/// The counters of a directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+pub enum Counter {
+    /// See `Amount`.
+    Bytes = 0,
+    /// See `Amount`.
+    Files = 1,
+    /// The bytes of all files that were stored in a cache, or whose use was noted. It only rises.
+    Turnover = 2,
+    /// See `LimitedDirectory`.
+    Hits = 3,
+    /// See `LimitedDirectory`.
+    Misses = 4,
+    /// See `LimitedDirectory`.
+    Removals = 5,
+}
+
+/// The quota and the cache for which an inode counts: the nearest directory of each kind above it, or the inode itself.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Tops {
+    /// The top of the quota.
+    pub quota: Option<InodeId>,
+    /// The top of the cache.
+    pub cache: Option<InodeId>,
+}
+
+impl Tops {
+    /// The one of this kind.
+    pub fn get(mut self, kind: LimitKind) -> Option<LimitId> {
+        self.top_mut(kind).map(|top| LimitId { kind, top })
+    }
+
+    /// The top of this kind, to change it.
+    pub fn top_mut(&mut self, kind: LimitKind) -> &mut Option<InodeId> {
+        match kind {
+            LimitKind::Quota => &mut self.quota,
+            LimitKind::Cache => &mut self.cache,
+        }
+    }
+}
+
+/// How an inode is counted. An inode that counts for nothing has the default value, which is not stored.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Member {
+    /// What it counts for.
+    pub tops: Tops,
+    /// The length of the inode.
+    pub length: u64,
+    /// The length to which writers may extend the file.
+    pub reserved: u64,
+    /// The directory and the name that the cache removes: the last name that the file has got there.
+    pub name: Option<(InodeId, Vec<u8>)>,
+    /// When the last use was noted, in nanoseconds since 1970.
+    pub used_ns: u64,
+    /// `Counter::Turnover` at that time.
+    pub turnover: u64,
+}
+
+impl Versioned for Member {
+    const VERSION: u16 = 1;
+}
+
+impl Member {
+    /// What the inode adds to the counters of this kind.
+    pub fn amount(&self, kind: LimitKind) -> Amount {
+        let bytes = match kind {
+            LimitKind::Quota => self.length.max(self.reserved),
+            LimitKind::Cache => self.length,
+        };
+        Amount { bytes, files: 1 }
+    }
+
+    /// Whether the inode counts for anything.
+    pub fn is_counted(&self) -> bool {
+        self.tops != Tops::default()
+    }
+
+    fn use_key(&self, inode: InodeId) -> Option<Vec<u8>> {
+        let top = self.tops.cache.filter(|_| self.name.is_some())?;
+        Some(use_key(top, self.used_ns, inode))
+    }
+}
+
+fn limit_key(prefix: [u8; 4], id: LimitId) -> Vec<u8> {
+    [&inode_key(prefix, id.top)[..], &[id.kind as u8]].concat()
+}
+
+/// Splits a key of limits or of a counter after the kind.
+fn split_limit_key(prefix: [u8; 4], key: &[u8]) -> Result<(LimitId, &[u8]), MetaError> {
+    let split = || {
+        let (top, rest) = split_inode_key(prefix, key)?;
+        let (kind, rest) = rest.split_first()?;
+        let kind = *LimitKind::ALL.get(usize::from(*kind))?;
+        Some((LimitId { kind, top }, rest))
+    };
+    split().ok_or_else(|| bad_key(key))
+}
+
+fn counter_key(id: LimitId, counter: Counter) -> Vec<u8> {
+    let mut key = limit_key(COUNTER, id);
+    key.push(counter as u8);
+    key
+}
+
+fn use_key(top: InodeId, used_ns: u64, inode: InodeId) -> Vec<u8> {
+    let mut bytes = inode_key(LAST_USE, top).to_vec();
+    key::push_u64(&mut bytes, used_ns);
+    key::push_u64(&mut bytes, inode.0);
+    bytes
+}
+
+/// The limits of a directory, if it has some. Conflicts when they change.
+pub async fn load(txn: &mut dyn Transaction, id: LimitId) -> Result<Option<Limits>, MetaError> {
+    let key = limit_key(LIMITS, id);
+    let value = txn.get(&key, ReadMode::Serializable).await?;
+    value.map(|value| decode(&key, &value)).transpose()
+}
+
+/// Writes or removes limits.
+pub fn store(txn: &mut dyn Transaction, id: LimitId, limits: Option<&Limits>) {
+    match limits {
+        Some(limits) => txn.set(&limit_key(LIMITS, id), &codec::encode(limits)),
+        None => txn.clear(&limit_key(LIMITS, id)),
+    }
+}
+
+/// Up to `limit` directories with limits, in the order of their keys, from the one after `after` on. Conflicts with nothing.
+pub async fn list(
+    txn: &mut dyn Transaction,
+    after: Option<LimitId>,
+    limit: usize,
+) -> Result<Vec<(LimitId, Limits)>, MetaError> {
+    let mut range = KeyRange::prefix(&LIMITS);
+    if let Some(after) = after {
+        range.begin = KeyRange::single(&limit_key(LIMITS, after)).end;
+    }
+    let options = RangeOptions {
+        limit,
+        reverse: false,
+    };
+    let page = txn.get_range(range, options, ReadMode::Snapshot).await?;
+    let items = page.items.iter();
+    items
+        .map(|(key, value)| Ok((split_limit_key(LIMITS, key)?.0, decode(key, value)?)))
+        .collect()
+}
+
+/// The value of a counter. Conflicts with nothing.
+pub async fn counter(
+    txn: &mut dyn Transaction,
+    id: LimitId,
+    counter: Counter,
+) -> Result<u64, MetaError> {
+    let key = counter_key(id, counter);
+    let value = txn.get(&key, ReadMode::Snapshot).await?;
+    value.map_or(Ok(0), |value| counters::number(&key, &value))
+}
+
+/// What a directory contains. Conflicts with nothing.
+pub async fn used(txn: &mut dyn Transaction, id: LimitId) -> Result<Amount, MetaError> {
+    Ok(Amount {
+        bytes: counter(txn, id, Counter::Bytes).await?,
+        files: counter(txn, id, Counter::Files).await?,
+    })
+}
+
+/// Adds to a counter. The sum wraps around, so a subtraction is an addition too.
+pub fn add(txn: &mut dyn Transaction, id: LimitId, counter: Counter, change: u64) {
+    if change != 0 {
+        txn.atomic_add(&counter_key(id, counter), change.cast_signed());
+    }
+}
+
+/// Decodes a counter: its directory, and its value if it is a part of the directory's `Amount`.
+pub(super) fn read_counter(key: &[u8], value: &[u8]) -> Result<(LimitId, Amount), MetaError> {
+    let (id, rest) = split_limit_key(COUNTER, key)?;
+    let number = counters::number(key, value)?;
+    let part = |counter: Counter| if rest == [counter as u8] { number } else { 0 };
+    let (bytes, files) = (part(Counter::Bytes), part(Counter::Files));
+    Ok((id, Amount { bytes, files }))
+}
+
+/// The record of an inode, by its id.
+pub async fn load_member(txn: &mut dyn Transaction, inode: InodeId) -> Result<Member, MetaError> {
+    let key = inode_key(MEMBER, inode);
+    let value = txn.get(&key, ReadMode::Serializable).await?;
+    value.map_or(Ok(Member::default()), |value| decode(&key, &value))
+}
+
+/// The record of an inode. Reads nothing for an inode that is not counted.
+pub async fn member(txn: &mut dyn Transaction, inode: &Inode) -> Result<Member, MetaError> {
+    match inode.is_counted() {
+        true => load_member(txn, inode.id).await,
+        false => Ok(Member::default()),
+    }
+}
+
+/// Changes the record of an inode from `old` to `new`, together with the counters and the order of uses.
+pub fn replace(txn: &mut dyn Transaction, inode: InodeId, old: &Member, new: &Member) {
+    if old == new {
+        return;
+    }
+    for kind in LimitKind::ALL {
+        let [before, after] = [old, new].map(|it| Some((it.tops.get(kind)?, it.amount(kind))));
+        if let Some((id, amount)) = before.filter(|_| before != after) {
+            add(txn, id, Counter::Bytes, amount.bytes.wrapping_neg());
+            add(txn, id, Counter::Files, amount.files.wrapping_neg());
+        }
+        if let Some((id, amount)) = after.filter(|_| before != after) {
+            add(txn, id, Counter::Bytes, amount.bytes);
+            add(txn, id, Counter::Files, amount.files);
+        }
+    }
+    if let Some(key) = old.use_key(inode) {
+        txn.clear(&key);
+    }
+    if let Some(key) = new.use_key(inode) {
+        txn.set(&key, b"");
+    }
+    match new.is_counted() {
+        true => txn.set(&inode_key(MEMBER, inode), &codec::encode(new)),
+        false => txn.clear(&inode_key(MEMBER, inode)),
+    }
+}
+
+/// Removes the counters of those directories that have neither limits nor members any more.
+pub async fn clear_unused(txn: &mut dyn Transaction, tops: Tops) -> Result<(), MetaError> {
+    for id in LimitKind::ALL.into_iter().filter_map(|kind| tops.get(kind)) {
+        if load(txn, id).await?.is_none() && counter(txn, id, Counter::Files).await? == 0 {
+            let counters = KeyRange::prefix(&limit_key(COUNTER, id));
+            txn.add_read_conflict(counters.clone());
+            txn.clear_range(counters);
+        }
+    }
+    Ok(())
+}
+
+/// Stops counting an inode that is removed. If it is a top directory, its limits end.
+pub(super) async fn forget(txn: &mut dyn Transaction, inode: &Inode) -> Result<(), MetaError> {
+    let old = member(txn, inode).await?;
+    let own = LimitKind::ALL.map(|kind| old.tops.get(kind));
+    for id in own.into_iter().flatten().filter(|id| id.top == inode.id) {
+        store(txn, id, None);
+    }
+    replace(txn, inode.id, &old, &Member::default());
+    clear_unused(txn, old.tops).await
+}
+
+/// Up to `limit` files of a cache that were last used at `from_ns` or later, with these times. The oldest one comes first. Conflicts with
+/// nothing.
+pub async fn oldest(
+    txn: &mut dyn Transaction,
+    top: InodeId,
+    from_ns: u64,
+    limit: usize,
+) -> Result<Vec<(u64, InodeId)>, MetaError> {
+    let mut range = KeyRange::prefix(&inode_key(LAST_USE, top));
+    range.begin = use_key(top, from_ns, InodeId(0)).into();
+    let options = RangeOptions {
+        limit,
+        reverse: false,
+    };
+    let page = txn.get_range(range, options, ReadMode::Snapshot).await?;
+    let split = |bytes: &[u8]| {
+        let (used_ns, rest) = key::split_u64(split_inode_key(LAST_USE, bytes)?.1)?;
+        Some((used_ns, InodeId(key::split_u64(rest)?.0)))
+    };
+    let items = page.items.iter();
+    items
+        .map(|(key, _)| split(key).ok_or_else(|| bad_key(key)))
+        .collect()
+}
+
+/// Removes a file from the order of uses, whatever its record says.
+pub fn clear_use(txn: &mut dyn Transaction, top: InodeId, (used_ns, inode): (u64, InodeId)) {
+    txn.clear(&use_key(top, used_ns, inode));
+}

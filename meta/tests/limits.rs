@@ -1,0 +1,362 @@
+//! Quotas and cache directories (protocol QU1 to QU4, TR6).
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use meta::cache_trimmer::CacheTrimmer;
+use types::{
+    id::{ChainId, InodeId, SessionId},
+    limit::{Amount, LimitKind, LimitedDirectory, Limits},
+    rpc::meta::{
+        CacheUse, CreateRequest, GetQuota, InodeRequest, Link, LinkRequest, ListLimits, NoteUses,
+        Recount, RecountRequest, RemoveTree, RenameMode, Reserve, ReserveRequest, SetCache,
+        SetLimitsRequest, SetQuota,
+    },
+    status::StatusCode,
+    user::Identity,
+};
+
+use crate::{
+    check::{check, scan},
+    support::{FaultRates, ROOT, World, create, named, report, user},
+};
+
+const MIB: u64 = 1 << 20;
+
+fn bytes(most: u64) -> Option<Limits> {
+    Some(Limits {
+        bytes: Some(most),
+        ..Limits::default()
+    })
+}
+
+fn request(top: InodeId, limits: Option<Limits>) -> SetLimitsRequest {
+    SetLimitsRequest {
+        top,
+        limits,
+        includes_content: true,
+    }
+}
+
+impl World {
+    async fn limited(&self, name: &str, kind: LimitKind, limits: Option<Limits>) -> InodeId {
+        let top = self.mkdir(ROOT, name).await;
+        let is_complete = match kind {
+            LimitKind::Quota => self.run::<SetQuota>(request(top, limits)).await,
+            LimitKind::Cache => self.run::<SetCache>(request(top, limits)).await,
+        };
+        assert_eq!(is_complete, Ok(true));
+        top
+    }
+
+    async fn shown(&self, top: InodeId) -> LimitedDirectory {
+        let all = self.run::<ListLimits>(None).await.unwrap();
+        all.into_iter().find(|it| it.id.top == top).unwrap()
+    }
+
+    async fn reserve(
+        &self,
+        inode: InodeId,
+        session: SessionId,
+        end: u64,
+    ) -> Result<u64, StatusCode> {
+        let request = ReserveRequest {
+            inode,
+            session,
+            end,
+        };
+        let reserved = self.run::<Reserve>(request).await?;
+        Ok(reserved.map_or(u64::MAX, |reserved| reserved.end))
+    }
+
+    /// Writes a new file as a client does.
+    async fn put(&self, parent: InodeId, name: &str, length: u64) -> Result<InodeId, StatusCode> {
+        let session = self.session();
+        let request = CreateRequest {
+            session: Some(session),
+            ..create(parent, name)
+        };
+        let file = self.create(request).await?.inode;
+        let reserved = self.reserve(file.id, session, length).await;
+        let written = reserved.is_ok().then(|| report(length, &file));
+        self.close(file.id, session, written).await?;
+        reserved.map(|_| file.id)
+    }
+
+    async fn recount(&self, who: &Identity, top: InodeId) {
+        let mut left = vec![(top, Vec::new())];
+        while let Some((directory, after)) = left.pop() {
+            let request = RecountRequest { directory, after };
+            let page = self.run_as::<Recount>(who, request).await.unwrap();
+            left.extend(page.last.map(|last| (directory, last)));
+            left.extend(page.directories.into_iter().map(|it| (it, Vec::new())));
+        }
+    }
+
+    async fn link(&self, inode: InodeId, parent: InodeId, name: &str) -> Result<(), StatusCode> {
+        let request = LinkRequest {
+            inode,
+            session: None,
+            parent,
+            name: name.into(),
+        };
+        self.run::<Link>(request).await.map(drop)
+    }
+
+    async fn trim(&self) {
+        CacheTrimmer::new(self.namespace()).trim().await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_quota_refuses_exactly_what_exceeds_it() {
+    let world = World::new().await;
+    let limits = Limits {
+        files: Some(4),
+        ..bytes(10 * MIB).unwrap()
+    };
+    let top = world.limited("q", LimitKind::Quota, Some(limits)).await;
+    let below = world.mkdir(top, "below").await;
+    let first = world.put(below, "a", 6 * MIB).await.unwrap();
+    let refused = Some(StatusCode::QuotaExceeded);
+    assert_eq!(world.put(top, "b", 4 * MIB + 1).await.err(), refused);
+    assert_eq!(world.put(top, "c", 0).await.err(), refused);
+    world.put(top, "b", 4 * MIB).await.unwrap();
+    assert_eq!(world.truncate(first, 6 * MIB + 1).await.err(), refused);
+    let quota = world.run::<GetQuota>(InodeRequest { inode: first }).await;
+    let (bytes, files) = (10 * MIB, 4);
+    assert_eq!(quota.unwrap().unwrap().used, Amount { bytes, files });
+    world.truncate(first, MIB).await.unwrap();
+    world.unlink(top, "b").await.unwrap();
+    world.put(top, "c", 9 * MIB).await.unwrap();
+    let denied = world.run_as::<SetQuota>(&user(5), request(top, None)).await;
+    assert_eq!(denied, Err(StatusCode::NotPermitted));
+    check(&*world.kv).await;
+
+    world.run::<RemoveTree>(named(ROOT, "q")).await.unwrap();
+    world.collect().await;
+    assert_eq!(scan(&*world.kv, b"L").await, []);
+    check(&*world.kv).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn reserved_space_is_released_by_the_last_session_also_if_its_client_is_lost() {
+    let world = World::new().await;
+    let top = world
+        .limited("q", LimitKind::Quota, bytes(1000 * MIB))
+        .await;
+    let file = world.file(top, "a").await;
+    let (one, other) = (
+        world.open(file.id).await.unwrap().0,
+        world.open(file.id).await.unwrap().0,
+    );
+    assert_eq!(world.reserve(file.id, one, MIB).await, Ok(2 * MIB));
+    world.close(file.id, one, None).await.unwrap();
+    assert_eq!(world.shown(top).await.used.bytes, 2 * MIB);
+    world.lose(file.id, other).await;
+    assert_eq!(world.shown(top).await.used.bytes, 0);
+    assert_eq!(world.reserve(file.id, one, MIB).await, Ok(MIB));
+    assert_eq!(world.shown(top).await.used.bytes, 0);
+    check(&*world.kv).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn writers_at_the_same_time_do_not_exceed_a_limit_also_while_commits_fail() {
+    for kind in LimitKind::ALL {
+        let world = World::new().await;
+        let top = world.limited("d", kind, bytes(20 * MIB)).await;
+        world.restart(FaultRates {
+            fault_one_in: 7,
+            crash_one_in: 0,
+        });
+        world.keep_one_server();
+        let put = async |number: u32| {
+            let stored = world.put(top, &number.to_string(), MIB).await;
+            assert!(world.shown(top).await.used.bytes <= 20 * MIB, "{kind:?}");
+            stored
+        };
+        let results = join_all((0..100).map(put)).await;
+        let stored = results.iter().flatten().count();
+        match kind {
+            LimitKind::Quota => assert!((17..=20).contains(&stored), "{results:?}"),
+            LimitKind::Cache => assert_eq!(stored, 100, "{results:?}"),
+        }
+        check(&*world.kv).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_file_takes_its_bytes_along_and_a_directory_cannot_cross_a_border() {
+    let world = World::new().await;
+    let top = world.limited("q", LimitKind::Quota, bytes(5 * MIB)).await;
+    let (mode, crosses) = (RenameMode::Replace, Err(StatusCode::OtherTree));
+    let small = world.put(ROOT, "small", 3 * MIB).await.unwrap();
+    world.put(ROOT, "large", 4 * MIB).await.unwrap();
+    world
+        .rename((ROOT, "small"), (top, "a"), mode)
+        .await
+        .unwrap();
+    let refused = world.rename((ROOT, "large"), (top, "b"), mode).await;
+    assert_eq!(refused, Err(StatusCode::QuotaExceeded));
+    let exchanged = world.rename((ROOT, "large"), (top, "a"), RenameMode::Exchange);
+    assert_eq!(exchanged.await, crosses);
+    assert_eq!(world.link(small, ROOT, "link").await, crosses);
+    world.link(small, top, "link").await.unwrap();
+    assert_eq!(world.rename((top, "a"), (ROOT, "a"), mode).await, crosses);
+    assert_eq!(world.shown(top).await.used.bytes, 3 * MIB);
+    world.unlink(top, "link").await.unwrap();
+    world.rename((top, "a"), (ROOT, "a"), mode).await.unwrap();
+    assert_eq!(world.shown(top).await.used.bytes, 0);
+    assert!(!world.get(small).await.unwrap().is_counted());
+    let outside = world.mkdir(ROOT, "outside").await;
+    assert_eq!(
+        world.rename((ROOT, "outside"), (top, "d"), mode).await,
+        crosses
+    );
+    world
+        .rename((ROOT, "q"), (outside, "q"), mode)
+        .await
+        .unwrap();
+    check(&*world.kv).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn existing_content_is_counted_and_an_inner_quota_keeps_its_own() {
+    let world = World::new().await;
+    let (top, root) = (world.mkdir(ROOT, "team").await, Identity::root());
+    let inner = world.mkdir(top, "inner").await;
+    world.put(inner, "a", MIB).await.unwrap();
+    for number in 0..300 {
+        world.put(top, &number.to_string(), 10).await.unwrap();
+    }
+    let used = async |top| {
+        let Amount { bytes, files } = world.shown(top).await.used;
+        (bytes, files)
+    };
+    for directory in [inner, top] {
+        let set = world.run::<SetQuota>(request(directory, bytes(2 * MIB)));
+        assert_eq!(set.await, Ok(false));
+        world.recount(&root, directory).await;
+    }
+    assert_eq!(
+        (used(top).await, used(inner).await),
+        ((3000, 301), (MIB, 2))
+    );
+    world.run::<SetQuota>(request(inner, None)).await.unwrap();
+    world.recount(&root, inner).await;
+    assert_eq!(used(top).await, (MIB + 3000, 303));
+    check(&*world.kv).await;
+    world.run::<SetQuota>(request(top, None)).await.unwrap();
+    world.recount(&root, top).await;
+    for prefix in [b"L", b"M"] {
+        assert_eq!(scan(&*world.kv, prefix).await, []);
+    }
+    check(&*world.kv).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cache_removes_the_oldest_files_and_keeps_those_that_are_used() {
+    let world = World::new().await;
+    let top = world.limited("c", LimitKind::Cache, bytes(16 * MIB)).await;
+    let below = world.mkdir(top, "below").await;
+    let read = world.put(below, "read", MIB).await.unwrap();
+    let written = world.put(below, "written", MIB).await.unwrap();
+    world.open(written).await.unwrap();
+    let left = world.put(below, "leaves", MIB).await.unwrap();
+    let moved = world.rename((below, "leaves"), (ROOT, "left"), RenameMode::Replace);
+    moved.await.unwrap();
+    world.put(below, "temporary", MIB).await.unwrap();
+    let renamed = world.rename((below, "temporary"), (below, "unused"), RenameMode::Replace);
+    renamed.await.unwrap();
+    for number in 100..260 {
+        world.put(top, &number.to_string(), MIB).await.unwrap();
+        let used = vec![(read, CacheUse { hits: 1, misses: 0 })];
+        world.run::<NoteUses>(used).await.unwrap();
+    }
+    assert_eq!(world.names(below).await, ["read", "written"]);
+    assert_eq!(world.lookup(ROOT, "left").await.unwrap().id, left);
+    let mut names = world.names(top).await;
+    assert_eq!(names.pop().unwrap(), "below");
+    let newest = 260 - names.len()..260;
+    assert_eq!(names, newest.map(|it| it.to_string()).collect::<Vec<_>>());
+    let shown = world.shown(top).await;
+    assert!(
+        (14 * MIB..=16 * MIB).contains(&shown.used.bytes),
+        "{shown:?}"
+    );
+    assert_eq!(
+        (shown.hits, shown.removals),
+        (160, 161 - names.len() as u64)
+    );
+    check(&*world.kv).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cache_removes_files_that_are_too_old() {
+    let world = World::new().await;
+    let limits = Limits {
+        age_seconds: Some(100),
+        ..Limits::default()
+    };
+    let top = world.limited("c", LimitKind::Cache, Some(limits)).await;
+    world.put(top, "old", 1).await.unwrap();
+    let used = world.put(top, "used", 1).await.unwrap();
+    tokio::time::advance(Duration::from_secs(99)).await;
+    let uses = vec![(used, CacheUse::default())];
+    world.run::<NoteUses>(uses).await.unwrap();
+    world.trim().await;
+    assert_eq!(world.shown(top).await.oldest_seconds, Some(99));
+    tokio::time::advance(Duration::from_secs(2)).await;
+    world.trim().await;
+    assert_eq!(world.names(top).await, ["used"]);
+    world.run::<SetCache>(request(top, None)).await.unwrap();
+    tokio::time::advance(Duration::from_secs(1000)).await;
+    world.trim().await;
+    assert_eq!(world.names(top).await, ["used"]);
+    check(&*world.kv).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cache_shrinks_while_a_disk_of_its_table_is_nearly_full() {
+    let world = World::new().await;
+    let top = world.limited("c", LimitKind::Cache, bytes(100 * MIB)).await;
+    for number in 10..30 {
+        world.put(top, &number.to_string(), MIB).await.unwrap();
+    }
+    for (chain, percent, left) in [(1, 90, 20), (9, 95, 20), (1, 91, 18)] {
+        world.set_disk(ChainId(chain), percent);
+        world.trim().await;
+        assert_eq!(world.names(top).await.len(), left);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_user_cannot_make_a_cache_of_the_files_of_others() {
+    let world = World::new().await;
+    let (owner, other) = (user(5), user(6));
+    let home = world.mkdir_as(&Identity::root(), ROOT, "home", 0o777).await;
+    let top = world.mkdir_as(&owner, home, "shared", 0o777).await;
+    let foreign = world.mkdir_as(&other, top, "foreign", 0o755).await;
+    world.put(foreign, "kept", MIB).await.unwrap();
+    let linked = world.put(top, "linked", MIB).await.unwrap();
+    world.link(linked, home, "outside").await.unwrap();
+    let set = async |who, includes_content| {
+        let request = SetLimitsRequest {
+            includes_content,
+            ..request(top, bytes(1))
+        };
+        world.run_as::<SetCache>(who, request).await
+    };
+    assert_eq!(set(&other, true).await, Err(StatusCode::NotPermitted));
+    assert_eq!(set(&owner, false).await, Err(StatusCode::NotEmpty));
+    assert_eq!(set(&owner, true).await, Ok(false));
+    world.recount(&owner, top).await;
+    world.put(foreign, "new", MIB).await.unwrap();
+    world.trim().await;
+    assert_eq!(world.names(top).await, ["foreign"]);
+    assert_eq!(world.names(foreign).await, ["kept", "new"]);
+    assert_eq!(world.lookup(home, "outside").await.unwrap().id, linked);
+    // The file is not in the cache any more, so it must not fill it.
+    assert_eq!(world.shown(top).await.used.bytes, 0);
+    check(&*world.kv).await;
+}
