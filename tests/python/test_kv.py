@@ -1,5 +1,6 @@
 """The class `BatchClient`, used as LMCache uses the native connectors of its L2 adapter."""
 
+import ctypes
 import importlib
 import os
 import select
@@ -134,3 +135,22 @@ def test_wrong_arguments(adapter):
     ]:
         with pytest.raises(error):
             adapter.client.submit_batch_get(keys, buffers)
+
+
+def test_memory_of_ctypes_is_accepted(adapter, client, directory):
+    """TR9: engines wrap a pointer in an array of ctypes."""
+
+    class Pair(ctypes.Structure):
+        _fields_ = [("first", ctypes.c_uint32), ("second", ctypes.c_uint32)]
+
+    for kind in (ctypes.c_char * 8, ctypes.c_float * 2, ctypes.c_uint16 * 2 * 2, ctypes.c_uint64, Pair):
+        value = os.urandom(8)
+        source, targets = kind.from_buffer_copy(value), [kind() for _ in range(3)]
+        assert adapter.wait(adapter.client.submit_batch_set(["key"], [source]))[0]
+        assert adapter.wait(adapter.client.submit_batch_get(["key"], targets[:1]))[0]
+        with client.open(f"{directory}/file", "w+b", buffering=0) as file:
+            assert file.write(source) == 8
+            file.seek(0)
+            assert file.readinto(targets[1]) == 8
+            assert client.read_ranges_into([(file, 0, targets[2])]) == [8]
+        assert [bytes(target) for target in targets] == [value] * 3

@@ -11,7 +11,7 @@ use pyo3::{
     exceptions::{PyBufferError, PyValueError},
     ffi,
     prelude::*,
-    types::PyBytes,
+    types::{PyBytes, PyMemoryView},
 };
 
 /// Memory that can be read.
@@ -91,10 +91,20 @@ pub(crate) fn writable(object: &Bound<'_, PyAny>) -> PyResult<PyUntypedBuffer> {
 /// # Errors
 /// As `Memory::of`.
 pub(crate) fn contiguous(object: &Bound<'_, PyAny>) -> PyResult<PyUntypedBuffer> {
-    let buffer = PyUntypedBuffer::get(object)?;
+    let buffer = PyUntypedBuffer::get(object).or_else(|_| through_view(object))?;
     match buffer.is_c_contiguous() {
         true => Ok(buffer),
         false => Err(PyBufferError::new_err("the buffer is not contiguous")),
+    }
+}
+
+/// Arrays of `ctypes` have no strides, and single values have no shape either. PyO3 needs both, and a `memoryview` adds
+/// them (protocol TR9).
+fn through_view(object: &Bound<'_, PyAny>) -> PyResult<PyUntypedBuffer> {
+    let view = PyMemoryView::from(object)?.into_any();
+    match view.getattr("ndim")?.extract::<usize>()? {
+        0 => PyUntypedBuffer::get(&view.call_method1("cast", ("B",))?),
+        _ => PyUntypedBuffer::get(&view),
     }
 }
 
