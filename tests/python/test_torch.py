@@ -3,9 +3,7 @@
 import io
 
 import numpy
-import pytest
-
-torch = pytest.importorskip("torch", reason="PyTorch is not installed; `tests/python/run` installs it")
+import torch
 
 SAMPLES = 4000
 LENGTH = 1024
