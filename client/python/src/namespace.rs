@@ -122,13 +122,21 @@ impl Namespace {
     /// Gives a file or directory another name. Replaces an existing file.
     fn rename(&self, py: Python<'_>, old: &[u8], new: &[u8]) -> PyResult<()> {
         self.on_path(py, old, |it| async move {
-            let from = it.locate(old, LastName::NotLookedUp).await?;
-            let to = it.locate(new, LastName::NotLookedUp).await?;
-            let from = (from.directory, &from.name[..]);
-            let to = (to.directory, &to.name[..]);
-            let renamed = it.files.rename(&it.user, from, to, RenameMode::Replace);
-            renamed.await.map(|_changed| it.directories.forget())
+            rename(&it, old, new, RenameMode::Replace).await
         })
+    }
+
+    /// Exchanges two names in one step. Both must exist.
+    fn exchange(&self, py: Python<'_>, one: &[u8], other: &[u8]) -> PyResult<()> {
+        self.on_path(py, one, |it| async move {
+            rename(&it, one, other, RenameMode::Exchange).await
+        })
+    }
+
+    /// Forgets which directories paths have led to, so that the next operation sees all renames of other clients.
+    fn forget_directories(&self, py: Python<'_>) -> PyResult<()> {
+        self.cluster.connection(py)?.directories.forget();
+        Ok(())
     }
 
     /// Opens a file, as `os.open` does. `mode` has the permission bits of a new file.
@@ -168,6 +176,21 @@ async fn find(connection: &Connection, path: &[u8], last: LastName) -> Result<In
     let missing = || Status::new(StatusCode::NotFound, "there is no such file or directory");
     let found = connection.locate(path, last).await?;
     found.inode.ok_or_else(missing)
+}
+
+async fn rename(
+    connection: &Connection,
+    old: &[u8],
+    new: &[u8],
+    mode: RenameMode,
+) -> Result<(), Status> {
+    let Connection { files, user, .. } = connection;
+    let from = connection.locate(old, LastName::NotLookedUp).await?;
+    let to = connection.locate(new, LastName::NotLookedUp).await?;
+    let from = (from.directory, &from.name[..]);
+    let to = (to.directory, &to.name[..]);
+    let renamed = files.rename(user, from, to, mode).await;
+    renamed.map(|_changed| connection.directories.forget())
 }
 
 async fn list(
