@@ -296,3 +296,20 @@ fn the_program_and_the_tests_share_their_libraries() {
         &compiled_twice,
     );
 }
+
+/// TR14
+#[test]
+fn the_wheel_uses_the_libraries_of_the_program() {
+    let of = |package| libraries(&["--package", package, "--edges", "normal,build"]);
+    let version = |library: &str| library.split(" [").next().map(str::to_owned);
+    let program = of("penstock");
+    let shared: BTreeSet<_> = program.iter().map(|library| version(library)).collect();
+    // The wheel contains the library for C programs, which is built by itself.
+    let wheel = [of("penstock-python"), of("penstock-capi")];
+    let others = wheel.iter().flat_map(|wheel| wheel.difference(&program));
+    let compiled_twice = others.filter(|library| shared.contains(&version(library)));
+    files::expect_none(
+        "libraries that the wheel compiles again, with other features; name those of the program in client/python/Cargo.toml",
+        &compiled_twice.cloned().collect::<Vec<_>>(),
+    );
+}
