@@ -33,6 +33,9 @@ use crate::{
 
 /// The umask of a process that does not say its own in /proc.
 const DEFAULT_UMASK: u32 = 0o022;
+/// Unused buffers that are kept. This is what large reads, writes and batches of values have under way at most. With less, they
+/// would free and allocate buffers all the time, and spend more time on page faults than on their data (protocol TR12).
+const FREE_BUFFER_BYTES: usize = 256 << 20;
 
 /// The connections that were not ended yet, by process and number. Those of other processes are copies that a fork has
 /// made.
@@ -113,6 +116,7 @@ impl Cluster {
         };
         let options = ClientOptions {
             description: format!("{}, process {}", self.description, std::process::id()),
+            free_buffer_bytes: FREE_BUFFER_BYTES,
             ..ClientOptions::default()
         };
         let connecting = Box::pin(FileSystem::connect(&threads.env, config, options));

@@ -13,6 +13,10 @@ use pyo3::{
     prelude::*,
     types::{PyBytes, PyMemoryView},
 };
+use rustix::mm::{Advice, madvise};
+
+/// The size of a huge page on x86-64, and on aarch64 with pages of 4 KiB.
+const HUGE_PAGE_BYTES: usize = 2 << 20;
 
 /// Memory that can be read.
 #[derive(Debug)]
@@ -132,8 +136,11 @@ impl NewBytes {
     /// # Errors
     /// `MemoryError`.
     pub(crate) fn new(py: Python<'_>, length: usize) -> PyResult<Self> {
-        let zeros = PyBytes::new_with(py, length, |_| Ok(()))?;
-        Ok(Self(zeros.unbind()))
+        // `bytes(length)` gets its zeros from calloc(3), which does not touch the pages of a large allocation.
+        let zeros = py.get_type::<PyBytes>().call1((length,))?;
+        let mut new = Self(zeros.cast_into::<PyBytes>()?.unbind());
+        prefer_huge_pages(new.bytes(py));
+        Ok(new)
     }
 
     pub(crate) fn bytes(&mut self, py: Python<'_>) -> &mut [u8] {
@@ -153,5 +160,20 @@ impl NewBytes {
             true => PyBytes::new(py, &bytes[..length]).unbind(),
             false => self.0,
         }
+    }
+}
+
+/// Most of the time of a large read into new memory is spent on page faults. With huge pages there are 512 times fewer
+/// (protocol TR12).
+fn prefer_huge_pages(memory: &mut [u8]) {
+    let start = memory.as_ptr().align_offset(HUGE_PAGE_BYTES);
+    let aligned = memory.get_mut(start..).unwrap_or_default();
+    let length = aligned.len() - aligned.len() % HUGE_PAGE_BYTES;
+    if length > 0 {
+        // SAFETY: the range is a part of `memory`, and this advice does not change its content.
+        let advised =
+            unsafe { madvise(aligned.as_mut_ptr().cast(), length, Advice::LinuxHugepage) };
+        // A kernel without huge pages refuses it.
+        let _is_refused = advised.is_err();
     }
 }

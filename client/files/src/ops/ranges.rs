@@ -13,7 +13,7 @@ use crate::{FileSystem, handles::HandleId};
 
 /// Long ranges are cut at multiples of this, which is also a multiple of most chunk sizes.
 const SEGMENT_BYTES: usize = 4 << 20;
-/// The bytes of the segments that are read at the same time.
+/// The bytes of the segments that are read at the same time. Large reads are fastest if `ClientOptions::free_buffer_bytes` is at least this.
 const BYTES_MAX: usize = 64 << 20;
 /// How many segments are read at the same time. This many small ones fill several requests to each storage node.
 const SEGMENTS_MAX: usize = 1024;
