@@ -26,12 +26,12 @@ use types::{
         Caller,
         meta::{
             AcceptLoss, AddDataSet, BeginBackup, BindUpload, ChangeDataSet, Close, CloseAll,
-            CountUse, Create, CreateTree, EndBackup, GetAttr, GetLock, GetWriters, GetXattr,
-            GiveBack, ImportObjects, LastBackup, Link, ListDataSets, ListLacking, ListObjects,
-            ListUploaded, ListUploads, ListXattrs, Lookup, MakeNode, Mkdir, NoteBackup, NoteUpload,
-            Open, Poll, PruneDataSet, ReadBackup, ReadDir, RemoveTree, RemoveXattr, Rename, Rmdir,
-            Run, SetAttr, SetAttrRequest, SetLayout, SetXattr, StatFs, StatFsReply, Symlink, Sync,
-            SyncRequest, Unlink,
+            CountUse, Create, CreateTree, CreateUnnamed, EndBackup, GetAttr, GetLock, GetWriters,
+            GetXattr, GiveBack, ImportObjects, LastBackup, Link, ListDataSets, ListLacking,
+            ListObjects, ListUploaded, ListUploads, ListXattrs, Lookup, MakeNode, Mkdir,
+            NoteBackup, NoteUpload, Open, Poll, PruneDataSet, Publish, ReadBackup, ReadDir,
+            RemoveSmallTree, RemoveTree, RemoveXattr, Rename, Rmdir, Run, SetAttr, SetAttrRequest,
+            SetLayout, SetXattr, StatFs, StatFsReply, Symlink, Sync, SyncRequest, Unlink,
         },
     },
     status::Status,
@@ -483,6 +483,9 @@ pub fn router(namespace: &Arc<Namespace>) -> Router {
     let router = on::<Unlink>(router, namespace);
     let router = on::<Rmdir>(router, namespace);
     let router = on::<Rename>(router, namespace);
+    let router = on::<RemoveSmallTree>(router, namespace);
+    let router = on::<CreateUnnamed>(router, namespace);
+    let router = on::<Publish>(router, namespace);
     let router = on::<ReadDir>(router, namespace);
     let router = on::<GetXattr>(router, namespace);
     let router = on::<ListXattrs>(router, namespace);

@@ -13,8 +13,8 @@ use types::{
         ChangeDataSetRequest, CountUse, CountUseRequest, DataSetChange, GetWriters, GetXattr,
         ImportObjects, ImportRequest, InodeRequest, Link, LinkRequest, ListDataSets, ListObjects,
         ListObjectsRequest, ListUploaded, ListUploadedRequest, ListUploads, ListedObject,
-        NoteUpload, NoteUploadRequest, PruneDataSet, RemoveTree, RenameMode, Rmdir, SetTime,
-        SetXattr, SetXattrRequest, XattrMode, XattrRequest,
+        NoteUpload, NoteUploadRequest, PruneDataSet, RemoveSmallTree, RemoveTree, RenameMode,
+        Rmdir, SetTime, SetXattr, SetXattrRequest, XattrMode, XattrRequest,
     },
     status::StatusCode,
     upload::{FileVersion, UploadedFile},
@@ -485,6 +485,9 @@ async fn a_data_set_goes_with_the_directory_above_it() {
     below.parent = above;
     let set = world.run::<AddDataSet>(below).await.unwrap();
     world.import(set, &bucket(&[("a/b", "1", 5)]), 9).await;
+    // TR4: only an admin can do this.
+    let refused = world.run::<RemoveSmallTree>(named(ROOT, "above")).await;
+    assert_eq!(refused, Err(StatusCode::NotPermitted));
     world.run::<RemoveTree>(named(ROOT, "above")).await.unwrap();
     for _ in 0..5 {
         world.collect().await;

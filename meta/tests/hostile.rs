@@ -13,14 +13,14 @@ use types::{
     rpc::{
         Caller,
         meta::{
-            AttrChange, Close, CloseRequest, Create, CreateRequest, GetAttr, GetLock,
-            GetLockRequest, GetXattr, Hold, InodeRequest, LayoutWish, LengthReport, Link,
+            AttrChange, Close, CloseRequest, Create, CreateRequest, CreateUnnamed, GetAttr,
+            GetLock, GetLockRequest, GetXattr, Hold, InodeRequest, LayoutWish, LengthReport, Link,
             LinkRequest, ListXattrs, LockChange, Lookup, MakeNode, Mkdir, MkdirRequest, Open,
-            OpenRequest, ReadDir, ReadDirRequest, RemoveTree, RemoveXattr, Rename, RenameMode,
-            RenameRequest, Rmdir, Run, RunRequest, SetAttr, SetAttrRequest, SetLayout,
-            SetLayoutRequest, SetLock, SetLockRequest, SetTime, SetXattr, SetXattrRequest, StatFs,
-            Symlink, SymlinkRequest, Sync, SyncRequest, Unlink, UnlinkRequest, XattrMode,
-            XattrRequest,
+            OpenRequest, Publish, ReadDir, ReadDirRequest, RemoveSmallTree, RemoveTree,
+            RemoveXattr, Rename, RenameMode, RenameRequest, Rmdir, Run, RunRequest, SetAttr,
+            SetAttrRequest, SetLayout, SetLayoutRequest, SetLock, SetLockRequest, SetTime,
+            SetXattr, SetXattrRequest, StatFs, Symlink, SymlinkRequest, Sync, SyncRequest, Unlink,
+            UnlinkRequest, XattrMode, XattrRequest,
         },
     },
     status::StatusCode,
@@ -30,6 +30,7 @@ use types::{
 
 use crate::{
     check::check,
+    publishing::{publish, unnamed},
     support::{CHUNK_SIZE, ROOT, World, create, fifo, named, set_attr},
 };
 
@@ -94,6 +95,13 @@ fn cases(subject: &Subject) -> Vec<Case> {
             }),
         }),
         Case::of::<RemoveTree>(named(directory, "inner")),
+        Case::of::<RemoveSmallTree>(named(directory, "inner")),
+        Case::of::<CreateUnnamed>(unnamed(directory, subject.session, 2)),
+        Case::of::<Publish>(publish(
+            (subject.file, subject.session),
+            (directory, "third"),
+            5,
+        )),
         Case::of::<StatFs>(()),
         Case::of::<Unlink>(UnlinkRequest {
             parent: directory,

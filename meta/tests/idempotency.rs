@@ -28,7 +28,7 @@ use crate::{
 };
 
 /// Sends a request and a retry of it. Both results must be equal.
-async fn twice<M>(world: &World, request: M::Request) -> M::Response
+pub(crate) async fn twice<M>(world: &World, request: M::Request) -> M::Response
 where
     M: Operation,
     M::Response: PartialEq + std::fmt::Debug,

@@ -1,7 +1,12 @@
 """What the tests share: a client, the mount of the same cluster, and a directory for each test."""
 
+import collections
+import contextlib
+import http.client
 import os
 import pathlib
+import re
+import tomllib
 import uuid
 
 import penstock
@@ -18,6 +23,21 @@ def cluster():
 def client(cluster):
     with penstock.Client(cluster) as client:
         yield client
+
+
+@pytest.fixture
+def requests():
+    """A function that returns how many requests of each method the metadata server has answered so far."""
+    config = tomllib.loads(pathlib.Path(os.environ["PENSTOCK_DATA"], "meta-1/config.toml").read_text())
+
+    def count():
+        with contextlib.closing(http.client.HTTPConnection(config["admin_listen"])) as server:
+            server.request("GET", "/metrics")
+            metrics = server.getresponse().read().decode()
+        counts = re.findall(r'^net_request_seconds_count\{method="meta\.(\w+)"\} (\d+)', metrics, re.MULTILINE)
+        return collections.Counter({method: int(count) for method, count in counts})
+
+    return count
 
 
 @pytest.fixture

@@ -1,10 +1,12 @@
 """The class `Client`, compared with the mount of the same cluster."""
 
+import contextlib
 import errno
 import io
 import os
 import pickle
 import random
+import resource
 import signal
 import stat
 import subprocess
@@ -14,6 +16,7 @@ import time
 
 import numpy
 import penstock
+import penstock.kv
 import pytest
 
 
@@ -267,3 +270,78 @@ def test_a_key_for_one_user_and_one_tree(directory, mounted, tmp_path):
             job.open("/secret", "rb")
     result = mounted / "team/result"
     assert (result.read_bytes(), result.stat().st_uid) == (b"result", 1000)
+
+
+def fill(client, path, count):
+    """Creates a directory with this many empty files."""
+    with contextlib.closing(penstock.kv.BatchClient(path)) as store:
+        store.submit_batch_set([str(number) for number in range(count)], [b""] * count)
+    assert len(client.listdir(path)) == count
+
+
+def test_a_tree_is_removed_with_one_request(client, directory, mounted, requests):
+    """TR4"""
+    fill(client, f"{directory}/tree/below", 50)
+    fill(client, f"{directory}/kept", 1)
+    os.symlink("../kept", mounted / "tree/link")
+    os.symlink("kept", mounted / "link")
+    assert (mounted / "tree/below/7").exists()
+    before = requests()
+    client.remove_tree(f"{directory}/tree")
+    sent = requests() - before
+    assert (sent["remove_small_tree"], sent["unlink"], sent["rmdir"]) == (1, 0, 0)
+    assert not (mounted / "tree/below/7").exists() and not client.exists(f"{directory}/tree/below")
+    for name, error in [("link", NotADirectoryError), ("tree", FileNotFoundError), ("kept/.", OSError)]:
+        with pytest.raises(error):
+            client.remove_tree(f"{directory}/{name}")
+    assert client.listdir(f"{directory}/kept") == ["0"]
+
+
+def test_a_large_tree_is_removed_in_parts(client, directory, requests):
+    """TR4"""
+    fill(client, f"{directory}/tree/below", 600)
+    for number in range(256):
+        client.mkdir(f"{directory}/tree/below/directory-{number}")
+    client.mkdir(f"{directory}/tree/below/directory-0/last")
+    before = requests()
+    client.remove_tree(f"{directory}/tree")
+    sent = requests() - before
+    assert (sent["unlink"], sent["rmdir"]) == (600, 2)
+    assert client.listdir(directory) == []
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs another user")
+def test_a_user_removes_only_trees_that_it_could_remove_by_name(client, directory, mounted):
+    """TR4"""
+    fill(client, f"{directory}/tree/foreign", 3)
+    for path in (mounted, mounted / "tree"):
+        os.chown(path, 1000, 1000)
+
+    def remove():
+        os.seteuid(1000)
+        try:
+            client.remove_tree(f"{directory}/tree")
+        finally:
+            os.seteuid(0)
+
+    with pytest.raises(PermissionError):
+        remove()
+    assert len(client.listdir(f"{directory}/tree/foreign")) == 3
+    os.chmod(mounted / "tree/foreign", 0o777)
+    remove()
+    assert client.listdir(directory) == []
+
+
+def test_a_large_read_uses_its_buffers_again(client, directory):
+    """TR12: each buffer that is freed and allocated again costs a page fault for each of its pages."""
+    content = random.Random(2).randbytes(1 << 20) * 128
+    with client.open(f"{directory}/file", "wb") as file:
+        file.write(content)
+    into, faults = bytearray(len(content)), []
+    with client.open(f"{directory}/file", "rb") as file:
+        assert file.read() == content
+        for _ in range(3):
+            before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+            client.read_ranges_into([(file, 0, into)])
+            faults.append(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
+    assert into == content and min(faults) < 1000

@@ -3,6 +3,9 @@
 import os
 import pickle
 import shutil
+import subprocess
+import sys
+import types
 
 import fsspec
 import fsspec.tests.abstract as abstract
@@ -162,3 +165,67 @@ def test_files_are_appended_updated_and_pickled(fs, directory):
         copy = pickle.loads(pickle.dumps(file))
         assert copy.read() == file.read() == b"3456789abc"
     assert pickle.loads(pickle.dumps(fs)).cat(path) == b"_123456789abc"
+
+
+def test_a_committed_file_is_durable(fs, directory):
+    """TR3: the file is synced before it gets its name, and its directory afterwards."""
+    path, steps = f"{directory}/file", []
+
+    class Watched:
+        """Notes which methods are called, and whether the file has its name then."""
+
+        def __init__(self, inner):
+            self.inner = inner
+
+        def __getattr__(self, name):
+            steps.append((name, fs.exists(path)))
+            return getattr(self.inner, name)
+
+    file = fs.open(path, "wb", autocommit=False)
+    file.file, file.fs = Watched(file.file), types.SimpleNamespace(**vars(fs), _parent=fs._parent)
+    file.fs.client, file.fs.invalidate_cache = Watched(fs.client), fs.invalidate_cache
+    file.write(b"content")
+    file.commit()
+    assert steps == [("write", False), ("sync", False), ("close", False), ("rename", False), ("sync_directory", True)]
+    assert fs.cat(path) == b"content"
+
+
+def test_a_file_that_was_not_written_completely_is_not_committed(fs, directory):
+    """TR3"""
+    fs.pipe_file(f"{directory}/file", b"old")
+    file = fs.open(f"{directory}/file", "wb", autocommit=False)
+    file.write(b"new")
+    file.file.close()
+    with pytest.raises(ValueError):
+        file.close()
+    with pytest.raises(OSError, match="not committed"):
+        file.commit()
+    assert fs.cat(f"{directory}/file") == b"old"
+
+
+def test_a_program_need_not_close_files_that_it_reads(cluster, fs, directory):
+    fs.pipe_file(f"{directory}/file", b"content")
+    program = """
+import sys, fsspec
+fs = fsspec.filesystem("penstock", cluster=sys.argv[1])
+early, late = fs.open(sys.argv[2]), fs.open(sys.argv[2])
+assert early.read() == late.read() == b"content"
+fs.client.close()
+early.close()
+"""
+    command = [sys.executable, "-c", program, cluster, f"{directory}/file"]
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    assert (ended.returncode, ended.stderr) == (0, "")
+
+
+def test_rm_removes_a_tree_with_one_request(fs, directory, mounted, requests):
+    """TR4"""
+    fs.pipe({f"{directory}/{top}/{number}/file": b"1" for top in ("step-1", "step-2", "kept") for number in range(3)})
+    os.symlink("../kept", mounted / "step-1/link")
+    before = requests()
+    fs.rm(f"{directory}/step-*", recursive=True)
+    sent = requests() - before
+    assert (sent["remove_small_tree"], sent["rmdir"]) == (2, 0)
+    assert fs.find(directory) == [f"{directory}/kept/{number}/file" for number in range(3)]
+    with pytest.raises(FileNotFoundError):
+        fs.rm(f"{directory}/step-1", recursive=True)

@@ -154,3 +154,49 @@ def test_memory_of_ctypes_is_accepted(adapter, client, directory):
             assert file.readinto(targets[1]) == 8
             assert client.read_ranges_into([(file, 0, targets[2])]) == [8]
         assert [bytes(target) for target in targets] == [value] * 3
+
+
+def test_storing_a_value_is_one_request(adapter, requests):
+    """TR7"""
+    before = requests()
+    for batch in range(2):
+        assert adapter.set({str(key): bytes([batch]) * 4096 for key in range(48)})[0]
+    sent = requests() - before
+    assert sent["publish"] == 96 and 4 <= sent["create_unnamed"] <= 5
+    assert not any(sent[method] for method in ("create", "rename", "link"))
+    assert adapter.get({"47": 4096})[1] == [b"\1" * 4096]
+
+
+def test_a_killed_program_leaves_no_names(cluster, client, directory):
+    """TR7"""
+    program = """
+import os, select, sys, penstock.kv
+store = penstock.kv.BatchClient(sys.argv[2], sys.argv[1])
+for key in range(200):
+    store.submit_batch_set([str(key)], [b"x" * 100_000])
+select.select([store.event_fd()], [], [])
+os.kill(os.getpid(), 9)
+"""
+    assert subprocess.run([sys.executable, "-c", program, cluster, directory], timeout=60).returncode == -9
+    entries = client.scandir(directory)
+    assert entries and all(entry.name.isdigit() and entry.stat.st_size == 100_000 for entry in entries)
+
+
+def test_a_value_can_be_read_while_it_is_replaced(adapter, cluster, directory):
+    """TR7"""
+    values = [bytes([byte]) * 300_000 for byte in range(2)]
+    adapter.set({"key": values[0]})
+    with Adapter(f"{directory}/new/kv", cluster=cluster) as writer:
+        for turn in range(100):
+            batch = writer.client.submit_batch_set(["key"], [values[turn % 2]])
+            while not select.select([writer.client.event_fd()], [], [], 0)[0]:
+                result, buffers = adapter.get({"key": 300_000})
+                assert result == (True, "", [True]) and buffers[0] in values
+            assert writer.wait(batch)[0]
+
+
+def test_a_store_reports_that_its_directory_was_removed(adapter, client, directory):
+    assert adapter.set({"first": b"1"})[0]
+    client.remove_tree(f"{directory}/new")
+    ok, error, _ = adapter.set({"second": b"2"})
+    assert not ok and "does not exist any more" in error

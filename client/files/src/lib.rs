@@ -132,6 +132,7 @@ pub use self::{
         file::{Opened, WriteOptions},
         lock::{OnConflict, WHOLE_FILE},
         paths::{LastName, Location},
+        publish::{IfTaken, Publisher},
         ranges::FileRange,
         seek::SeekTarget,
     },

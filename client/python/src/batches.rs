@@ -1,7 +1,7 @@
 //! The class `penstock._core.Batches`: values under keys, for the key-value caches of inference engines.
 //!
-//! Each value is a file in one directory. It is written to a file with a temporary name, which is then renamed, so that
-//! a reader never finds a part of a value.
+//! Each value is a file in one directory. The file gets its name when it is complete, so that a reader never finds a
+//! part of a value (protocol TR7).
 //!
 //! A call submits a batch and returns at once. When a batch has ended, an eventfd becomes readable, and
 //! `drain_completions` returns the result. The buffers of a batch are released by threads of Python only, because that
@@ -17,7 +17,7 @@ use std::{
 };
 
 use common::sync::Mutex;
-use files::{Access, CreateOptions, FileRange, HandleId, LastName, NewMode};
+use files::{Access, CreateOptions, FileRange, HandleId, IfTaken, LastName, NewMode, Publisher};
 use pyo3::{
     exceptions::{PyOSError, PyValueError},
     prelude::*,
@@ -74,10 +74,11 @@ enum Buffers {
 #[derive(Debug)]
 struct Store {
     connection: Connection,
-    /// That of the process when it opened the store.
-    umask: u32,
+    /// With the umask that the process had when it opened the store.
+    mode: NewMode,
     directory: InodeId,
-    overwrites: bool,
+    publisher: Publisher,
+    if_taken: IfTaken,
     units: Semaphore,
     event: OwnedFd,
     ended: Mutex<Vec<Completion>>,
@@ -113,12 +114,21 @@ impl Batches {
         let event = event.map_err(|error| {
             PyOSError::new_err((error.raw_os_error(), "cannot create an eventfd"))
         })?;
+        let directory = finding.map_err(|status| path_error(&status, directory))?;
+        let mode = NewMode {
+            mode: VALUE_MODE,
+            umask: umask(),
+        };
         Ok(Self {
             store: Arc::new(Store {
-                directory: finding.map_err(|status| path_error(&status, directory))?,
+                publisher: Publisher::new(connection.user.clone(), directory, mode),
+                directory,
                 connection,
-                umask: umask(),
-                overwrites,
+                mode,
+                if_taken: match overwrites {
+                    true => IfTaken::Replace,
+                    false => IfTaken::Fail,
+                },
                 units: Semaphore::new(UNITS_MAX),
                 event,
                 ended: Mutex::new(Vec::new()),
@@ -201,16 +211,13 @@ impl Batches {
         if self.is_closed.swap(true, Ordering::Relaxed) || !threads.is_here() {
             return Ok(());
         }
-        let mut under_way = self.store.under_way.subscribe();
-        // This cannot fail, because the store has the sender.
-        let idle = async move { under_way.wait_for(|count| *count == 0).await.is_ok() };
-        let waited = threads.wait(py, idle);
+        let waited = threads.wait(py, self.store.end());
         let buffers = std::mem::take(&mut *self.buffers.lock());
         if waited.is_err() {
             // Some batches still use their buffers.
             Box::leak(Box::new(buffers));
         }
-        waited.map(drop)
+        waited
     }
 }
 
@@ -248,6 +255,14 @@ impl Batches {
 }
 
 impl Store {
+    /// Waits for all batches, and gives up the files that were created for further values.
+    async fn end(&self) {
+        let mut under_way = self.under_way.subscribe();
+        // This cannot fail, because the store has the sender.
+        let _is_idle = under_way.wait_for(|count| *count == 0).await.is_ok();
+        self.connection.files.discard_stock(&self.publisher).await;
+    }
+
     /// Runs all operations of a batch at the same time.
     async fn run(self: Arc<Self>, batch: u64, work: Vec<(String, Work)>) {
         let env = &self.connection.threads.env;
@@ -294,6 +309,19 @@ impl Store {
     }
 
     async fn get(&self, name: &[u8], into: &mut [u8]) -> Result<(), Status> {
+        let mut left = RESOLVES_MAX;
+        loop {
+            left -= 1;
+            match self.get_once(name, into).await {
+                Err(status) if status.code == StatusCode::Stale && left > 0 => {}
+                read => return read,
+            }
+        }
+    }
+
+    /// # Errors
+    /// `Stale` when the value was replaced or removed between the lookup and the end of the read.
+    async fn get_once(&self, name: &[u8], into: &mut [u8]) -> Result<(), Status> {
         let (files, wanted) = (&self.connection.files, into.len());
         let handle = self.open(name, wanted as u64).await?;
         let range = FileRange {
@@ -315,41 +343,44 @@ impl Store {
     /// Opens the file of a value, which must have this length.
     async fn open(&self, name: &[u8], wanted: u64) -> Result<HandleId, Status> {
         let Connection { files, user, .. } = &self.connection;
-        let mut left = RESOLVES_MAX;
-        loop {
-            left -= 1;
-            let inode = files.lookup(user, self.directory, name).await?;
-            let length = inode.length();
-            if length != wanted {
-                let message = format!("the value has {length} bytes, and the buffer {wanted}");
-                return Err(Status::new(StatusCode::InvalidArgument, message));
-            }
-            match files.open(user, inode.id, Access::Read).await {
-                // Another operation has replaced the value since the lookup.
-                Err(status) if status.code == StatusCode::Stale && left > 0 => {}
-                opened => return Ok(opened?.handle),
-            }
+        let inode = files.lookup(user, self.directory, name).await?;
+        let length = inode.length();
+        if length != wanted {
+            let message = format!("the value has {length} bytes, and the buffer {wanted}");
+            return Err(Status::new(StatusCode::InvalidArgument, message));
         }
+        Ok(files.open(user, inode.id, Access::Read).await?.handle)
     }
 
     async fn set(&self, name: &[u8], value: &[u8]) -> Result<(), Status> {
         let Connection { files, user, .. } = &self.connection;
-        if !self.overwrites && if_found(files.lookup(user, self.directory, name).await)? {
+        let keeps = self.if_taken == IfTaken::Fail;
+        if keeps && if_found(files.lookup(user, self.directory, name).await)? {
             return Ok(());
         }
+        let published = files.publish(&self.publisher, name, value, self.if_taken);
+        match published.await {
+            // Another process has stored the value since the lookup.
+            Err(status) if status.code == StatusCode::Exists => Ok(()),
+            Err(status) if status.code == StatusCode::Unsupported => {
+                Box::pin(self.set_by_rename(name, value)).await
+            }
+            published => published,
+        }
+    }
+
+    /// Stores a value under a temporary name first. This is for metadata servers of release 0.2.0 and older ones.
+    async fn set_by_rename(&self, name: &[u8], value: &[u8]) -> Result<(), Status> {
+        let Connection { files, user, .. } = &self.connection;
         // Names of values never start with a dot.
         let temporary = format!(".{:032x}", files.env().random_u128());
         let temporary = temporary.as_bytes();
-        let mode = NewMode {
-            mode: VALUE_MODE,
-            umask: self.umask,
-        };
         let options = CreateOptions {
             access: Access::Write,
             is_exclusive: true,
             truncates: false,
         };
-        let created = files.create(user, self.directory, temporary, mode, options);
+        let created = files.create(user, self.directory, temporary, self.mode, options);
         let handle = created.await?.handle;
         let result = async {
             write_all(files, handle, 0, value, false).await?;

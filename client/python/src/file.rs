@@ -181,6 +181,11 @@ impl File {
         let Some(open) = open.filter(|open| open.connection.threads.is_here()) else {
             return Ok(());
         };
+        if !self.access.writes() {
+            // Nothing can be lost, so this is no error after the client was closed.
+            open.close();
+            return Ok(());
+        }
         let flushed = Self::run(
             py,
             &open,

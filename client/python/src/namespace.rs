@@ -110,6 +110,26 @@ impl Namespace {
         })
     }
 
+    /// Removes a directory with everything in it.
+    fn remove_tree(&self, py: Python<'_>, path: &[u8]) -> PyResult<()> {
+        let last = LastName::NotFollowed;
+        let found = self.on_path(py, path, |it| async move { it.locate(path, last).await })?;
+        let it = self.cluster.connection(py)?;
+        // Each request has its own time limit, because a tree can have any size.
+        let removing = it.files.remove_tree(&it.user, found.directory, &found.name);
+        let removed = it.threads.wait(py, removing);
+        it.directories.forget();
+        removed?.map_err(|status| path_error(&status, path))
+    }
+
+    /// Waits until the names in a directory are on stable storage.
+    fn sync_directory(&self, py: Python<'_>, path: &[u8]) -> PyResult<()> {
+        self.on_path(py, path, |it| async move {
+            let directory = find(&it, path, LastName::Followed).await?.id;
+            it.files.sync_dir(&it.user, directory).await
+        })
+    }
+
     /// Removes a name that is not a directory.
     fn unlink(&self, py: Python<'_>, path: &[u8]) -> PyResult<()> {
         self.on_path(py, path, |it| async move {

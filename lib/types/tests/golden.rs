@@ -2,6 +2,7 @@
 
 mod data_sets;
 mod managers;
+mod publishing;
 
 use std::{collections::BTreeMap, fmt::Write as _};
 

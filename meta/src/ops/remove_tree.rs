@@ -40,23 +40,42 @@ impl Operation for RemoveTree {
                 reason: "only the superuser can remove a whole tree, because permissions inside it are not checked",
             });
         }
-        let NameRequest { parent, name } = request;
-        let found = resolve::existing_name(txn, ctx.identity(), *parent, name).await?;
-        if found.inode.kind() != FileKind::Directory {
-            let inode = found.inode.id;
-            return Err(MetaError::NotDirectory { inode });
-        }
-        permission::check_remove(ctx.identity(), &found.directory, &found.inode)?;
-        store::dentry::clear(txn, *parent, name);
-        store::directory_times::raise(txn, *parent, ctx.now_ns);
-        store::subdirectories::count(txn, *parent, -1);
-        detach(txn, ctx, found.inode);
+        let top = find(txn, ctx, request).await?;
+        remove(txn, ctx, request, top);
         Ok(())
     }
 }
 
+/// The directory with this name, if the caller may remove the name.
+pub(super) async fn find(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    NameRequest { parent, name }: &NameRequest,
+) -> Result<Inode, MetaError> {
+    let found = resolve::existing_name(txn, ctx.identity(), *parent, name).await?;
+    if found.inode.kind() != FileKind::Directory {
+        let inode = found.inode.id;
+        return Err(MetaError::NotDirectory { inode });
+    }
+    permission::check_remove(ctx.identity(), &found.directory, &found.inode)?;
+    Ok(found.inode)
+}
+
+/// Removes the name of a directory, and leaves its content to the collector.
+pub(super) fn remove(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    NameRequest { parent, name }: &NameRequest,
+    directory: Inode,
+) {
+    store::dentry::clear(txn, *parent, name);
+    store::directory_times::raise(txn, *parent, ctx.now_ns);
+    store::subdirectories::count(txn, *parent, -1);
+    detach(txn, ctx, directory);
+}
+
 /// Closes a directory that has no name any more, and queues it for the collector.
-fn detach(txn: &mut dyn Transaction, ctx: &Context<'_>, mut directory: Inode) {
+pub(super) fn detach(txn: &mut dyn Transaction, ctx: &Context<'_>, mut directory: Inode) {
     directory.nlink = 0;
     store::inode::store(txn, &directory);
     ctx.queue(txn, directory.id, Garbage::Tree);

@@ -82,6 +82,10 @@ uses! {
     Unlink(it): false, [it.parent => Use::Change];
     Rmdir(it): false, [it.parent => Use::Change];
     Rename(it): false, [it.parent => Use::Change, it.new_parent => Use::Change];
+    // The operation checks the permissions inside of the directory, which lies in the same tree with all of its content.
+    RemoveSmallTree(it): false, [it.parent => Use::Change];
+    CreateUnnamed(it): false, [it.parent => Use::Change];
+    Publish(it): false, [it.parent => Use::Change, it.inode => Use::Link, it.inode => Use::Write];
     // The operation checks the permission only for the first page.
     ReadDir(it): true, [it.inode => Use::Read];
     StatFs(()): true, [];

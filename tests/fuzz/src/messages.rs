@@ -57,6 +57,7 @@ messages! {
     meta::AddDataSet, meta::ListDataSets, meta::ImportObjects, meta::ChangeDataSet, meta::PruneDataSet,
     meta::CountUse, meta::ListObjects, meta::BindUpload, meta::ListUploads,
     meta::NoteUpload, meta::ListUploaded, meta::GetWriters, mover::Fetch,
+    meta::RemoveSmallTree, meta::CreateUnnamed, meta::Publish,
     manager::SendHeartbeat, manager::WatchRouting, manager::ExtendClientSession,
     manager::ListClientSessions, manager::CreateChains, manager::GetSpace, manager::GetManagers,
     manager::EndClientSession, manager::AppendTable, manager::AddTarget, manager::RemoveTarget,

@@ -211,6 +211,7 @@ fn succeeding(
         Create: meta::CreateRequest { parent, name: new(), mode: 0o644, umask: 0, exclusive: false, session, layout: None };
         Mkdir: meta::MkdirRequest { parent, name: new(), mode: 0o755, umask: 0 };
         Symlink: meta::SymlinkRequest { parent, name: new(), target: new() };
+        CreateUnnamed: meta::CreateUnnamedRequest { parent, mode: 0o644, umask: 0, session: SessionId(7), count: 1 };
         Rename: rename(parent);
         Rename: rename(own);
         Unlink: meta::UnlinkRequest { parent, name: name.clone(), hold: None };

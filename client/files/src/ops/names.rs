@@ -225,7 +225,10 @@ impl FileSystem {
     }
 
     /// Notes that the attributes of the inodes have changed that had one of the names.
-    fn outdate(&self, changed: Result<ChangedNames, Status>) -> Result<ChangedNames, Status> {
+    pub(super) fn outdate(
+        &self,
+        changed: Result<ChangedNames, Status>,
+    ) -> Result<ChangedNames, Status> {
         let inodes = changed.iter().flat_map(|changed| &changed.inodes);
         inodes.for_each(|inode| self.is_outdated(*inode));
         changed
@@ -280,7 +283,12 @@ impl FileSystem {
 
     /// The hold for a request that may remove the last name of a file: if the file is open here, its content must stay
     /// readable (protocol N6). `None` if it is not open.
-    async fn hold(&self, identity: &Identity, parent: InodeId, name: &[u8]) -> Option<Hold> {
+    pub(super) async fn hold(
+        &self,
+        identity: &Identity,
+        parent: InodeId,
+        name: &[u8],
+    ) -> Option<Hold> {
         let files = &self.shared.files;
         if files.is_empty() {
             return None;
@@ -304,7 +312,7 @@ impl FileSystem {
 
     /// Sends a request that may remove the last name of a file. If the metadata server then holds the file, the hold
     /// ends when the file is closed here.
-    async fn ask_holding<M: Rpc<Response = ChangedNames>>(
+    pub(super) async fn ask_holding<M: Rpc<Response = ChangedNames>>(
         &self,
         identity: &Identity,
         request: M::Request,

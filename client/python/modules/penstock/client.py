@@ -122,6 +122,14 @@ class Client:
         """Removes an empty directory."""
         self._core.rmdir(os.fsencode(path))
 
+    def remove_tree(self, path: "StrOrBytesPath") -> None:
+        """Removes a directory with everything in it, as `shutil.rmtree` does. Symlinks are not followed.
+
+        A tree of up to 4,096 names and 256 directories disappears at once, or stays complete if you may not remove all of
+        it. A larger one is removed in parts.
+        """
+        self._core.remove_tree(os.fsencode(path))
+
     def remove(self, path: "StrOrBytesPath") -> None:
         """Removes a file."""
         self._core.unlink(os.fsencode(path))
@@ -129,6 +137,10 @@ class Client:
     def rename(self, old: "StrOrBytesPath", new: "StrOrBytesPath") -> None:
         """Gives a file or directory another name. Replaces an existing file."""
         self._core.rename(os.fsencode(old), os.fsencode(new))
+
+    def sync_directory(self, path: "StrOrBytesPath") -> None:
+        """Waits until the names in a directory are on stable storage, as `os.fsync` of a directory does."""
+        self._core.sync_directory(os.fsencode(path))
 
     def open(
         self,

@@ -4,6 +4,7 @@
 option `cluster`, the cluster is selected as in `penstock.Client`.
 """
 
+import errno
 import os
 import shutil
 import stat
@@ -98,12 +99,15 @@ class PenstockFileSystem(AbstractFileSystem):  # type: ignore[misc]
         self.client.remove(self._strip_protocol(path))
 
     def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None) -> None:
+        whole_trees = recursive and maxdepth is None
+        remove_directory = self.client.remove_tree if whole_trees else self.rmdir
+        paths = self.expand_path(path, recursive=recursive and not whole_trees, maxdepth=maxdepth)
         # Directories come before what is in them.
-        for found in reversed(self.expand_path(path, recursive=recursive, maxdepth=maxdepth)):
+        for found in reversed(paths):
             try:
                 self.rm_file(found)
             except IsADirectoryError:
-                self.rmdir(found)
+                remove_directory(found)
 
     def mv(self, path1: str, path2: str, **kwargs: Any) -> None:
         path1, path2 = self._strip_protocol(path1), self._strip_protocol(path2)
@@ -191,7 +195,7 @@ class PenstockFile(AbstractBufferedFile):  # type: ignore[misc]
     """An open file with the caches of fsspec.
 
     Without `autocommit`, a file of the mode "wb" has a temporary name until `commit` renames it. The other modes change
-    the file itself, at once.
+    the file itself, at once. In all modes, `close` then waits until the file is on stable storage.
     """
 
     def __init__(
@@ -199,6 +203,7 @@ class PenstockFile(AbstractBufferedFile):  # type: ignore[misc]
     ) -> None:
         self.name = path
         self.target = path
+        self.is_complete = False
         if mode == "wb" and not kwargs.get("autocommit", True):
             directory, name = path.rsplit("/", 1)
             self.target = f"{directory}/.{name}.{uuid.uuid4().hex}"
@@ -226,13 +231,20 @@ class PenstockFile(AbstractBufferedFile):  # type: ignore[misc]
         if not self.closed:
             try:
                 super().close()
+                if self.mode != "rb" and not self.autocommit:
+                    self.file.sync()
             finally:
                 self.file.close()
+            self.is_complete = True
 
     def commit(self) -> None:
-        """Gives the file its name."""
+        """Closes the file and gives it its name. Both are on stable storage when this returns."""
+        self.close()
         if self.target != self.path:
+            if not self.is_complete:
+                raise OSError(errno.EIO, "the file is not committed, because not all of it was written", self.path)
             self.fs.client.rename(self.target, self.path)
+            self.fs.client.sync_directory(self.fs._parent(self.path))
 
     def discard(self) -> None:
         """Removes the file if it has a temporary name."""

@@ -2,12 +2,14 @@
 //! Retries of changes with the same `Caller::request` take effect only once (protocol N2).
 
 mod data_sets;
+mod publishing;
 
 pub use self::data_sets::{
     AddDataSetRequest, BindUploadRequest, ChangeDataSetRequest, CountUseRequest, DataSetChange,
     IMPORTED_MAX, ImportRequest, LISTED_MAX, ListObjectsReply, ListObjectsRequest,
     ListUploadedReply, ListUploadedRequest, ListedObject, NoteUploadRequest, inodes_needed,
 };
+pub use self::publishing::{CreateUnnamedRequest, PublishRequest, UNNAMED_MAX};
 
 use serde::{Deserialize, Serialize};
 
@@ -136,6 +138,13 @@ methods! { Meta:
     ListUploaded = 63, "meta.list_uploaded", ListUploadedRequest => ListUploadedReply, by MOVERS.and(ADMINS);
     /// The attributes of a file, and whether another client has it open for writing.
     GetWriters = 64, "meta.get_writers", InodeRequest => (Inode, bool), by MOVERS;
+    /// Does the same as `RemoveTree` if the user could remove each name in the tree (protocol TR4). Returns false and changes nothing if
+    /// the tree has too many names to check them.
+    RemoveSmallTree = 70, "meta.remove_small_tree", NameRequest => bool, by CLIENTS;
+    /// Creates several files without names, for `Publish`.
+    CreateUnnamed = 71, "meta.create_unnamed", CreateUnnamedRequest => Vec<Inode>, by CLIENTS;
+    /// Gives a file without a name its length and its name, and ends its session (protocol TR7).
+    Publish = 72, "meta.publish", PublishRequest => ChangedNames, by CLIENTS;
 }
 
 /// Confirms notices and asks for the next ones. A client sends one after the other.
