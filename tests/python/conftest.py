@@ -26,18 +26,26 @@ def client(cluster):
 
 
 @pytest.fixture
-def requests():
-    """A function that returns how many requests of each method the metadata server has answered so far."""
+def metrics():
+    """A function that returns the metrics of the metadata server, by their names with labels."""
     config = tomllib.loads(pathlib.Path(os.environ["PENSTOCK_DATA"], "meta-1/config.toml").read_text())
 
-    def count():
+    def fetch():
         with contextlib.closing(http.client.HTTPConnection(config["admin_listen"])) as server:
             server.request("GET", "/metrics")
-            metrics = server.getresponse().read().decode()
-        counts = re.findall(r'^net_request_seconds_count\{method="meta\.(\w+)"\} (\d+)', metrics, re.MULTILINE)
-        return collections.Counter({method: int(count) for method, count in counts})
+            counts = re.findall(r"^(\S+) (\d+)$", server.getresponse().read().decode(), re.MULTILINE)
+        return collections.Counter({name: int(count) for name, count in counts})
 
-    return count
+    return fetch
+
+
+@pytest.fixture
+def requests(metrics):
+    """A function that returns how many requests of each method the metadata server has answered so far."""
+    start = 'net_request_seconds_count{method="meta.'
+    return lambda: collections.Counter(
+        {name[len(start) : -2]: count for name, count in metrics().items() if name.startswith(start)}
+    )
 
 
 @pytest.fixture

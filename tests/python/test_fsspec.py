@@ -5,7 +5,7 @@ import pickle
 import shutil
 import subprocess
 import sys
-import types
+import unittest.mock
 
 import fsspec
 import fsspec.tests.abstract as abstract
@@ -167,27 +167,30 @@ def test_files_are_appended_updated_and_pickled(fs, directory):
     assert pickle.loads(pickle.dumps(fs)).cat(path) == b"_123456789abc"
 
 
-def test_a_committed_file_is_durable(fs, directory):
-    """TR3: the file is synced before it gets its name, and its directory afterwards."""
+def test_a_committed_file_is_durable(fs, directory, requests):
+    """TR3: a file is synced before it gets its name, and its directory afterwards."""
     path, steps = f"{directory}/file", []
 
     class Watched:
-        """Notes which methods are called, and whether the file has its name then."""
+        """Notes which methods are called."""
 
         def __init__(self, inner):
             self.inner = inner
 
         def __getattr__(self, name):
-            steps.append((name, fs.exists(path)))
+            steps.append(name)
             return getattr(self.inner, name)
 
-    file = fs.open(path, "wb", autocommit=False)
-    file.file, file.fs = Watched(file.file), types.SimpleNamespace(**vars(fs), _parent=fs._parent)
-    file.fs.client, file.fs.invalidate_cache = Watched(fs.client), fs.invalidate_cache
-    file.write(b"content")
-    file.commit()
-    assert steps == [("write", False), ("sync", False), ("close", False), ("rename", False), ("sync_directory", True)]
-    assert fs.cat(path) == b"content"
+    for autocommit, naming in [(False, ["rename", "sync_directory"]), (True, [])]:
+        file = fs.open(path, "wb", autocommit=autocommit)
+        file.write(b"content")
+        file.file, before = Watched(file.file), requests()
+        steps.clear()
+        with unittest.mock.patch.object(fs, "client", Watched(fs.client)):
+            file.commit()
+        assert steps == ["write", "sync", "close", *naming]
+        assert (requests() - before)["sync"] >= (1 if autocommit else 2)
+        assert fs.cat(path) == b"content"
 
 
 def test_a_file_that_was_not_written_completely_is_not_committed(fs, directory):

@@ -4,8 +4,10 @@ import ctypes
 import importlib
 import os
 import select
+import signal
 import subprocess
 import sys
+import time
 
 import pytest
 
@@ -182,17 +184,31 @@ os.kill(os.getpid(), 9)
     assert entries and all(entry.name.isdigit() and entry.stat.st_size == 100_000 for entry in entries)
 
 
-def test_a_value_can_be_read_while_it_is_replaced(adapter, cluster, directory):
-    """TR7"""
-    values = [bytes([byte]) * 300_000 for byte in range(2)]
-    adapter.set({"key": values[0]})
-    with Adapter(f"{directory}/new/kv", cluster=cluster) as writer:
-        for turn in range(100):
-            batch = writer.client.submit_batch_set(["key"], [values[turn % 2]])
-            while not select.select([writer.client.event_fd()], [], [], 0)[0]:
-                result, buffers = adapter.get({"key": 300_000})
-                assert result == (True, "", [True]) and buffers[0] in values
-            assert writer.wait(batch)[0]
+def test_a_value_can_be_read_while_it_is_replaced(adapter, cluster, directory, metrics):
+    """TR7: the reader stops in the middle of the old value, until its chunks are gone."""
+    program = """
+import os, select, signal, sys, penstock.kv
+store, buffer = penstock.kv.BatchClient(sys.argv[2], sys.argv[1]), bytearray(128 << 20)
+store.submit_batch_get(["key"], [buffer])
+while not any(buffer[:: 1 << 20]):
+    pass
+os.kill(os.getpid(), signal.SIGSTOP)
+select.select([store.event_fd()], [], [])
+[(_, ok, error, _)] = store.drain_completions()
+assert ok and buffer.count(buffer[0]) == len(buffer), error
+"""
+    removed = "penstock_meta_garbage_chunks_total"
+    assert adapter.set({"key": b"1" * (128 << 20)})[0]
+    with subprocess.Popen([sys.executable, "-c", program, cluster, f"{directory}/new/kv"]) as reader:
+        os.waitid(os.P_PID, reader.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+        try:
+            before = metrics()[removed]
+            assert adapter.set({"key": b"2" * (128 << 20)})[0]
+            while metrics()[removed] < before + 128:
+                time.sleep(0.05)
+        finally:
+            reader.send_signal(signal.SIGCONT)
+    assert reader.returncode == 0
 
 
 def test_a_store_reports_that_its_directory_was_removed(adapter, client, directory):

@@ -195,7 +195,9 @@ class PenstockFile(AbstractBufferedFile):  # type: ignore[misc]
     """An open file with the caches of fsspec.
 
     Without `autocommit`, a file of the mode "wb" has a temporary name until `commit` renames it. The other modes change
-    the file itself, at once. In all modes, `close` then waits until the file is on stable storage.
+    the file itself, at once.
+
+    `close` waits until the file is on stable storage, because programs have no descriptor with which they could sync it.
     """
 
     def __init__(
@@ -231,7 +233,7 @@ class PenstockFile(AbstractBufferedFile):  # type: ignore[misc]
         if not self.closed:
             try:
                 super().close()
-                if self.mode != "rb" and not self.autocommit:
+                if self.mode != "rb":
                     self.file.sync()
             finally:
                 self.file.close()
