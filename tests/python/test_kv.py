@@ -9,6 +9,7 @@ import subprocess
 import sys
 import time
 
+import penstock
 import pytest
 
 
@@ -216,3 +217,34 @@ def test_a_store_reports_that_its_directory_was_removed(adapter, client, directo
     client.remove_tree(f"{directory}/new")
     ok, error, _ = adapter.set({"second": b"2"})
     assert not ok and "does not exist any more" in error
+
+
+def test_a_client_with_a_grant_stores_values_and_removes_trees(client, directory, mounted, requests, tmp_path):
+    """TR4, TR7, AU8"""
+
+    def grant(name, *options):
+        file = tmp_path / f"{name}.toml"
+        create = ["penstock", "admin", "access", "create", f"{name}-{directory[1:9]}", file]
+        subprocess.run([*create, "--user", "1000:1000", "--tree", directory, *options], check=True)
+        return file
+
+    subprocess.run(["penstock", "admin", "tree", "create", directory], check=True)
+    mounted.chmod(0o777)
+    writer, reader = grant("writer"), grant("reader", "--read-only")
+    before = requests()
+    with Adapter("/kv", cluster=writer) as adapter:
+        for value in (b"old", b"new"):
+            assert adapter.set({"key": value}) == (True, "", [True])
+    sent = requests() - before
+    assert (sent["publish"], sent["get_capability"]) == (2, 0)
+    assert client.stat(f"{directory}/kv/key").st_uid == 1000
+    assert (mounted / "kv/key").read_bytes() == b"new"
+    with penstock.Client(reader) as limited, pytest.raises(OSError, match="read-only"):
+        limited.remove_tree("/kv")
+    with penstock.Client(writer) as limited:
+        for outside in ("/", "/..", "/kv/..", f"/..{directory}"):
+            with pytest.raises(OSError):
+                limited.remove_tree(outside)
+        assert limited.listdir("/kv") == ["key"]
+        limited.remove_tree("/kv")
+    assert client.listdir(directory) == []
