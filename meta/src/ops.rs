@@ -29,7 +29,9 @@ pub mod mkdir;
 pub mod note_backup;
 pub mod open;
 pub mod prune_data_set;
+pub mod publish;
 pub mod read_dir;
+pub mod remove_small_tree;
 pub mod remove_tree;
 pub mod remove_xattr;
 pub mod rename;
@@ -197,7 +199,7 @@ pub struct Context<'a> {
     /// The answer to `Need::AskChains`.
     pub asked: Option<AskedChains>,
     /// The answers to `Need::Admission`.
-    pub admissions: Vec<Admission>,
+    pub admissions: Vec<Arc<Admission>>,
     /// Set when chunks or a directory were queued for removal, so that the collector is woken.
     pub queued: AtomicBool,
     /// Set when the response is that of an earlier attempt, so that it may be old.

@@ -27,13 +27,13 @@ use types::{
         Caller,
         meta::{
             AcceptLoss, AddDataSet, BeginBackup, BindUpload, ChangeDataSet, Close, CloseAll,
-            CountUse, Create, CreateTree, EndBackup, GetAttr, GetLock, GetQuota, GetWriters,
-            GetXattr, GiveBack, ImportObjects, LastBackup, Link, ListDataSets, ListLacking,
-            ListLimits, ListObjects, ListUploaded, ListUploads, ListXattrs, Lookup, MakeNode,
-            Mkdir, NoteBackup, NoteUpload, NoteUses, Open, Poll, PruneDataSet, ReadBackup, ReadDir,
-            Recount, RemoveTree, RemoveXattr, Rename, Reserve, Rmdir, Run, SetAttr, SetAttrRequest,
-            SetCache, SetLayout, SetQuota, SetXattr, StatFs, StatFsReply, Symlink, Sync,
-            SyncRequest, Unlink,
+            CountUse, Create, CreateTree, CreateUnnamed, EndBackup, GetAttr, GetLock, GetQuota,
+            GetWriters, GetXattr, GiveBack, ImportObjects, LastBackup, Link, ListDataSets,
+            ListLacking, ListLimits, ListObjects, ListUploaded, ListUploads, ListXattrs, Lookup,
+            MakeNode, Mkdir, NoteBackup, NoteUpload, NoteUses, Open, Poll, PruneDataSet, Publish,
+            ReadBackup, ReadDir, Recount, RemoveSmallTree, RemoveTree, RemoveXattr, Rename,
+            Reserve, Rmdir, Run, SetAttr, SetAttrRequest, SetCache, SetLayout, SetQuota, SetXattr,
+            StatFs, StatFsReply, Symlink, Sync, SyncRequest, Unlink,
         },
     },
     status::Status,
@@ -428,7 +428,7 @@ impl Namespace {
                 // Operations wait for a quota first and for a cache second, so they never wait for each other in a circle.
                 ctx.admissions.retain(|held| held.id.kind < growth.id.kind);
                 let admission = Box::pin(self.admit(growth, deadline)).await?;
-                ctx.admissions.push(admission);
+                ctx.admissions.push(Arc::new(admission));
             }
             Need::Locks { inode, client } => {
                 let are_stored = self.ask_for_locks((inode, client), deadline).await?;
@@ -496,6 +496,9 @@ pub fn router(namespace: &Arc<Namespace>) -> Router {
     let router = on::<Unlink>(router, namespace);
     let router = on::<Rmdir>(router, namespace);
     let router = on::<Rename>(router, namespace);
+    let router = on::<RemoveSmallTree>(router, namespace);
+    let router = on::<CreateUnnamed>(router, namespace);
+    let router = on::<Publish>(router, namespace);
     let router = on::<ReadDir>(router, namespace);
     let router = on::<GetXattr>(router, namespace);
     let router = on::<ListXattrs>(router, namespace);

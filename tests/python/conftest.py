@@ -1,7 +1,12 @@
 """What the tests share: a client, the mount of the same cluster, and a directory for each test."""
 
+import collections
+import contextlib
+import http.client
 import os
 import pathlib
+import re
+import tomllib
 import uuid
 
 import penstock
@@ -18,6 +23,29 @@ def cluster():
 def client(cluster):
     with penstock.Client(cluster) as client:
         yield client
+
+
+@pytest.fixture
+def metrics():
+    """A function that returns the metrics of the metadata server, by their names with labels."""
+    config = tomllib.loads(pathlib.Path(os.environ["PENSTOCK_DATA"], "meta-1/config.toml").read_text())
+
+    def fetch():
+        with contextlib.closing(http.client.HTTPConnection(config["admin_listen"])) as server:
+            server.request("GET", "/metrics")
+            counts = re.findall(r"^(\S+) (\d+)$", server.getresponse().read().decode(), re.MULTILINE)
+        return collections.Counter({name: int(count) for name, count in counts})
+
+    return fetch
+
+
+@pytest.fixture
+def requests(metrics):
+    """A function that returns how many requests of each method the metadata server has answered so far."""
+    start = 'net_request_seconds_count{method="meta.'
+    return lambda: collections.Counter(
+        {name[len(start) : -2]: count for name, count in metrics().items() if name.startswith(start)}
+    )
 
 
 @pytest.fixture

@@ -1,11 +1,15 @@
 """The class `BatchClient`, used as LMCache uses the native connectors of its L2 adapter."""
 
+import ctypes
 import importlib
 import os
 import select
+import signal
 import subprocess
 import sys
+import time
 
+import penstock
 import pytest
 
 
@@ -134,3 +138,113 @@ def test_wrong_arguments(adapter):
     ]:
         with pytest.raises(error):
             adapter.client.submit_batch_get(keys, buffers)
+
+
+def test_memory_of_ctypes_is_accepted(adapter, client, directory):
+    """TR9: engines wrap a pointer in an array of ctypes."""
+
+    class Pair(ctypes.Structure):
+        _fields_ = [("first", ctypes.c_uint32), ("second", ctypes.c_uint32)]
+
+    for kind in (ctypes.c_char * 8, ctypes.c_float * 2, ctypes.c_uint16 * 2 * 2, ctypes.c_uint64, Pair):
+        value = os.urandom(8)
+        source, targets = kind.from_buffer_copy(value), [kind() for _ in range(3)]
+        assert adapter.wait(adapter.client.submit_batch_set(["key"], [source]))[0]
+        assert adapter.wait(adapter.client.submit_batch_get(["key"], targets[:1]))[0]
+        with client.open(f"{directory}/file", "w+b", buffering=0) as file:
+            assert file.write(source) == 8
+            file.seek(0)
+            assert file.readinto(targets[1]) == 8
+            assert client.read_ranges_into([(file, 0, targets[2])]) == [8]
+        assert [bytes(target) for target in targets] == [value] * 3
+
+
+def test_storing_a_value_is_one_request(adapter, requests):
+    """TR7"""
+    before = requests()
+    for batch in range(2):
+        assert adapter.set({str(key): bytes([batch]) * 4096 for key in range(48)})[0]
+    sent = requests() - before
+    assert sent["publish"] == 96 and 4 <= sent["create_unnamed"] <= 5
+    assert not any(sent[method] for method in ("create", "rename", "link"))
+    assert adapter.get({"47": 4096})[1] == [b"\1" * 4096]
+
+
+def test_a_killed_program_leaves_no_names(cluster, client, directory):
+    """TR7"""
+    program = """
+import os, select, sys, penstock.kv
+store = penstock.kv.BatchClient(sys.argv[2], sys.argv[1])
+for key in range(200):
+    store.submit_batch_set([str(key)], [b"x" * 100_000])
+select.select([store.event_fd()], [], [])
+os.kill(os.getpid(), 9)
+"""
+    assert subprocess.run([sys.executable, "-c", program, cluster, directory], timeout=60).returncode == -9
+    entries = client.scandir(directory)
+    assert entries and all(entry.name.isdigit() and entry.stat.st_size == 100_000 for entry in entries)
+
+
+def test_a_value_can_be_read_while_it_is_replaced(adapter, cluster, directory, metrics):
+    """TR7: the reader stops in the middle of the old value, until its chunks are gone."""
+    program = """
+import os, select, signal, sys, penstock.kv
+store, buffer = penstock.kv.BatchClient(sys.argv[2], sys.argv[1]), bytearray(128 << 20)
+store.submit_batch_get(["key"], [buffer])
+while not any(buffer[:: 1 << 20]):
+    pass
+os.kill(os.getpid(), signal.SIGSTOP)
+select.select([store.event_fd()], [], [])
+[(_, ok, error, _)] = store.drain_completions()
+assert ok and buffer.count(buffer[0]) == len(buffer), error
+"""
+    removed = "penstock_meta_garbage_chunks_total"
+    assert adapter.set({"key": b"1" * (128 << 20)})[0]
+    with subprocess.Popen([sys.executable, "-c", program, cluster, f"{directory}/new/kv"]) as reader:
+        os.waitid(os.P_PID, reader.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+        try:
+            before = metrics()[removed]
+            assert adapter.set({"key": b"2" * (128 << 20)})[0]
+            while metrics()[removed] < before + 128:
+                time.sleep(0.05)
+        finally:
+            reader.send_signal(signal.SIGCONT)
+    assert reader.returncode == 0
+
+
+def test_a_store_reports_that_its_directory_was_removed(adapter, client, directory):
+    assert adapter.set({"first": b"1"})[0]
+    client.remove_tree(f"{directory}/new")
+    ok, error, _ = adapter.set({"second": b"2"})
+    assert not ok and "does not exist any more" in error
+
+
+def test_a_client_with_a_grant_stores_values_and_removes_trees(client, directory, mounted, requests, tmp_path):
+    """TR4, TR7, AU8"""
+
+    def grant(name, *options):
+        file = tmp_path / f"{name}.toml"
+        create = ["penstock", "admin", "access", "create", f"{name}-{directory[1:9]}", file]
+        subprocess.run([*create, "--user", "1000:1000", "--tree", directory, *options], check=True)
+        return file
+
+    subprocess.run(["penstock", "admin", "tree", "create", directory], check=True)
+    mounted.chmod(0o777)
+    writer, reader = grant("writer"), grant("reader", "--read-only")
+    before = requests()
+    with Adapter("/kv", cluster=writer) as adapter:
+        for value in (b"old", b"new"):
+            assert adapter.set({"key": value}) == (True, "", [True])
+    sent = requests() - before
+    assert (sent["publish"], sent["get_capability"]) == (2, 0)
+    assert client.stat(f"{directory}/kv/key").st_uid == 1000
+    assert (mounted / "kv/key").read_bytes() == b"new"
+    with penstock.Client(reader) as limited, pytest.raises(OSError, match="read-only"):
+        limited.remove_tree("/kv")
+    with penstock.Client(writer) as limited:
+        for outside in ("/", "/..", "/kv/..", f"/..{directory}"):
+            with pytest.raises(OSError):
+                limited.remove_tree(outside)
+        assert limited.listdir("/kv") == ["key"]
+        limited.remove_tree("/kv")
+    assert client.listdir(directory) == []

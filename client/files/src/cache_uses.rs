@@ -46,6 +46,18 @@ impl FileSystem {
         }
     }
 
+    /// Whether each chain of a file has a replica that serves, as far as this client knows. If not, a read waits for up to a minute, which
+    /// is longer than it takes to compute a cached value again.
+    pub fn is_readable(&self, file: &Inode) -> bool {
+        let Some(layout) = file.layout().filter(|_| file.length() > 0) else {
+            return true;
+        };
+        let map = self.shared.client.routing.current();
+        let chains = self.chains_of(layout, &(0..file.length()));
+        let mut chains = chains.iter().filter_map(|id| map.chains.get(id));
+        chains.all(|chain| chain.serving().next().is_some())
+    }
+
     async fn report_cache_uses(self) {
         let own = Identity::of_client();
         loop {

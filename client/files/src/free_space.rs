@@ -6,6 +6,7 @@ use std::{collections::BTreeSet, ops::Range, time::Duration};
 use common::{env::Instant, sync::Mutex};
 use types::{
     id::ChainId,
+    layout::Layout,
     status::{Status, StatusCode},
     user::Identity,
 };
@@ -84,14 +85,17 @@ impl FileSystem {
     /// What is known of the space for a range of a file. Sends no request.
     pub(crate) fn known_space(&self, file: &OpenFile, range: &Range<u64>) -> Space {
         let known = self.shared.space.known.lock();
-        known.space(self.env().now(), || self.chains_of(file, range))
+        known.space(self.env().now(), || self.chains_of(&file.layout, range))
     }
 
     /// Whether all data of a file that is not on the chains yet will find space there. Otherwise its writer has to learn of the error.
     pub(crate) fn has_room(&self, file: &OpenFile) -> bool {
         let known = self.shared.space.known.lock();
         let is_written = file.buffer.lock().is_empty();
-        is_written || known.has_room(self.env().now(), || self.chains_of(file, &(0..u64::MAX)))
+        is_written
+            || known.has_room(self.env().now(), || {
+                self.chains_of(&file.layout, &(0..u64::MAX))
+            })
     }
 
     /// Whether a range of a file certainly has space.
@@ -133,14 +137,14 @@ impl FileSystem {
     ) {
         match written {
             Err(status) if status.code == StatusCode::NoSpace => {
-                let chains = self.chains_of(file, range);
+                let chains = self.chains_of(&file.layout, range);
                 self.shared.space.known.lock().refused.extend(chains);
             }
             // Only a new chunk proves that there is space.
             Ok(()) if range.end > length.next_multiple_of(u64::from(file.layout.chunk_size)) => {
                 let mut known = self.shared.space.known.lock();
                 if !known.refused.is_empty() {
-                    let chains = self.chains_of(file, range);
+                    let chains = self.chains_of(&file.layout, range);
                     known.refused.retain(|chain| !chains.contains(chain));
                 }
             }
@@ -149,15 +153,15 @@ impl FileSystem {
     }
 
     /// The chains that store a range of a file.
-    pub(crate) fn chains_of(&self, file: &OpenFile, range: &Range<u64>) -> BTreeSet<ChainId> {
+    pub(crate) fn chains_of(&self, layout: &Layout, range: &Range<u64>) -> BTreeSet<ChainId> {
         let map = self.shared.client.routing.current();
-        let size = u64::from(file.layout.chunk_size.max(1));
+        let size = u64::from(layout.chunk_size.max(1));
         let indexes = range.start / size..=range.end.saturating_sub(1) / size;
         // The same chains follow again after one stripe.
-        let indexes = indexes.take(file.layout.stripe_size as usize);
+        let indexes = indexes.take(layout.stripe_size as usize);
         let chains = indexes.filter_map(|index| {
             let index = u32::try_from(index).ok()?;
-            let chain = file.layout.chain_of(&map, index)?;
+            let chain = layout.chain_of(&map, index)?;
             Some(chain.id)
         });
         chains.collect()

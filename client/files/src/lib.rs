@@ -136,6 +136,7 @@ pub use self::{
         file::{Opened, WriteOptions},
         lock::{OnConflict, WHOLE_FILE},
         paths::{LastName, Location},
+        publish::{IfTaken, Publisher},
         ranges::FileRange,
         seek::SeekTarget,
     },

@@ -55,6 +55,6 @@ impl FileSystem {
             Some(SegmentId::End) => file.length(),
             None => return BTreeSet::new(),
         };
-        self.chains_of(file, &(start..start + 1))
+        self.chains_of(&file.layout, &(start..start + 1))
     }
 }

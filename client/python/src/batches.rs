@@ -1,7 +1,7 @@
 //! The class `penstock._core.Batches`: values under keys, for the key-value caches of inference engines.
 //!
-//! Each value is a file in one directory. It is written to a file with a temporary name, which is then renamed, so that
-//! a reader never finds a part of a value.
+//! Each value is a file in one directory. The file gets its name when it is complete, so that a reader never finds a
+//! part of a value (protocol TR7).
 //!
 //! A call submits a batch and returns at once. When a batch has ended, an eventfd becomes readable, and
 //! `drain_completions` returns the result. The buffers of a batch are released by threads of Python only, because that
@@ -14,10 +14,11 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
+    time::Duration,
 };
 
 use common::sync::Mutex;
-use files::{Access, CreateOptions, FileRange, HandleId, LastName, NewMode};
+use files::{Access, CreateOptions, FileRange, HandleId, IfTaken, LastName, NewMode, Publisher};
 use pyo3::{
     exceptions::{PyOSError, PyValueError},
     prelude::*,
@@ -28,8 +29,9 @@ use rustix::{
 };
 use tokio::sync::{Semaphore, watch};
 use types::{
-    id::{InodeId, LockOwner},
-    rpc::meta::RenameMode,
+    id::LockOwner,
+    inode::Inode,
+    rpc::meta::{CacheUse, RenameMode},
     status::{Status, StatusCode},
 };
 
@@ -50,6 +52,8 @@ const VALUE_UNITS_MAX: usize = 64;
 /// The permission bits of a directory and of a value, before the umask.
 const DIRECTORY_MODE: u32 = 0o777;
 const VALUE_MODE: u32 = 0o666;
+/// How often a read that waits checks whether the storage nodes of its value have left the cluster.
+const READABLE_EVERY: Duration = Duration::from_millis(200);
 
 /// A store for values, whose operations run in the background.
 #[pyclass(frozen, module = "penstock._core")]
@@ -74,10 +78,12 @@ enum Buffers {
 #[derive(Debug)]
 struct Store {
     connection: Connection,
-    /// That of the process when it opened the store.
-    umask: u32,
-    directory: InodeId,
-    overwrites: bool,
+    /// With the umask that the process had when it opened the store.
+    mode: NewMode,
+    /// As it was when the store was opened.
+    directory: Inode,
+    publisher: Publisher,
+    if_taken: IfTaken,
     units: Semaphore,
     event: OwnedFd,
     ended: Mutex<Vec<Completion>>,
@@ -113,12 +119,21 @@ impl Batches {
         let event = event.map_err(|error| {
             PyOSError::new_err((error.raw_os_error(), "cannot create an eventfd"))
         })?;
+        let directory = finding.map_err(|status| path_error(&status, directory))?;
+        let mode = NewMode {
+            mode: VALUE_MODE,
+            umask: umask(),
+        };
         Ok(Self {
             store: Arc::new(Store {
-                directory: finding.map_err(|status| path_error(&status, directory))?,
+                publisher: Publisher::new(connection.user.clone(), directory.id, mode),
+                directory,
                 connection,
-                umask: umask(),
-                overwrites,
+                mode,
+                if_taken: match overwrites {
+                    true => IfTaken::Replace,
+                    false => IfTaken::Fail,
+                },
                 units: Semaphore::new(UNITS_MAX),
                 event,
                 ended: Mutex::new(Vec::new()),
@@ -201,16 +216,13 @@ impl Batches {
         if self.is_closed.swap(true, Ordering::Relaxed) || !threads.is_here() {
             return Ok(());
         }
-        let mut under_way = self.store.under_way.subscribe();
-        // This cannot fail, because the store has the sender.
-        let idle = async move { under_way.wait_for(|count| *count == 0).await.is_ok() };
-        let waited = threads.wait(py, idle);
+        let waited = threads.wait(py, self.store.end());
         let buffers = std::mem::take(&mut *self.buffers.lock());
         if waited.is_err() {
             // Some batches still use their buffers.
             Box::leak(Box::new(buffers));
         }
-        waited.map(drop)
+        waited
     }
 }
 
@@ -248,6 +260,14 @@ impl Batches {
 }
 
 impl Store {
+    /// Waits for all batches, and gives up the files that were created for further values.
+    async fn end(&self) {
+        let mut under_way = self.under_way.subscribe();
+        // This cannot fail, because the store has the sender.
+        let _is_idle = under_way.wait_for(|count| *count == 0).await.is_ok();
+        self.connection.files.discard_stock(&self.publisher).await;
+    }
+
     /// Runs all operations of a batch at the same time.
     async fn run(self: Arc<Self>, batch: u64, work: Vec<(String, Work)>) {
         let env = &self.connection.threads.env;
@@ -288,20 +308,43 @@ impl Store {
         match work {
             Work::Get(into) => self.get(&name, into).await.map(|()| true),
             Work::Set(value) => self.set(&name, value).await.map(|()| true),
-            Work::Exists => if_found(files.lookup(user, self.directory, &name).await),
-            Work::Delete => if_found(files.unlink(user, self.directory, &name).await),
+            Work::Exists => if_found(self.find(&name).await),
+            Work::Delete => if_found(files.unlink(user, self.directory.id, &name).await),
         }
     }
 
     async fn get(&self, name: &[u8], into: &mut [u8]) -> Result<(), Status> {
+        let mut left = RESOLVES_MAX;
+        loop {
+            left -= 1;
+            match self.get_once(name, into).await {
+                Err(status) if status.code == StatusCode::Stale && left > 0 => {}
+                read => return read,
+            }
+        }
+    }
+
+    /// # Errors
+    /// `Stale` when the value was replaced or removed between the lookup and the end of the read.
+    async fn get_once(&self, name: &[u8], into: &mut [u8]) -> Result<(), Status> {
         let (files, wanted) = (&self.connection.files, into.len());
-        let handle = self.open(name, wanted as u64).await?;
+        let inode = self.find(name).await?;
+        let handle = self.open(&inode, wanted as u64).await?;
         let range = FileRange {
             handle,
             offset: 0,
             into,
         };
-        let read = files.read_ranges(vec![range]).await.pop();
+        let unreadable = async {
+            while files.is_readable(&inode) {
+                files.env().sleep(READABLE_EVERY).await;
+            }
+        };
+        let read = tokio::select! {
+            biased;
+            mut read = files.read_ranges(vec![range]) => read.pop(),
+            () = unreadable => Some(Err(chain_is_away())),
+        };
         files.close(handle);
         match read.expect("one range has one result")? {
             read if read == wanted => Ok(()),
@@ -312,57 +355,77 @@ impl Store {
         }
     }
 
-    /// Opens the file of a value, which must have this length.
-    async fn open(&self, name: &[u8], wanted: u64) -> Result<HandleId, Status> {
+    /// The file of a value. An engine reads what it has found a moment later, so a cache counts this as a use (protocol TR6).
+    async fn find(&self, name: &[u8]) -> Result<Inode, Status> {
         let Connection { files, user, .. } = &self.connection;
-        let mut left = RESOLVES_MAX;
-        loop {
-            left -= 1;
-            let inode = files.lookup(user, self.directory, name).await?;
-            let length = inode.length();
-            if length != wanted {
-                let message = format!("the value has {length} bytes, and the buffer {wanted}");
-                return Err(Status::new(StatusCode::InvalidArgument, message));
-            }
-            match files.open(user, inode.id, Access::Read).await {
-                // Another operation has replaced the value since the lookup.
-                Err(status) if status.code == StatusCode::Stale && left > 0 => {}
-                opened => return Ok(opened?.handle),
-            }
+        let found = match files.lookup(user, self.directory.id, name).await {
+            Ok(inode) if !files.is_readable(&inode) => Err(chain_is_away()),
+            found => found,
+        };
+        match &found {
+            Ok(inode) => files.note_use(inode, CacheUse::default()),
+            Err(_) => files.note_use(&self.directory, CacheUse { hits: 0, misses: 1 }),
         }
+        found
+    }
+
+    /// Opens the file of a value, which must have this length.
+    async fn open(&self, inode: &Inode, wanted: u64) -> Result<HandleId, Status> {
+        let Connection { files, user, .. } = &self.connection;
+        let length = inode.length();
+        if length != wanted {
+            let message = format!("the value has {length} bytes, and the buffer {wanted}");
+            return Err(Status::new(StatusCode::InvalidArgument, message));
+        }
+        Ok(files.open(user, inode.id, Access::Read).await?.handle)
     }
 
     async fn set(&self, name: &[u8], value: &[u8]) -> Result<(), Status> {
         let Connection { files, user, .. } = &self.connection;
-        if !self.overwrites && if_found(files.lookup(user, self.directory, name).await)? {
+        let keeps = self.if_taken == IfTaken::Fail;
+        if keeps && let Ok(inode) = files.lookup(user, self.directory.id, name).await {
+            files.note_use(&inode, CacheUse::default());
             return Ok(());
         }
+        let published = files.publish(&self.publisher, name, value, self.if_taken);
+        match published.await {
+            // Another process has stored the value since the lookup.
+            Err(status) if status.code == StatusCode::Exists => Ok(()),
+            Err(status) if status.code == StatusCode::Unsupported => {
+                Box::pin(self.set_by_rename(name, value)).await
+            }
+            published => published,
+        }
+    }
+
+    /// Stores a value under a temporary name first. This is for metadata servers of release 0.2.0 and older ones.
+    async fn set_by_rename(&self, name: &[u8], value: &[u8]) -> Result<(), Status> {
+        let Connection { files, user, .. } = &self.connection;
         // Names of values never start with a dot.
         let temporary = format!(".{:032x}", files.env().random_u128());
         let temporary = temporary.as_bytes();
-        let mode = NewMode {
-            mode: VALUE_MODE,
-            umask: self.umask,
-        };
         let options = CreateOptions {
             access: Access::Write,
             is_exclusive: true,
             truncates: false,
         };
-        let created = files.create(user, self.directory, temporary, mode, options);
+        let created = files.create(user, self.directory.id, temporary, self.mode, options);
         let handle = created.await?.handle;
         let result = async {
             write_all(files, handle, 0, value, false).await?;
             // Reports the length, so that it is right when the value gets its name.
             files.flush(handle, LockOwner(0)).await?;
-            let (from, to) = ((self.directory, temporary), (self.directory, name));
+            let (from, to) = ((self.directory.id, temporary), (self.directory.id, name));
             files.rename(user, from, to, RenameMode::Replace).await
         };
         let result = result.await;
         files.close(handle);
         if result.is_err() {
             // If this fails too, the file stays. It disturbs no reader.
-            let _removed = files.unlink(user, self.directory, temporary).await.is_ok();
+            let _removed = files
+                .unlink(user, self.directory.id, temporary)
+                .await
+                .is_ok();
         }
         result.map(drop)
     }
@@ -374,6 +437,11 @@ impl Store {
     reason = "the kernel expects an integer of this machine"
 )]
 const ONE: [u8; 8] = 1u64.to_ne_bytes();
+
+/// A value that cannot be read now counts as missing.
+fn chain_is_away() -> Status {
+    Status::new(StatusCode::NotFound, "no storage node has the value now")
+}
 
 /// Whether an operation has found its name.
 fn if_found<T>(result: Result<T, Status>) -> Result<bool, Status> {
@@ -409,9 +477,9 @@ fn check_lengths(keys: &[String], buffers: &[Bound<'_, PyAny>]) -> PyResult<()> 
     Err(PyValueError::new_err(message))
 }
 
-async fn find_directory(connection: &Connection, path: &[u8]) -> Result<InodeId, Status> {
+async fn find_directory(connection: &Connection, path: &[u8]) -> Result<Inode, Status> {
     make_directories(connection, path, DIRECTORY_MODE).await?;
     let found = connection.locate(path, LastName::Followed).await?;
     let missing = || Status::new(StatusCode::NotFound, "the directory was removed");
-    Ok(found.inode.ok_or_else(missing)?.id)
+    found.inode.ok_or_else(missing)
 }

@@ -9,7 +9,9 @@ use pyo3::{exceptions::PyValueError, prelude::*};
 use rustix::fs::OFlags;
 use types::{
     inode::{FileKind, Inode},
+    limit::Limits,
     rpc::meta::RenameMode,
+    rpc::meta::SetLimitsRequest,
     status::{Status, StatusCode},
 };
 
@@ -101,12 +103,57 @@ impl Namespace {
         })
     }
 
+    /// Makes a directory a cache, from which the cluster removes files.
+    fn set_cache(
+        &self,
+        py: Python<'_>,
+        path: &[u8],
+        max_bytes: Option<u64>,
+        max_age: Option<u64>,
+        include_existing: bool,
+    ) -> PyResult<()> {
+        self.on_path(py, path, |it| async move {
+            let limits = Limits {
+                bytes: max_bytes,
+                age_seconds: max_age,
+                path: format!("/{}", String::from_utf8_lossy(path).trim_matches('/')),
+                ..Limits::default()
+            };
+            let request = SetLimitsRequest {
+                top: find(&it, path, LastName::Followed).await?.id,
+                limits: Some(limits),
+                includes_content: include_existing,
+            };
+            it.files.set_cache(&it.user, request).await
+        })
+    }
+
     /// Removes an empty directory.
     fn rmdir(&self, py: Python<'_>, path: &[u8]) -> PyResult<()> {
         self.on_path(py, path, |it| async move {
             let found = it.locate(path, LastName::NotLookedUp).await?;
             let removed = it.files.rmdir(&it.user, found.directory, &found.name);
             removed.await.map(|_changed| it.directories.forget())
+        })
+    }
+
+    /// Removes a directory with everything in it.
+    fn remove_tree(&self, py: Python<'_>, path: &[u8]) -> PyResult<()> {
+        let last = LastName::NotFollowed;
+        let found = self.on_path(py, path, |it| async move { it.locate(path, last).await })?;
+        let it = self.cluster.connection(py)?;
+        // Each request has its own time limit, because a tree can have any size.
+        let removing = it.files.remove_tree(&it.user, found.directory, &found.name);
+        let removed = it.threads.wait(py, removing);
+        it.directories.forget();
+        removed?.map_err(|status| path_error(&status, path))
+    }
+
+    /// Waits until the names in a directory are on stable storage.
+    fn sync_directory(&self, py: Python<'_>, path: &[u8]) -> PyResult<()> {
+        self.on_path(py, path, |it| async move {
+            let directory = find(&it, path, LastName::Followed).await?.id;
+            it.files.sync_dir(&it.user, directory).await
         })
     }
 
@@ -122,13 +169,21 @@ impl Namespace {
     /// Gives a file or directory another name. Replaces an existing file.
     fn rename(&self, py: Python<'_>, old: &[u8], new: &[u8]) -> PyResult<()> {
         self.on_path(py, old, |it| async move {
-            let from = it.locate(old, LastName::NotLookedUp).await?;
-            let to = it.locate(new, LastName::NotLookedUp).await?;
-            let from = (from.directory, &from.name[..]);
-            let to = (to.directory, &to.name[..]);
-            let renamed = it.files.rename(&it.user, from, to, RenameMode::Replace);
-            renamed.await.map(|_changed| it.directories.forget())
+            rename(&it, old, new, RenameMode::Replace).await
         })
+    }
+
+    /// Exchanges two names in one step. Both must exist.
+    fn exchange(&self, py: Python<'_>, one: &[u8], other: &[u8]) -> PyResult<()> {
+        self.on_path(py, one, |it| async move {
+            rename(&it, one, other, RenameMode::Exchange).await
+        })
+    }
+
+    /// Forgets which directories paths have led to, so that the next operation sees all renames of other clients.
+    fn forget_directories(&self, py: Python<'_>) -> PyResult<()> {
+        self.cluster.connection(py)?.directories.forget();
+        Ok(())
     }
 
     /// Opens a file, as `os.open` does. `mode` has the permission bits of a new file.
@@ -168,6 +223,21 @@ async fn find(connection: &Connection, path: &[u8], last: LastName) -> Result<In
     let missing = || Status::new(StatusCode::NotFound, "there is no such file or directory");
     let found = connection.locate(path, last).await?;
     found.inode.ok_or_else(missing)
+}
+
+async fn rename(
+    connection: &Connection,
+    old: &[u8],
+    new: &[u8],
+    mode: RenameMode,
+) -> Result<(), Status> {
+    let Connection { files, user, .. } = connection;
+    let from = connection.locate(old, LastName::NotLookedUp).await?;
+    let to = connection.locate(new, LastName::NotLookedUp).await?;
+    let from = (from.directory, &from.name[..]);
+    let to = (to.directory, &to.name[..]);
+    let renamed = files.rename(user, from, to, mode).await;
+    renamed.map(|_changed| connection.directories.forget())
 }
 
 async fn list(

@@ -3,6 +3,7 @@
 mod data_sets;
 mod limits;
 mod managers;
+mod publishing;
 
 use std::{collections::BTreeMap, fmt::Write as _};
 

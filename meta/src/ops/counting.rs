@@ -64,6 +64,17 @@ async fn grow_by(
     Ok(())
 }
 
+/// Makes sure that the quota of a directory allows what the operation is about to add.
+pub(super) async fn check_quota(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    directory: &Inode,
+    needed: Amount,
+) -> Result<(), MetaError> {
+    let tops = limit::member(txn, directory).await?.tops;
+    grow_by(txn, ctx, (tops.get(LimitKind::Quota), needed)).await
+}
+
 /// Makes a file the last one that its cache removes.
 pub(super) async fn touch(
     txn: &mut dyn Transaction,

@@ -1,6 +1,8 @@
 """The client for programs."""
 
+import errno
 import io
+import math
 import os
 import socket
 from collections.abc import Iterable, Sequence
@@ -118,9 +120,49 @@ class Client:
         if not self._core.makedirs(os.fsencode(path), mode) and not exist_ok:
             raise FileExistsError(f"{os.fsdecode(path)} exists")
 
+    def set_cache(
+        self,
+        path: "StrOrBytesPath",
+        max_bytes: int | None = None,
+        max_age: float | None = None,
+        *,
+        include_existing: bool = False,
+    ) -> None:
+        """Makes a directory a cache, or replaces its limits. The directory is created if it does not exist.
+
+        **The cluster removes files from a cache and from all directories below it.** It removes those that were not used for
+        `max_age` seconds, and the least recently used ones when all files together would have more than `max_bytes`, or when
+        its disks are nearly full.
+
+        Only the owner of the directory can change its limits. A directory that has content and is no cache yet is refused
+        (ENOTEMPTY), unless `include_existing` says that this content may be removed too.
+        """
+        for name, limit in ("max_bytes", max_bytes), ("max_age", max_age):
+            if limit is not None and limit <= 0:
+                raise ValueError(f"{name} must be positive or None, not {limit}")
+        self.makedirs(path, exist_ok=True)
+        seconds = None if max_age is None else math.ceil(max_age)
+        try:
+            self._core.set_cache(os.fsencode(path), max_bytes, seconds, include_existing)
+        except OSError as error:
+            if error.errno == errno.ENOTEMPTY:
+                error.strerror = (
+                    "the directory is not empty, and a cache would remove its files; if they may be removed, "
+                    "call Client.set_cache with include_existing=True once"
+                )
+            raise
+
     def rmdir(self, path: "StrOrBytesPath") -> None:
         """Removes an empty directory."""
         self._core.rmdir(os.fsencode(path))
+
+    def remove_tree(self, path: "StrOrBytesPath") -> None:
+        """Removes a directory with everything in it, as `shutil.rmtree` does. Symlinks are not followed.
+
+        A tree of up to 4,096 names and 256 directories disappears at once, or stays complete if you may not remove all of
+        it. A larger one is removed in parts.
+        """
+        self._core.remove_tree(os.fsencode(path))
 
     def remove(self, path: "StrOrBytesPath") -> None:
         """Removes a file."""
@@ -129,6 +171,10 @@ class Client:
     def rename(self, old: "StrOrBytesPath", new: "StrOrBytesPath") -> None:
         """Gives a file or directory another name. Replaces an existing file."""
         self._core.rename(os.fsencode(old), os.fsencode(new))
+
+    def sync_directory(self, path: "StrOrBytesPath") -> None:
+        """Waits until the names in a directory are on stable storage, as `os.fsync` of a directory does."""
+        self._core.sync_directory(os.fsencode(path))
 
     def open(
         self,

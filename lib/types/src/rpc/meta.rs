@@ -3,6 +3,7 @@
 
 mod data_sets;
 mod limits;
+mod publishing;
 
 pub use self::data_sets::{
     AddDataSetRequest, BindUploadRequest, ChangeDataSetRequest, CountUseRequest, DataSetChange,
@@ -12,6 +13,7 @@ pub use self::data_sets::{
 pub use self::limits::{
     CacheUse, RecountReply, RecountRequest, ReserveRequest, Reserved, SetLimitsRequest, USES_MAX,
 };
+pub use self::publishing::{CreateUnnamedRequest, PublishRequest, UNNAMED_MAX};
 
 use serde::{Deserialize, Serialize};
 
@@ -141,6 +143,13 @@ methods! { Meta:
     ListUploaded = 63, "meta.list_uploaded", ListUploadedRequest => ListUploadedReply, by MOVERS.and(ADMINS);
     /// The attributes of a file, and whether another client has it open for writing.
     GetWriters = 64, "meta.get_writers", InodeRequest => (Inode, bool), by MOVERS;
+    /// Does the same as `RemoveTree` if the user could remove each name in the tree (protocol TR4). Returns false and changes nothing if
+    /// the tree has too many names to check them.
+    RemoveSmallTree = 70, "meta.remove_small_tree", NameRequest => bool, by CLIENTS;
+    /// Creates several files without names, for `Publish`.
+    CreateUnnamed = 71, "meta.create_unnamed", CreateUnnamedRequest => Vec<Inode>, by CLIENTS;
+    /// Gives a file without a name its length and its name, and ends its session (protocol TR7).
+    Publish = 72, "meta.publish", PublishRequest => ChangedNames, by CLIENTS;
     /// Sets or removes the quota of a directory (protocol QU1). Returns false if its content needs `Recount`.
     SetQuota = 75, "meta.set_quota", SetLimitsRequest => bool, by ADMINS;
     /// The same for the limits of a cache directory (protocol TR6). Only for its owner.
