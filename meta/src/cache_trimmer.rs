@@ -147,8 +147,8 @@ impl CacheTrimmer {
 
 /// Whether a chain of the table has a replica on a disk that is nearly full.
 fn has_full_disk(map: &RoutingInfo, table: ChainTableId, space: &SpaceReply) -> bool {
-    let tables = map.tables.values().filter(|it| it.id == table);
-    let newest = tables.last().map_or(&[][..], |table| &table.chains);
+    let mut tables = map.tables.values().filter(|it| it.id == table);
+    let newest = tables.next_back().map_or(&[][..], |table| &table.chains);
     let disks = space.disks.iter().filter(|disk| disk.failure.is_none());
     let mut full = disks.filter(|disk| disk.used_bytes > disk.capacity_bytes / 100 * DISK_PERCENT);
     full.any(|disk| {

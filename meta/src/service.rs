@@ -424,7 +424,11 @@ impl Namespace {
                     ctx.more_inodes.push(self.ids.next(deadline).await?);
                 }
             }
-            Need::Admission(growth) => {
+            Need::Admission(mut growth) => {
+                if let Some(held) = ctx.admissions.iter().find(|held| held.id == growth.id) {
+                    // The operation still needs what it has asked for before.
+                    growth.needed = growth.needed.plus(held.amount.minus(growth.needed));
+                }
                 // Operations wait for a quota first and for a cache second, so they never wait for each other in a circle.
                 ctx.admissions.retain(|held| held.id.kind < growth.id.kind);
                 let admission = Box::pin(self.admit(growth, deadline)).await?;

@@ -83,6 +83,7 @@ async fn in_context<T>(work: impl AsyncFnOnce(&Context<'_>) -> T) -> T {
         routing: Arc::new(routing()),
         picker: &picker,
         asked: None,
+        admissions: Vec::new(),
         queued: AtomicBool::new(false),
         replayed: AtomicBool::new(false),
         hides_names: AtomicBool::new(false),
