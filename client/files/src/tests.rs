@@ -6,6 +6,7 @@ mod duplicate;
 mod failures;
 mod lifetimes;
 mod locks;
+mod publish;
 mod ranges;
 mod read_ahead;
 mod servers;

@@ -21,7 +21,7 @@ use types::{
 };
 
 use super::create::NewMode;
-use crate::FileSystem;
+use crate::{FileSystem, time_limit};
 
 /// Older files of a stock are not used, because they have inherited the settings that their directory had then.
 const STOCK_AGE_MAX: Duration = Duration::from_secs(10);
@@ -114,7 +114,8 @@ impl FileSystem {
         if_taken: IfTaken,
     ) -> Result<(), Status> {
         let (identity, parent) = (&publisher.identity, publisher.directory);
-        let file = self.take_unnamed(publisher).await?;
+        // The wait for the stock counts. Otherwise the tasks would fail one after the other while no server answers.
+        let file = time_limit::run(self.deadline()?, self.take_unnamed(publisher)).await?;
         let published = async {
             self.write_whole(&file.inode, content).await?;
             let hold = match if_taken {

@@ -21,9 +21,10 @@ use types::{
     rpc::{
         meta::{
             AttrChange, AwaitLock, ChangedNames, Close, CloseAll, CloseRequest, Create,
-            CreateReply, CreateRequest, GetAttr, GetLockRequest, GiveBack, GiveBackRequest,
-            InodeRequest, LengthReport, LockChange, Lookup, NameRequest, Open, OpenRequest,
-            SetAttr, SetAttrRequest, SetLock, SetLockRequest, SetTime, StatFs, StatFsReply, Sync,
+            CreateReply, CreateRequest, CreateUnnamed, CreateUnnamedRequest, GetAttr,
+            GetLockRequest, GiveBack, GiveBackRequest, InodeRequest, LengthReport, LockChange,
+            Lookup, NameRequest, Open, OpenRequest, Publish, PublishRequest, SetAttr,
+            SetAttrRequest, SetLock, SetLockRequest, SetTime, StatFs, StatFsReply, Sync,
             SyncRequest, Unlink, UnlinkRequest,
         },
         storage::{UpdateChunks, UpdateDone, UpdateReply, UpdateRequest},
@@ -55,6 +56,9 @@ pub(super) enum Asked {
     GiveBack,
     /// With the number of sessions.
     CloseAll(usize),
+    CreateUnnamed,
+    /// With the length.
+    Publish(u64),
 }
 
 /// The one file and what happened to it.
@@ -75,7 +79,7 @@ pub(super) struct World {
     pub(super) is_lost: bool,
     /// Why the metadata server refuses reports of the length.
     pub(super) refusal: Option<StatusCode>,
-    /// The metadata server does not answer requests for attributes and closes.
+    /// The metadata server does not answer requests for attributes and for files without names, and closes.
     pub(super) hangs: bool,
     /// The length that the metadata server has on stable storage.
     pub(super) durable: u64,
@@ -191,6 +195,7 @@ pub(super) fn meta(env: &Env, world: &SharedWorld) -> Router {
         world.clone(),
     );
     changes(env, world)
+        .merge(publishing(world))
         .on::<GetAttr, _, _>(move |_: InodeRequest, _| {
             let mut world = get.lock();
             world.asked.push(Asked::GetAttr);
@@ -246,6 +251,36 @@ pub(super) fn meta(env: &Env, world: &SharedWorld) -> Router {
                     Ok(world.inode())
                 }
                 false => Err(truncated()),
+            })
+        })
+}
+
+/// All files without names are the one file.
+fn publishing(world: &SharedWorld) -> Router {
+    let (create, publish) = (world.clone(), world.clone());
+    Router::new()
+        .on::<CreateUnnamed, _, _>(move |request: CreateUnnamedRequest, _| {
+            let mut world = create.lock();
+            world.asked.push(Asked::CreateUnnamed);
+            world.is_lost = false;
+            let (hangs, inode) = (world.hangs, world.inode());
+            async move {
+                if hangs {
+                    pending::<()>().await;
+                }
+                Ok(vec![inode; request.count as usize])
+            }
+        })
+        .on::<Publish, _, _>(move |request: PublishRequest, _| {
+            let mut world = publish.lock();
+            world.asked.push(Asked::Publish(request.length.end));
+            ready(match world.is_lost {
+                true => Err(Status::new(StatusCode::Stale, "no such inode")),
+                false => Ok(ChangedNames {
+                    directories: vec![directory()],
+                    inodes: Vec::new(),
+                    held: None,
+                }),
             })
         })
 }
