@@ -369,7 +369,7 @@ impl Store {
         }
     }
 
-    /// Stores a value under a temporary name first. This is for metadata servers of release 0.2.0 and older ones.
+    /// Stores a value under a temporary name first. This is for metadata servers of release 0.1.0.
     async fn set_by_rename(&self, name: &[u8], value: &[u8]) -> Result<(), Status> {
         let Connection { files, user, .. } = &self.connection;
         // Names of values never start with a dot.

@@ -75,7 +75,7 @@ impl FileSystem {
     ///
     /// # Errors
     /// `Exists`, `IsDirectory`, `AccessDenied`, `NotPermitted`, `NameTooLong`, `NoSpace`; `Stale` when the directory was
-    /// removed; `Unsupported` when the metadata server has release 0.2.0 or an older one.
+    /// removed; `Unsupported` when the metadata server has release 0.1.0.
     pub fn publish<'a>(
         &'a self,
         publisher: &'a Publisher,

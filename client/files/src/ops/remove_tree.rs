@@ -1,7 +1,7 @@
 //! Removes a directory with everything in it (protocol TR4).
 //!
 //! The metadata server removes a small tree with one request. Of a larger one, the client removes the files in the top
-//! directory, and treats each directory in it as another tree. With a server of release 0.2.0, all trees count as large.
+//! directory, and treats each directory in it as another tree. With a server of release 0.1.0, all trees count as large.
 
 use futures::{StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
 use types::{
