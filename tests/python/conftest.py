@@ -37,3 +37,9 @@ def mount():
 def mounted(mount, directory):
     """The same directory in the mount."""
     return mount / directory[1:]
+
+
+@pytest.fixture(params=["wheel", "mount"])
+def checkpoint(request, directory, mounted):
+    """The path of `latest` in the same directory, in both forms that `penstock.torch` accepts."""
+    return f"penstock://{directory}/latest" if request.param == "wheel" else str(mounted / "latest")

@@ -1,0 +1,13 @@
+"""Saves and loads the checkpoints of `torch.distributed.checkpoint` (DCP). Needs PyTorch 2.16 or newer.
+
+    dcp.save(state, storage_writer=CheckpointWriter("penstock://runs/latest"))
+    dcp.load(state, storage_reader=CheckpointReader("penstock://runs/latest"))
+
+A path is in a cluster if it starts with `penstock://`, or if `cluster` names a cluster file. No mount is needed then.
+Every other path is a path of this host, usually in a mount.
+"""
+
+from penstock.torch._reader import CheckpointReader
+from penstock.torch._writer import CheckpointWriter
+
+__all__ = ["CheckpointReader", "CheckpointWriter"]

@@ -1,0 +1,212 @@
+"""Loads a checkpoint with few large requests."""
+
+import io
+import math
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+from torch.distributed.checkpoint.filesystem import FileSystemReader
+from torch.distributed.checkpoint.metadata import Metadata
+from torch.distributed.checkpoint.planner import LoadItemType, LoadPlan, LoadPlanner, ReadItem
+from torch.futures import Future
+
+from penstock.torch import _files, _safetensors
+from penstock.torch._files import Range, StrPath
+
+# How much is read at once. A load needs this much memory besides the tensors, or as much as its largest item.
+BATCH_BYTES = 64 << 20
+BATCH_ITEMS = 1024
+
+# Each item starts at a multiple of this in memory, which suits all types of tensors.
+ALIGNMENT = 64
+
+
+class _Piece(NamedTuple):
+    """The range of a file that an item of the plan needs."""
+
+    file: Path
+    offset: int
+    length: int
+    item: ReadItem
+    # The whole rows that the range contains, with the format safetensors.
+    rows: _safetensors.Stored | None
+
+
+class CheckpointReader(FileSystemReader):  # type: ignore[misc]
+    """The `storage_reader` for `dcp.load`. It also loads what DCP's own writer has saved.
+
+    If the checkpoint is replaced during the load, the load fails. Some tensors may have been changed by then.
+    """
+
+    def __init__(self, path: StrPath, cluster: StrPath | None = None) -> None:
+        super().__init__(path)
+        self._cluster = cluster
+        self.reset(path)
+
+    def reset(self, checkpoint_id: StrPath | None = None) -> None:
+        super().reset()
+        if checkpoint_id:
+            self.fs = _files.select(checkpoint_id, self._cluster)
+            self.path = self.fs.init_path(checkpoint_id)
+
+    def read_metadata(self, *args: Any, **kwargs: Any) -> Metadata:
+        self._metadata_path = self._get_metadata_path(kwargs.get("rank"))
+        self._version = self._current_version()
+        return super().read_metadata(*args, **kwargs)
+
+    def read_data(self, plan: LoadPlan, planner: LoadPlanner) -> "Future[None]":
+        try:
+            scratch = torch.empty(0, dtype=torch.uint8)
+            for batch in _batches(self._pieces(plan.items)):
+                needed = sum(_aligned(piece.length) for piece in batch)
+                if len(scratch) < needed:
+                    scratch = torch.empty(max(needed, BATCH_BYTES), dtype=torch.uint8)
+                self._load(batch, scratch, planner)
+        finally:
+            # All ranks have read the metadata before any of them gets here. So if none of them sees a change, all have
+            # read the same checkpoint, and none of its files was removed meanwhile.
+            if self._current_version() != self._version:
+                raise RuntimeError(f"the checkpoint {self.path} was replaced or removed during the load; load it again")
+        done: Future[None] = Future()
+        done.set_result(None)
+        return done
+
+    def _current_version(self) -> tuple[int, int] | None:
+        """What tells the checkpoint that has the path now from all others."""
+        self.fs.refresh()
+        try:
+            found = self.fs.stat(self._metadata_path)
+        except FileNotFoundError:
+            return None
+        return found.st_ino, found.st_size
+
+    def _pieces(self, items: Sequence[ReadItem]) -> list[_Piece]:
+        """What the items need, in the order of files and offsets."""
+        headers = self._headers(items)
+        pieces = []
+        for item in items:
+            where = self.storage_data[item.storage_index]
+            file = self.path / where.relative_path
+            if item.type == LoadItemType.BYTE_IO or file not in headers:
+                pieces.append(_Piece(file, where.offset, where.length, item, None))
+                continue
+            offset, dtype, shape = headers[file][item.storage_index.fqn]
+            if shape:
+                offset += item.storage_offsets[0] * math.prod(shape[1:]) * dtype.itemsize
+                shape = [item.lengths[0], *shape[1:]]
+            rows = _safetensors.Stored(offset, dtype, shape)
+            pieces.append(_Piece(file, offset, math.prod(shape) * dtype.itemsize, item, rows))
+        return sorted(pieces, key=lambda piece: (piece.file, piece.offset))
+
+    def _headers(self, items: Sequence[ReadItem]) -> dict[Path, dict[str, _safetensors.Stored]]:
+        """The tensors of those files that have the format safetensors."""
+        places = (self.storage_data[item.storage_index] for item in items if item.type != LoadItemType.BYTE_IO)
+        offsets = {self.path / at.relative_path: at.offset for at in places if not at.transform_descriptors}
+        starts = self._read_bytes({file: (offset, _safetensors.START) for file, offset in offsets.items()})
+        lengths = {file: _safetensors.header_length(start) for file, start in starts.items()}
+        headers = self._read_bytes({file: (offsets[file], length) for file, length in lengths.items() if length})
+        return {file: _safetensors.tensors(header, offsets[file]) for file, header in headers.items()}
+
+    def _read_bytes(self, ranges: dict[Path, tuple[int, int]]) -> dict[Path, bytes]:
+        wanted = [(file, offset, memoryview(bytearray(length))) for file, (offset, length) in ranges.items()]
+        self._read(wanted)
+        return {file: bytes(memory) for file, _, memory in wanted}
+
+    def _read(self, ranges: Sequence[Range]) -> None:
+        for (file, offset, memory), read in zip(ranges, self.fs.read_into(ranges), strict=True):
+            if read != len(memory):
+                raise EOFError(f"the checkpoint is damaged: {file} ends before byte {offset + len(memory)}")
+
+    def _load(self, batch: Sequence[_Piece], scratch: torch.Tensor, planner: LoadPlanner) -> None:
+        """Reads pieces into their tensors if possible, and otherwise by way of `scratch`."""
+        targets = _targets(batch, planner)
+        memories, used = [], 0
+        for piece, target in zip(batch, targets):
+            if target is None:
+                memories.append(scratch[used : used + piece.length])
+                used += _aligned(piece.length)
+            else:
+                memories.append(target.view(-1).view(torch.uint8))
+        self._read([(it.file, it.offset, memory.numpy().data) for it, memory in zip(batch, memories) if it.length])
+        for piece, target, memory in zip(batch, targets, memories):
+            if piece.item.type == LoadItemType.BYTE_IO:
+                planner.load_bytes(piece.item, self._decode(piece, memory))
+                continue
+            if target is None:
+                tensor = self._decode(piece, memory)
+                target = self._resolve_item(piece.item, tensor, planner)
+                target.copy_(tensor)
+            planner.commit_tensor(piece.item, target)
+
+    def _decode(self, piece: _Piece, memory: torch.Tensor) -> Any:
+        """The tensor of an item, or a stream with its bytes."""
+        if piece.rows is None:
+            return self._load_item(piece.item, _MemoryFile(memory.numpy().data))
+        tensor = memory.view(piece.rows.dtype).view(piece.rows.shape)
+        for dimension in range(1, tensor.dim()):
+            tensor = tensor.narrow(dimension, piece.item.storage_offsets[dimension], piece.item.lengths[dimension])
+        return tensor
+
+
+class _MemoryFile(io.RawIOBase):
+    """Reads from memory. `io.BytesIO` would copy all of it first."""
+
+    def __init__(self, memory: memoryview) -> None:
+        self._memory = memory
+        self._position = 0
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        self._position = offset + (0, self._position, len(self._memory))[whence]
+        return self._position
+
+    def readinto(self, buffer: Any) -> int:
+        part = self._memory[self._position : self._position + len(buffer)]
+        buffer[: len(part)] = part
+        self._position += len(part)
+        return len(part)
+
+
+def _aligned(length: int) -> int:
+    return length + -length % ALIGNMENT
+
+
+def _batches(pieces: Sequence[_Piece]) -> Iterator[list[_Piece]]:
+    batch: list[_Piece] = []
+    length = 0
+    for piece in pieces:
+        if batch and (length + piece.length > BATCH_BYTES or len(batch) == BATCH_ITEMS):
+            yield batch
+            batch, length = [], 0
+        batch.append(piece)
+        length += piece.length
+    if batch:
+        yield batch
+
+
+def _targets(batch: Sequence[_Piece], planner: LoadPlanner) -> list[torch.Tensor | None]:
+    """For each piece, the tensor that its bytes can be read into as they are."""
+    targets: list[torch.Tensor | None] = [None] * len(batch)
+    if not planner.supports_batched_resolve:
+        return targets
+    suitable = {}
+    for index, piece in enumerate(batch):
+        if piece.rows is not None and piece.length:
+            tensor = planner.resolve_tensor(piece.item).detach()
+            is_plain = type(tensor) is torch.Tensor and tensor.is_cpu and tensor.is_contiguous() and not tensor.is_conj()
+            is_same = tensor.dtype == piece.rows.dtype and list(tensor.shape) == piece.rows.shape == [*piece.item.lengths]
+            if is_plain and is_same:
+                suitable[index] = tensor
+    # Tied weights share their memory, and only one range at a time can be read into it.
+    end = 0
+    for index, tensor in sorted(suitable.items(), key=lambda entry: entry[1].data_ptr()):
+        if tensor.data_ptr() >= end:
+            targets[index], end = tensor, tensor.data_ptr() + tensor.nbytes
+    return targets

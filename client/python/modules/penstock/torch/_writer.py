@@ -1,0 +1,125 @@
+"""Saves a checkpoint that appears as a whole or not at all. `_staging` explains how."""
+
+import contextlib
+import dataclasses
+import uuid
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from torch.distributed.checkpoint.filesystem import FileSystemWriter, SerializationFormat
+from torch.distributed.checkpoint.metadata import Metadata
+from torch.distributed.checkpoint.planner import SavePlan, SavePlanner
+from torch.distributed.checkpoint.storage import WriteResult
+from torch.futures import Future
+
+from penstock.torch import _files, _staging
+from penstock.torch._files import StrPath
+
+
+@dataclasses.dataclass
+class _Assignment:
+    """What the coordinator tells a rank in its plan."""
+
+    rank: int
+    # The name of the staging directory. It is `None` after its use, because a planner may cache the plan.
+    staging: str | None
+
+    # DCP begins the names of the files with this. No two checkpoints have a name in common, so a reader that has the
+    # metadata of one never opens a file of another.
+    prefix: str = ""
+
+
+class CheckpointWriter(FileSystemWriter):  # type: ignore[misc]
+    """The `storage_writer` for `dcp.save` and `dcp.async_save`.
+
+    The checkpoint appears as a whole or not at all. An earlier one at the same path stays complete until the new one is
+    durable, and is removed then. The path must not contain anything else.
+
+    If two jobs save to the same path at the same time, the save that began first can fail.
+    """
+
+    def __init__(
+        self,
+        path: StrPath,
+        cluster: StrPath | None = None,
+        thread_count: int = 4,
+        *,
+        serialization_format: SerializationFormat = SerializationFormat.TORCH_SAVE,
+        cache_staged_state_dict: bool = False,
+    ) -> None:
+        """Each rank writes `thread_count` files at the same time. The other options are those of DCP's own writer."""
+        if thread_count < 1:
+            raise ValueError(f"thread_count is {thread_count}, but must be at least 1")
+        super().__init__(
+            path,
+            thread_count=thread_count,
+            serialization_format=serialization_format,
+            cache_staged_state_dict=cache_staged_state_dict,
+        )
+        self._cluster = cluster
+        self.reset(path)
+
+    def reset(self, checkpoint_id: StrPath | None = None) -> None:
+        if checkpoint_id:
+            self.fs = _files.select(checkpoint_id, self._cluster)
+            self._destination: Path = self.fs.init_path(checkpoint_id)
+            self.sync_files = isinstance(self.fs, _files.HostFiles)
+
+    @property
+    def checkpoint_id(self) -> str:
+        return str(self._destination)
+
+    def set_up_storage_writer(self, is_coordinator: bool, *args: Any, **kwargs: Any) -> None:
+        super().set_up_storage_writer(is_coordinator, *args, **kwargs)
+        if not self.use_collectives:
+            raise ValueError("a checkpoint cannot appear as a whole with use_collectives=False; remove that option")
+
+    def prepare_local_plan(self, plan: SavePlan) -> SavePlan:
+        if self.serialization_format == SerializationFormat.SAFETENSORS:
+            # DCP would keep only one of the shards that go to the same file.
+            for name, shards in Counter(item.index.fqn for item in plan.items).items():
+                if shards > 1:
+                    raise ValueError(f"safetensors cannot store {shards} shards of {name} on one rank; use TORCH_SAVE")
+        return plan
+
+    def prepare_global_plan(self, plans: list[SavePlan]) -> list[SavePlan]:
+        self.save_id = str(uuid.uuid4())
+        self._staging = _staging.begin(self.fs, self._destination)
+        assignments = [_Assignment(rank, self._staging.name) for rank in range(len(plans))]
+        return [dataclasses.replace(plan, storage_data=data) for plan, data in zip(plans, assignments)]
+
+    def write_data(self, plan: SavePlan, planner: SavePlanner) -> "Future[list[WriteResult]]":
+        assignment: _Assignment = plan.storage_data
+        name, assignment.staging = assignment.staging, None
+        assignment.prefix = f"__{assignment.rank}_{uuid.uuid4().hex}_"
+        staging = self._destination.parent / name if name else _staging.find(self.fs, self._destination)
+        with self._writing_to(staging):
+            written = super().write_data(plan, planner)
+            written.wait()
+        return written
+
+    def finish(self, metadata: Metadata, results: list[list[WriteResult]]) -> None:
+        with self._writing_to(self._staging):
+            super().finish(metadata, results)
+            written = {result.storage_data.relative_path for some in results for result in some}
+            if missing := written.difference(self.fs.names(self._staging)):
+                raise RuntimeError(
+                    f"the checkpoint {self._destination} was not saved, because {min(missing)} is missing in "
+                    f"{self._staging}; check that no other program removes files there"
+                )
+            _staging.publish(self.fs, self._staging, self._destination)
+
+    @contextlib.contextmanager
+    def _writing_to(self, staging: Path) -> Iterator[None]:
+        """Lets DCP write to a staging directory, and explains the errors that its removal causes."""
+        self.path = staging
+        self.fs.refresh()
+        try:
+            yield
+        except OSError as error:
+            self.fs.refresh()
+            if self.fs.exists(staging):
+                raise
+            raise _staging.superseded(self._destination) from error
