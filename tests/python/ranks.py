@@ -14,7 +14,7 @@ from torch.distributed.fsdp import fully_shard
 
 # Importing PyTorch takes seconds, so all ranks are forks of one process that has done it.
 CONTEXT = multiprocessing.get_context("forkserver")
-CONTEXT.set_forkserver_preload(["penstock.torch", "torch.distributed.fsdp", "torch._dynamo"])
+CONTEXT.set_forkserver_preload(["penstock.torch", "pytest", "torch.distributed.fsdp", "torch._dynamo"])
 
 
 def attempt(count, function, *arguments):
