@@ -167,6 +167,17 @@ def test_everything_is_synced_before_it_is_published(checkpoint, mounted, monkey
     assert len(files) == 5 and {(file.st_ino, file.st_size) for file in files} <= set(before[0])
 
 
+def test_the_new_name_is_synced_before_the_earlier_checkpoint_is_removed(checkpoint, mounted):
+    """TR1"""
+    save(1, writer(checkpoint))
+    second, synced = writer(checkpoint), []
+    sync = second.fs.sync_directory
+    second.fs.sync_directory = lambda path: (sync(path), synced.append((path.name, load(CheckpointReader(checkpoint)))))
+    before = interrupt(second, "remove_tree", synced.copy)
+    save(2, second)
+    assert before == [[(second._staging.name, 1), (mounted.name, 2)]]
+
+
 @pytest.mark.parametrize("name", ["notes.txt", "__0_0.distcp/notes.txt"])
 def test_other_content_is_never_replaced(checkpoint, mounted, name):
     """TR1"""

@@ -123,7 +123,7 @@ class ClusterFiles(FileSystem):  # type: ignore[misc]
         self.client.remove_tree(path)
 
     def sync_directory(self, path: Path) -> None:
-        """A metadata server replies only when a change is durable."""
+        self.client.sync_directory(path)
 
     def refresh(self) -> None:
         """Without this, the path of a replaced checkpoint could lead to the old one for another second."""
