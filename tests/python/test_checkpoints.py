@@ -3,7 +3,9 @@
 import functools
 import itertools
 import os
+import queue
 import signal
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import ranks
@@ -149,6 +151,35 @@ def test_a_staging_directory_that_lacks_a_file_is_not_published(checkpoint, moun
     assert load(CheckpointReader(checkpoint)) == 1
 
 
+def test_one_writer_has_two_saves_at_the_same_time(checkpoint):
+    """TR1: a program has not waited for its asynchronous save."""
+    storage, planner = writer(checkpoint), dcp.DefaultSavePlanner()
+
+    def save_another(plan):
+        with ThreadPoolExecutor(1) as thread:
+            other = {"checkpoint_id": f"{checkpoint}-2", "storage_writer": storage, "no_dist": True}
+            thread.submit(dcp.save, state(2), **other).result()
+        return plan
+
+    planner.finish_plan = save_another
+    dcp.save(state(1), storage_writer=storage, planner=planner, no_dist=True)
+    assert [load(CheckpointReader(path)) for path in (checkpoint, f"{checkpoint}-2")] == [1, 2]
+
+
+def test_a_save_that_has_skipped_items_is_not_published(checkpoint):
+    """TR1: DCP takes `queue.Empty` for the end of its work."""
+
+    def fail(_item):
+        raise queue.Empty
+
+    save(1, writer(checkpoint))
+    planner = dcp.DefaultSavePlanner()
+    planner.resolve_data = fail
+    with pytest.raises(CheckpointException, match="ended early"):
+        dcp.save(state(2), storage_writer=writer(checkpoint), planner=planner, no_dist=True)
+    assert load(CheckpointReader(checkpoint)) == 1
+
+
 def test_everything_is_synced_before_it_is_published(checkpoint, mounted, monkeypatch):
     """TR1, TR3"""
     synced = []
@@ -172,10 +203,10 @@ def test_the_new_name_is_synced_before_the_earlier_checkpoint_is_removed(checkpo
     save(1, writer(checkpoint))
     second, synced = writer(checkpoint), []
     sync = second.fs.sync_directory
-    second.fs.sync_directory = lambda path: (sync(path), synced.append((path.name, load(CheckpointReader(checkpoint)))))
+    second.fs.sync_directory = lambda path: (sync(path), synced.append((path.suffix, load(CheckpointReader(checkpoint)))))
     before = interrupt(second, "remove_tree", synced.copy)
     save(2, second)
-    assert before == [[(second._staging.name, 1), (mounted.name, 2)]]
+    assert before == [[(".saving", 1), ("", 2)]]
 
 
 @pytest.mark.parametrize("name", ["notes.txt", "__0_0.distcp/notes.txt"])
@@ -296,6 +327,16 @@ def test_the_reader_of_pytorch_cannot_mix_two_checkpoints(checkpoint, mounted):
     reader.prepare_local_plan = lambda plan: (save(2, writer(checkpoint)), plan)[1]
     with pytest.raises(CheckpointException, match="FileNotFoundError"):
         load(reader)
+
+
+def test_a_tensor_that_is_smaller_than_its_metadata_is_an_error(checkpoint):
+    """TR2: otherwise the bytes of the next tensor would be loaded."""
+    planner = dcp.DefaultSavePlanner()
+    planner.transform_object = lambda _item, tensor: tensor[:5]
+    storage = CheckpointWriter(checkpoint, thread_count=1, serialization_format=SerializationFormat.SAFETENSORS)
+    dcp.save({"a": torch.zeros(10), "b": torch.ones(10)}, storage_writer=storage, planner=planner, no_dist=True)
+    with pytest.raises(CheckpointException, match="too few rows"):
+        dcp.load({"a": torch.zeros(10)}, storage_reader=CheckpointReader(checkpoint), no_dist=True)
 
 
 def test_a_short_file_is_an_error(checkpoint, mounted):

@@ -6,7 +6,9 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import numpy
 import torch
+from torch import _weights_only_unpickler, serialization
 from torch.distributed.checkpoint.filesystem import FileSystemReader
 from torch.distributed.checkpoint.metadata import Metadata
 from torch.distributed.checkpoint.planner import LoadItemType, LoadPlan, LoadPlanner, ReadItem
@@ -58,11 +60,11 @@ class CheckpointReader(FileSystemReader):  # type: ignore[misc]
 
     def read_data(self, plan: LoadPlan, planner: LoadPlanner) -> "Future[None]":
         try:
-            scratch = torch.empty(0, dtype=torch.uint8)
+            scratch = _allocate(BATCH_BYTES)
             for batch in _batches(self._pieces(plan.items)):
                 needed = sum(_aligned(piece.length) for piece in batch)
                 if len(scratch) < needed:
-                    scratch = torch.empty(max(needed, BATCH_BYTES), dtype=torch.uint8)
+                    scratch = _allocate(needed)
                 self._load(batch, scratch, planner)
         finally:
             # All ranks have read the metadata before any of them gets here. So if none of them sees a change, all have
@@ -94,6 +96,8 @@ class CheckpointReader(FileSystemReader):  # type: ignore[misc]
                 continue
             offset, dtype, shape = headers[file][item.storage_index.fqn]
             if shape:
+                if item.storage_offsets[0] + item.lengths[0] > shape[0]:
+                    raise ValueError(f"the checkpoint is damaged: {item.storage_index.fqn} has too few rows in {file}")
                 offset += item.storage_offsets[0] * math.prod(shape[1:]) * dtype.itemsize
                 shape = [item.lengths[0], *shape[1:]]
             rows = _safetensors.Stored(offset, dtype, shape)
@@ -142,11 +146,15 @@ class CheckpointReader(FileSystemReader):  # type: ignore[misc]
 
     def _decode(self, piece: _Piece, memory: torch.Tensor) -> Any:
         """The tensor of an item, or a stream with its bytes."""
+        item = piece.item
+        if item.type == LoadItemType.BYTE_IO or self.storage_data[item.storage_index].transform_descriptors:
+            return self._load_item(item, io.BytesIO(memory.numpy().data))
         if piece.rows is None:
-            return self._load_item(piece.item, _MemoryFile(memory.numpy().data))
-        tensor = memory.view(piece.rows.dtype).view(piece.rows.shape)
-        for dimension in range(1, tensor.dim()):
-            tensor = tensor.narrow(dimension, piece.item.storage_offsets[dimension], piece.item.lengths[dimension])
+            tensor, first = _saved_tensor(memory.numpy().data), 0
+        else:
+            tensor, first = memory.view(piece.rows.dtype).view(piece.rows.shape), 1
+        for dimension in range(first, tensor.dim()):
+            tensor = tensor.narrow(dimension, item.storage_offsets[dimension], item.lengths[dimension])
         return tensor
 
 
@@ -172,6 +180,18 @@ class _MemoryFile(io.RawIOBase):
         buffer[: len(part)] = part
         self._position += len(part)
         return len(part)
+
+
+def _saved_tensor(memory: memoryview) -> torch.Tensor:
+    """What `torch.load` returns with `weights_only`, but as a view of the memory. PyTorch has no public function for it."""
+    with serialization._open_zipfile_reader(_MemoryFile(memory)) as archive:
+        storage = torch.frombuffer(memory, dtype=torch.uint8).untyped_storage()
+        return serialization._load(archive, "cpu", _weights_only_unpickler, overall_storage=storage, weights_only=True)
+
+
+def _allocate(length: int) -> torch.Tensor:
+    # NumPy asks for huge pages, which saves most page faults.
+    return torch.from_numpy(numpy.empty(length, dtype=numpy.uint8))
 
 
 def _aligned(length: int) -> int:

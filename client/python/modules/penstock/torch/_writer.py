@@ -1,7 +1,9 @@
 """Saves a checkpoint that appears as a whole or not at all. `_staging` explains how."""
 
 import contextlib
+import copy
 import dataclasses
+import threading
 import uuid
 from collections import Counter
 from collections.abc import Iterator
@@ -59,6 +61,8 @@ class CheckpointWriter(FileSystemWriter):  # type: ignore[misc]
             cache_staged_state_dict=cache_staged_state_dict,
         )
         self._cluster = cluster
+        # On the coordinator: the saves that have begun, by thread. A program may start one before another has ended.
+        self._saves: dict[int, CheckpointWriter] = {}
         self.reset(path)
 
     def reset(self, checkpoint_id: StrPath | None = None) -> None:
@@ -85,41 +89,49 @@ class CheckpointWriter(FileSystemWriter):  # type: ignore[misc]
         return plan
 
     def prepare_global_plan(self, plans: list[SavePlan]) -> list[SavePlan]:
-        self.save_id = str(uuid.uuid4())
-        self._staging = _staging.begin(self.fs, self._destination)
-        assignments = [_Assignment(rank, self._staging.name) for rank in range(len(plans))]
-        return [dataclasses.replace(plan, storage_data=data) for plan, data in zip(plans, assignments)]
+        save = self._copy()
+        save.save_id = str(uuid.uuid4())
+        save.path = _staging.begin(save.fs, save._destination)
+        self._saves[threading.get_ident()] = save
+        return [dataclasses.replace(plan, storage_data=_Assignment(rank, save.path.name)) for rank, plan in enumerate(plans)]
 
     def write_data(self, plan: SavePlan, planner: SavePlanner) -> "Future[list[WriteResult]]":
         assignment: _Assignment = plan.storage_data
         name, assignment.staging = assignment.staging, None
         assignment.prefix = f"__{assignment.rank}_{uuid.uuid4().hex}_"
-        staging = self._destination.parent / name if name else _staging.find(self.fs, self._destination)
-        with self._writing_to(staging):
-            written = super().write_data(plan, planner)
-            written.wait()
+        save = self._copy()
+        save.path = save._destination.parent / name if name else _staging.find(save.fs, save._destination)
+        with save._writing():
+            written = FileSystemWriter.write_data(save, plan, planner)
+            # DCP does not notice if one of its threads ends without an `Exception`.
+            if len(written.wait()) != len(plan.items):
+                raise RuntimeError(f"the checkpoint {save._destination} was not saved, because a thread has ended early")
         return written
 
     def finish(self, metadata: Metadata, results: list[list[WriteResult]]) -> None:
-        with self._writing_to(self._staging):
-            super().finish(metadata, results)
+        save = self._saves.pop(threading.get_ident())
+        with save._writing():
+            FileSystemWriter.finish(save, metadata, results)
             written = {result.storage_data.relative_path for some in results for result in some}
-            if missing := written.difference(self.fs.names(self._staging)):
+            if missing := written.difference(save.fs.names(save.path)):
                 raise RuntimeError(
-                    f"the checkpoint {self._destination} was not saved, because {min(missing)} is missing in "
-                    f"{self._staging}; check that no other program removes files there"
+                    f"the checkpoint {save._destination} was not saved, because {min(missing)} is missing in "
+                    f"{save.path}; check that no other program removes files there"
                 )
-            _staging.publish(self.fs, self._staging, self._destination)
+            _staging.publish(save.fs, save.path, save._destination)
+
+    def _copy(self) -> "CheckpointWriter":
+        """A writer for one save. DCP writes to its `path`, which is the staging directory."""
+        return copy.copy(self)
 
     @contextlib.contextmanager
-    def _writing_to(self, staging: Path) -> Iterator[None]:
-        """Lets DCP write to a staging directory, and explains the errors that its removal causes."""
-        self.path = staging
+    def _writing(self) -> Iterator[None]:
+        """Explains the errors that the removal of the staging directory causes."""
         self.fs.refresh()
         try:
             yield
         except OSError as error:
             self.fs.refresh()
-            if self.fs.exists(staging):
+            if self.fs.exists(self.path):
                 raise
             raise _staging.superseded(self._destination) from error
