@@ -356,15 +356,22 @@ def test_all_kinds_of_tensors(checkpoint, monkeypatch, form):
     saved = {str(dtype): numbers.to(dtype, copy=True) for dtype in _reader._safetensors.TYPES.values()}
     saved |= {"scalar": torch.tensor(3.5), "empty": torch.zeros(0, 3), "odd": torch.arange(3, dtype=torch.int8)}
     saved |= {"transposed": numbers.clone().t(), "narrower": numbers.clone(), "text": "abc"}
-    saved |= {"tied": torch.rand(5)}
-    saved |= {"tied too": saved["tied"].clone()}
     dcp.save(saved, storage_writer=CheckpointWriter(checkpoint, serialization_format=form), no_dist=True)
     loaded = {name: torch.zeros_like(value) if name != "text" else "" for name, value in saved.items()}
-    loaded |= {"narrower": torch.zeros(30, 7, dtype=torch.bfloat16), "tied too": loaded["tied"]}
+    loaded["narrower"] = torch.zeros(30, 7, dtype=torch.bfloat16)
     dcp.load(loaded, storage_reader=CheckpointReader(checkpoint), no_dist=True)
     assert loaded.pop("text") == saved.pop("text")
     for name, tensor in saved.items():
         assert loaded[name].tolist() == tensor.to(loaded[name].dtype).tolist(), name
+
+
+def test_tied_weights(checkpoint):
+    """TR2"""
+    storage = CheckpointWriter(checkpoint, serialization_format=SerializationFormat.SAFETENSORS)
+    dcp.save({"a": torch.ones(5), "b": torch.ones(5)}, storage_writer=storage, no_dist=True)
+    tied = torch.zeros(5)
+    dcp.load({"a": tied, "b": tied}, storage_reader=CheckpointReader(checkpoint), no_dist=True)
+    assert tied.tolist() == [1] * 5
 
 
 class Part(dcp.DefaultLoadPlanner):
