@@ -68,14 +68,15 @@ def test_values_come_back(adapter, cluster, directory):
     assert adapter.exists("a", "a/b") == (True, "", [False, True])
 
 
-def test_each_key_has_its_own_result(adapter):
+def test_each_key_has_its_own_result(adapter, client, directory):
     adapter.set({"five": b"12345", "empty": b""})
     (ok, error, found), buffers = adapter.get({"five": 5, "missing": 5, "empty": 0})
     assert (ok, found, buffers[0]) == (False, [True, False, True], b"12345") and error
     for length in (4, 6):
         (ok, error, found), _ = adapter.get({"five": length})
         assert (ok, found) == (False, [False]) and "5 bytes" in error
-    ok, error, found = adapter.set({"y" * 300: b"1", "good": b"2"})
+    client.mkdir(f"{directory}/new/kv/directory")
+    ok, error, found = adapter.set({"directory": b"1", "good": b"2"})
     assert (ok, found) == (False, [False, True]) and error
 
 

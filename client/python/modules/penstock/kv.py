@@ -1,34 +1,136 @@
 """Values under keys, for the key-value caches of inference engines.
 
-`BatchClient` has the methods that LMCache expects from a native connector. This is the configuration of its L2 adapter:
-
-    {"type": "native_plugin", "module_path": "penstock.kv", "class_name": "BatchClient",
-     "adapter_params": {"directory": "/kv", "cluster": "/etc/penstock/cluster.toml"}}
+`Store` is the interface for programs. `BatchClient` has the methods that LMCache expects from a native connector. Both
+find the values that the other has stored. docs/serving.md shows how to start vLLM, SGLang and LMCache.
 """
 
+import hashlib
 import os
-from collections.abc import Sequence
-from typing import TYPE_CHECKING
+import weakref
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Self
 
 from penstock import _core, _process
+from penstock._batches import Batch, Dispatcher
 from penstock.client import Client
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer, StrOrBytesPath, WriteableBuffer
 
+__all__ = ["Batch", "BatchClient", "Completion", "Store"]
+
+# The bytes of a file name.
+NAME_LENGTH_MAX = 255
+# The start of a key that stands for a longer one.
+HASHED = "#sha256:"
+# `prefix` asks for this many keys at first, and for four times as many in each further round, up to the second number.
+PREFIX_ROUND_MIN = 16
+PREFIX_ROUND_MAX = 1024
+
 # The number of a batch, whether all of it succeeded, an error message, and a result for each key.
 Completion = tuple[int, bool, str, list[bool]]
 
 
+class Store:
+    """Stores each value as a file in a directory. All stores that use the same directory share the values.
+
+    A value appears under its key when all of it is stored, so a reader never gets a part of it. A key is any string.
+
+    Each operation returns a list with one `bool` for each key. A failure of the cluster gives `False`, like a value that
+    is missing, and no exception. The logger `penstock.kv` has the reason: a warning every ten seconds at most, and
+    the rest, with reads of missing values, at the level `DEBUG`. If servers are dead, an operation takes about a minute.
+
+    Threads can share a store. It belongs to the process that has made it, and raises `OSError` in the child of a fork.
+
+    `KeyboardInterrupt` is raised when the operation no longer uses its buffers. A second one is raised at once. The
+    buffers then stay allocated, but must not be used before `close` has returned.
+    """
+
+    def __init__(
+        self,
+        directory: "StrOrBytesPath",
+        cluster: str | os.PathLike[str] | None = None,
+        *,
+        managers: Sequence[str] | None = None,
+        key: str = "",
+        overwrite: bool = True,
+        max_bytes: int | None = None,
+        max_age: float | None = None,
+    ) -> None:
+        """Uses a directory of a cluster, which is created if it does not exist. The cluster is selected as in `Client`.
+
+        If the value of a key never changes, `overwrite=False` saves the work of storing it again.
+
+        **With `max_bytes` or `max_age` (seconds), the cluster removes files from the directory**: see `Client.set_cache`.
+        """
+        client = Client(cluster, managers=managers, key=key)
+        if max_bytes is not None or max_age is not None:
+            client.makedirs(directory, exist_ok=True)
+            client.set_cache(directory, max_bytes=max_bytes, max_age=max_age)
+        self._dispatcher = Dispatcher(client, os.fsencode(directory), overwrite)
+        # At the end of the program, other handlers may still use the store. `_process.end` closes it after them.
+        weakref.finalize(self, self._dispatcher.stop).atexit = False
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
+
+    def get(self, keys: Sequence[str], buffers: "Sequence[WriteableBuffer]") -> list[bool]:
+        """Reads values into buffers. Each value must be exactly as long as its buffer.
+
+        The content of a buffer whose result is `False` is undefined.
+        """
+        return self._dispatcher.run(Batch("get", _shorten(keys), buffers))
+
+    def set(self, keys: Sequence[str], buffers: "Sequence[ReadableBuffer]") -> list[bool]:
+        """Stores the contents of buffers."""
+        return self._dispatcher.run(Batch("set", _shorten(keys), buffers))
+
+    def exists(self, keys: Sequence[str]) -> list[bool]:
+        """Finds out which keys have values."""
+        return self._dispatcher.run(Batch("exists", _shorten(keys)))
+
+    def delete(self, keys: Sequence[str]) -> list[bool]:
+        """Removes values. The result of a key is whether its value was removed."""
+        return self._dispatcher.run(Batch("delete", _shorten(keys)))
+
+    def prefix(self, keys: Sequence[str]) -> int:
+        """How many keys have values, from the first to the first gap. Keys far behind the gap are not asked for."""
+        start, count = 0, PREFIX_ROUND_MIN
+        while start < len(keys):
+            found = self.exists(keys[start : start + count])
+            if False in found:
+                return start + found.index(False)
+            start, count = start + count, min(4 * count, PREFIX_ROUND_MAX)
+        return len(keys)
+
+    def start_get(self, keys: Sequence[str], buffers: "Sequence[WriteableBuffer]") -> Batch:
+        """Like `get`, but returns at once. Batches run in any order."""
+        return self._dispatcher.start(Batch("get", _shorten(keys), buffers))
+
+    def start_set(self, keys: Sequence[str], buffers: "Sequence[ReadableBuffer]") -> Batch:
+        """Like `set`, but returns at once."""
+        return self._dispatcher.start(Batch("set", _shorten(keys), buffers))
+
+    def start_delete(self, keys: Sequence[str]) -> Batch:
+        """Like `delete`, but returns at once."""
+        return self._dispatcher.start(Batch("delete", _shorten(keys)))
+
+    def close(self) -> None:
+        """Waits for all batches that were started, and ends the connection. Later operations raise `ValueError`."""
+        self._dispatcher.close()
+
+
 class BatchClient:
-    """Stores each value as a file in a directory. All clients that use the same directory share the values.
+    """The values of a `Store`, for a program that collects the results of all batches in one place.
 
     The methods `submit_...` start a batch and return its number at once. When a batch has ended, the descriptor
     `event_fd` becomes readable, and `drain_completions` returns its result. The buffers of a batch must not be used
     until then.
 
-    A value appears under its key when all of it is stored, so a reader never gets a part of it. The client belongs to
-    the process that has made it.
+    The client belongs to the process that has made it.
     """
 
     def __init__(
@@ -40,10 +142,7 @@ class BatchClient:
         key: str = "",
         overwrite: bool = True,
     ) -> None:
-        """Uses a directory of a cluster, which is created if it does not exist. The cluster is selected as in `Client`.
-
-        If the value of a key never changes, `overwrite=False` saves the work of storing it again.
-        """
+        """The arguments are those of `Store`."""
         self._client = Client(cluster, managers=managers, key=key)
         self._core = _core.Batches(self._client._core, os.fsencode(directory), overwrite)
         self.name = directory
@@ -55,19 +154,19 @@ class BatchClient:
 
     def submit_batch_get(self, keys: list[str], memoryviews: "list[WriteableBuffer]") -> int:
         """Reads values into buffers. Each value must be exactly as long as its buffer."""
-        return self._core.submit_batch_get(keys, memoryviews)
+        return self._core.submit_batch_get(_shorten(keys), memoryviews)
 
     def submit_batch_set(self, keys: list[str], memoryviews: "list[ReadableBuffer]") -> int:
         """Stores the contents of buffers."""
-        return self._core.submit_batch_set(keys, memoryviews)
+        return self._core.submit_batch_set(_shorten(keys), memoryviews)
 
     def submit_batch_exists(self, keys: list[str]) -> int:
         """Finds out which keys have values."""
-        return self._core.submit_batch_exists(keys)
+        return self._core.submit_batch_exists(_shorten(keys))
 
     def submit_batch_delete(self, keys: list[str]) -> int:
         """Removes values. The result of a key is whether it had one."""
-        return self._core.submit_batch_delete(keys)
+        return self._core.submit_batch_delete(_shorten(keys))
 
     def drain_completions(self) -> list[Completion]:
         """The results of all batches that have ended since the last call."""
@@ -77,3 +176,18 @@ class BatchClient:
         """Waits for all batches that are under way, and ends the connection. Does nothing the second time."""
         self._core.close()
         self._client.close()
+
+
+def _shorten(keys: Iterable[str]) -> list[str]:
+    """Replaces each key that cannot be the name of a file by its hash. Different keys stay different."""
+    if isinstance(keys, str):
+        raise TypeError("the keys must be a list of strings, not one string")
+    return [key if _is_name(key) else HASHED + hashlib.sha256(key.encode()).hexdigest() for key in keys]
+
+
+def _is_name(key: str) -> bool:
+    if not isinstance(key, str):
+        raise TypeError(f"a key must be a string, not {type(key).__name__}")
+    # In the name of the file, each of these characters takes three bytes.
+    escaped = key.count("/") + key.count("%") + key.count("\0") + key.startswith(".")
+    return 0 < len(key.encode()) + 2 * escaped <= NAME_LENGTH_MAX and not key.startswith(HASHED)
