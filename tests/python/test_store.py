@@ -5,6 +5,8 @@ import gc
 import logging
 import mmap
 import os
+import pathlib
+import re
 import signal
 import subprocess
 import sys
@@ -247,3 +249,9 @@ def test_tr8_the_child_of_a_fork_needs_its_own_store(store, cluster, directory):
         batch = store.start_get(["a"], [buffer := bytearray(5)])
         assert wait(child(work)) == 0
     assert batch.wait() == [True] and buffer == b"12345"
+
+
+def test_tr8_the_example_runs_as_it_is_printed():
+    page = (pathlib.Path(__file__).parents[2] / "docs/serving.md").read_text()
+    (example,) = re.findall(r"^```python\n(.*?)^```", page, re.DOTALL | re.MULTILINE)
+    exec(example, {})

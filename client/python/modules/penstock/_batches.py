@@ -141,7 +141,8 @@ class Dispatcher:
         if self._process == os.getpid() and threading.current_thread() is not self._thread:
             # `join` alone is not enough: after it was interrupted, Python 3.11 takes the thread for ended.
             with self._running:
-                self._thread.join()
+                pass
+            self._thread.join()
 
     def _wake(self) -> None:
         os.eventfd_write(self._reads.event_fd(), 1)

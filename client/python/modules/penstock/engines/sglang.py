@@ -143,4 +143,4 @@ def _unsupported(pool: str) -> NotImplementedError:
 
 def _bytes_of(page: torch.Tensor) -> memoryview:
     """The memory of a tensor. NumPy does not know types such as `bfloat16`."""
-    return page.view(torch.uint8).numpy().data
+    return memoryview(page.view(torch.uint8).numpy())
