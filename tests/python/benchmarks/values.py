@@ -11,7 +11,7 @@ from benchmarks import medians, report, seconds
 
 MIB = 1 << 20
 LARGE_COUNT = 256
-SMALL_COUNT = 4096
+SMALL_COUNT = 2048
 SMALL_BYTES = 4096
 # How many requests the disk alone gets at the same time.
 RAW_DEPTH = 16

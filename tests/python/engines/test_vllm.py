@@ -94,7 +94,8 @@ def start(printed):
         assert option == "--kv-transfer-config"
         extra = KVTransferConfig(**json.loads(text)).kv_connector_extra_config
         extra["cpu_bytes_to_use"] = 4 << 20
-        extra["secondary_tiers"][0].update(settings)
+        # A busy machine must not turn hits into misses.
+        extra["secondary_tiers"][0].update({"lookup_timeout": 60, **dict(settings)})
         config = configs.OffloadingConfig(
             groups=(GROUP,),
             worker_kv_bytes_per_block=4096,
@@ -185,6 +186,17 @@ def test_tr10_the_scheduler_never_waits_for_the_cluster(start):
     engine.manager.reset_cache()
     engine.manager.on_reset_flushed()
     assert engine.load(KEYS[:2]) == values
+
+
+def test_tr10_requests_go_on_while_the_cluster_does_not_answer(start, caplog):
+    values = start().store(KEYS[:1])
+    engine = start({"lookup_timeout": 0.2})
+    with paused("meta"):
+        for _ in range(5):
+            assert engine.load(KEYS[:1]) == [None]
+    # Only the first request has waited.
+    assert sum("has not answered" in message for message in caplog.messages) == 1
+    until(lambda: engine.load(KEYS[:1]) == values)
 
 
 def test_tr6_the_limits_reach_the_cluster(start, directory, set_cache_calls):

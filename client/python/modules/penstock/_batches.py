@@ -7,6 +7,7 @@ which are written in C. An exception from a signal handler can leave a `Conditio
 
 import errno
 import logging
+import math
 import os
 import queue
 import select
@@ -52,17 +53,23 @@ class Batch:
         """Whether `wait` would return at once."""
         return self._result is not None
 
-    def wait(self) -> list[bool]:
-        """The result of each key. Raises the error if the arguments were wrong. If it is interrupted, the batch goes on."""
-        result = self._outcome()
+    def wait(self, timeout: float = math.inf) -> list[bool]:
+        """The result of each key. Raises the error if the arguments were wrong.
+
+        Raises `TimeoutError` after `timeout` seconds. The batch goes on then, as it does after `KeyboardInterrupt`.
+        """
+        result = self._outcome(timeout)
         if isinstance(result, BaseException):
             raise result
         return result
 
-    def _outcome(self) -> list[bool] | BaseException:
+    def _outcome(self, timeout: float = math.inf) -> list[bool] | BaseException:
+        end = time.monotonic() + timeout
         while self._result is None:
             check_process(self._process)
-            if self._running.acquire(timeout=SIGNAL_INTERVAL):
+            if (left := end - time.monotonic()) <= 0:
+                raise TimeoutError(f"the batch has not ended after {timeout} seconds")
+            if self._running.acquire(timeout=min(left, SIGNAL_INTERVAL)):
                 self._running.release()
         return self._result
 

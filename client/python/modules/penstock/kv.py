@@ -38,7 +38,8 @@ class Store:
 
     Each operation returns a list with one `bool` for each key. A failure of the cluster gives `False`, like a value that
     is missing, and no exception. The logger `penstock.kv` has the reason: a warning every ten seconds at most, and
-    the rest, with reads of missing values, at the level `DEBUG`. If servers are dead, an operation takes about a minute.
+    the rest, with reads of missing values, at the level `DEBUG`. If servers are dead, an operation takes about a minute
+    for each 256 keys.
 
     Threads can share a store. It belongs to the process that has made it, and raises `OSError` in the child of a fork.
 
@@ -113,6 +114,10 @@ class Store:
     def start_set(self, keys: Sequence[str], buffers: "Sequence[ReadableBuffer]") -> Batch:
         """Like `set`, but returns at once."""
         return self._dispatcher.start(Batch("set", _shorten(keys), buffers))
+
+    def start_exists(self, keys: Sequence[str]) -> Batch:
+        """Like `exists`, but returns at once."""
+        return self._dispatcher.start(Batch("exists", _shorten(keys)))
 
     def start_delete(self, keys: Sequence[str]) -> Batch:
         """Like `delete`, but returns at once."""

@@ -128,8 +128,8 @@ class HiCachePenstock(HiCacheStorage):
 
     def _part_buffers(self, host_indices: torch.Tensor) -> list[memoryview]:
         pointers, lengths = self.mem_pool_host.get_page_buffer_meta(host_indices)
-        arrays = [(ctypes.c_ubyte * length).from_address(pointer) for pointer, length in zip(pointers, lengths, strict=True)]
-        return [memoryview(array).cast("B") for array in arrays]
+        parts = zip(pointers, lengths, strict=True)
+        return [memoryview((ctypes.c_ubyte * length).from_address(pointer)) for pointer, length in parts]
 
     def _by_page(self, results: list[bool]) -> list[bool]:
         count = len(self._parts)

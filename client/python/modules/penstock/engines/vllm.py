@@ -17,6 +17,7 @@ from vllm.v1.kv_offload.base import (
 from vllm.v1.kv_offload.tiering.base import JobResult, SecondaryTierManager, TransferJob
 from vllm.version import __version__
 
+from penstock._batches import log
 from penstock.engines._keys import key_prefix
 from penstock.kv import Batch, Store
 
@@ -40,6 +41,7 @@ class PenstockTier(SecondaryTierManager):
         namespace: str = "",
         max_bytes: int | None = None,
         max_age: float | None = None,
+        lookup_timeout: float = 2.0,
         locality: str = "REMOTE",
         **common: Any,
     ) -> None:
@@ -62,7 +64,7 @@ class PenstockTier(SecondaryTierManager):
             parallel=(parallel.tp_size, parallel.pp_size, parallel.pcp_size, parallel.dcp_size),
         )
         self._store = Store(directory, cluster, overwrite=False, max_bytes=max_bytes, max_age=max_age)
-        self._lookups = _Lookups(self)
+        self._lookups = _Lookups(self, lookup_timeout)
         self._jobs: list[tuple[TransferJob, Batch]] = []
 
     def lookup(self, key: bytes, req_context: ReqContext) -> LookupResult:
@@ -133,11 +135,24 @@ class PenstockTier(SecondaryTierManager):
 
 
 class _Lookups(AsyncLookupManager):
-    """vLLM collects the keys of one step, asks for them in a thread of its own, and keeps the answers."""
+    """vLLM collects the keys of one step, asks for them in a thread of its own, and keeps the answers.
 
-    def __init__(self, tier: PenstockTier) -> None:
+    A request is not scheduled before it has its answers. So a lookup that takes too long is a miss, and so are all further
+    ones until it has ended. Otherwise a cluster that is down would stop the engine.
+    """
+
+    def __init__(self, tier: PenstockTier, timeout: float) -> None:
         self._tier = tier
+        self._timeout = timeout
+        self._latest: Batch | None = None
         super().__init__(tier.tier_type)
 
     def batch_lookup(self, keys: list[bytes], req_context: ReqContext) -> list[bool]:
-        return self._tier._store.exists(self._tier._keys(keys))
+        if self._latest is None or self._latest.has_ended():
+            self._latest = self._tier._store.start_exists(self._tier._keys(keys))
+            try:
+                return self._latest.wait(self._timeout)
+            except TimeoutError:
+                message = "the cluster has not answered a lookup in %s seconds; all chunks are computed until it does"
+                log.warning(message, self._timeout)
+        return [False] * len(keys)
