@@ -4,9 +4,12 @@ import ctypes
 import importlib
 import os
 import select
+import signal
 import subprocess
 import sys
+import time
 
+import penstock
 import pytest
 
 
@@ -183,17 +186,31 @@ os.kill(os.getpid(), 9)
     assert entries and all(entry.name.isdigit() and entry.stat.st_size == 100_000 for entry in entries)
 
 
-def test_a_value_can_be_read_while_it_is_replaced(adapter, cluster, directory):
-    """TR7"""
-    values = [bytes([byte]) * 300_000 for byte in range(2)]
-    adapter.set({"key": values[0]})
-    with Adapter(f"{directory}/new/kv", cluster=cluster) as writer:
-        for turn in range(100):
-            batch = writer.client.submit_batch_set(["key"], [values[turn % 2]])
-            while not select.select([writer.client.event_fd()], [], [], 0)[0]:
-                result, buffers = adapter.get({"key": 300_000})
-                assert result == (True, "", [True]) and buffers[0] in values
-            assert writer.wait(batch)[0]
+def test_a_value_can_be_read_while_it_is_replaced(adapter, cluster, directory, metrics):
+    """TR7: the reader stops in the middle of the old value, until its chunks are gone."""
+    program = """
+import os, select, signal, sys, penstock.kv
+store, buffer = penstock.kv.BatchClient(sys.argv[2], sys.argv[1]), bytearray(128 << 20)
+store.submit_batch_get(["key"], [buffer])
+while not any(buffer[:: 1 << 20]):
+    pass
+os.kill(os.getpid(), signal.SIGSTOP)
+select.select([store.event_fd()], [], [])
+[(_, ok, error, _)] = store.drain_completions()
+assert ok and buffer.count(buffer[0]) == len(buffer), error
+"""
+    removed = "penstock_meta_garbage_chunks_total"
+    assert adapter.set({"key": b"1" * (128 << 20)})[0]
+    with subprocess.Popen([sys.executable, "-c", program, cluster, f"{directory}/new/kv"]) as reader:
+        os.waitid(os.P_PID, reader.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+        try:
+            before = metrics()[removed]
+            assert adapter.set({"key": b"2" * (128 << 20)})[0]
+            while metrics()[removed] < before + 128:
+                time.sleep(0.05)
+        finally:
+            reader.send_signal(signal.SIGCONT)
+    assert reader.returncode == 0
 
 
 def test_a_store_reports_that_its_directory_was_removed(adapter, client, directory):
@@ -201,3 +218,34 @@ def test_a_store_reports_that_its_directory_was_removed(adapter, client, directo
     client.remove_tree(f"{directory}/new")
     ok, error, _ = adapter.set({"second": b"2"})
     assert not ok and "does not exist any more" in error
+
+
+def test_a_client_with_a_grant_stores_values_and_removes_trees(client, directory, mounted, requests, tmp_path):
+    """TR4, TR7, AU8"""
+
+    def grant(name, *options):
+        file = tmp_path / f"{name}.toml"
+        create = ["penstock", "admin", "access", "create", f"{name}-{directory[1:9]}", file]
+        subprocess.run([*create, "--user", "1000:1000", "--tree", directory, *options], check=True)
+        return file
+
+    subprocess.run(["penstock", "admin", "tree", "create", directory], check=True)
+    mounted.chmod(0o777)
+    writer, reader = grant("writer"), grant("reader", "--read-only")
+    before = requests()
+    with Adapter("/kv", cluster=writer) as adapter:
+        for value in (b"old", b"new"):
+            assert adapter.set({"key": value}) == (True, "", [True])
+    sent = requests() - before
+    assert (sent["publish"], sent["get_capability"]) == (2, 0)
+    assert client.stat(f"{directory}/kv/key").st_uid == 1000
+    assert (mounted / "kv/key").read_bytes() == b"new"
+    with penstock.Client(reader) as limited, pytest.raises(OSError, match="read-only"):
+        limited.remove_tree("/kv")
+    with penstock.Client(writer) as limited:
+        for outside in ("/", "/..", "/kv/..", f"/..{directory}"):
+            with pytest.raises(OSError):
+                limited.remove_tree(outside)
+        assert limited.listdir("/kv") == ["key"]
+        limited.remove_tree("/kv")
+    assert client.listdir(directory) == []
