@@ -66,7 +66,6 @@ class Store:
         """
         client = Client(cluster, managers=managers, key=key)
         if max_bytes is not None or max_age is not None:
-            client.makedirs(directory, exist_ok=True)
             client.set_cache(directory, max_bytes=max_bytes, max_age=max_age)
         self._dispatcher = Dispatcher(client, os.fsencode(directory), overwrite)
         # At the end of the program, other handlers may still use the store. `_process.end` closes it after them.
