@@ -283,7 +283,9 @@ impl Store {
                 Err(Status::new(StatusCode::Internal, message))
             });
             found.push(*result.as_ref().unwrap_or(&false));
-            first_error = first_error.or(result.err());
+            // A missing value must not hide a failure of the cluster.
+            let errors = first_error.into_iter().chain(result.err());
+            first_error = errors.min_by_key(|it: &Status| it.code == StatusCode::NotFound);
         }
         let error = first_error.as_ref().map(ToString::to_string);
         let completion = (batch, error.is_none(), error.unwrap_or_default(), found);

@@ -3,7 +3,7 @@
 use async_trait::async_trait;
 use kv::Transaction;
 use types::{
-    inode::{FileKind, Inode, InodeData},
+    inode::{FileKind, InodeData},
     lease::Fact,
     rpc::meta::{Mkdir, MkdirRequest, NewName},
 };
@@ -52,10 +52,8 @@ impl Operation for Mkdir {
         };
         let made = add_inode(txn, ctx, (*parent, name), owner, data);
         store::subdirectories::count(txn, *parent, 1);
-        let made = Inode {
-            nlink: store::subdirectories::LINKS_MIN,
-            ..made
-        };
-        new_name(txn, ctx, made, (directory, name)).await
+        let mut made = new_name(txn, ctx, made, (directory, name)).await?;
+        made.inode.nlink = store::subdirectories::LINKS_MIN;
+        Ok(made)
     }
 }
