@@ -7,6 +7,7 @@ mod changes;
 mod leasing;
 mod lock_waits;
 mod rising_clock;
+mod routes;
 
 use std::sync::{
     Arc,
@@ -18,28 +19,18 @@ use common::{
     trace::{self, Subject},
 };
 use kv::{Kv, Transaction, transact};
-use net::Router;
 use tokio::sync::Notify;
 use types::{
     id::{InodeId, RequestId, SessionId},
     inode::{Inode, InodeData},
     rpc::{
         Caller,
-        meta::{
-            AcceptLoss, AddDataSet, BeginBackup, BindUpload, ChangeDataSet, Close, CloseAll,
-            CountUse, Create, CreateTree, CreateUnnamed, EndBackup, GetAttr, GetLock, GetQuota,
-            GetWriters, GetXattr, GiveBack, ImportObjects, LastBackup, Link, ListDataSets,
-            ListLacking, ListLimits, ListObjects, ListUploaded, ListUploads, ListXattrs, Lookup,
-            MakeNode, Mkdir, NoteBackup, NoteUpload, NoteUses, Open, Poll, PruneDataSet, Publish,
-            ReadBackup, ReadDir, Recount, RemoveSmallTree, RemoveTree, RemoveXattr, Rename,
-            Reserve, Rmdir, Run, SetAttr, SetAttrRequest, SetCache, SetLayout, SetQuota, SetXattr,
-            StatFs, StatFsReply, Symlink, Sync, SyncRequest, Unlink,
-        },
+        meta::{SetAttr, SetAttrRequest, StatFs, StatFsReply, Sync, SyncRequest},
     },
-    status::Status,
     user::Identity,
 };
 
+pub use self::routes::router;
 use self::{leasing::Lent, lock_waits::LockWaits, rising_clock::RisingClock};
 use crate::{
     backup::snapshots::Snapshots,
@@ -483,172 +474,4 @@ async fn end_lost(
         None => store::session::clear(txn, inode, session),
     }
     Ok(())
-}
-
-/// Routes requests from the network to the operations.
-pub fn router(namespace: &Arc<Namespace>) -> Router {
-    let router = Router::new();
-    let router = on::<Lookup>(router, namespace);
-    let router = on::<GetAttr>(router, namespace);
-    let router = on::<Create>(router, namespace);
-    let router = on::<Open>(router, namespace);
-    let router = on::<Run>(router, namespace);
-    let router = on::<Mkdir>(router, namespace);
-    let router = on::<Symlink>(router, namespace);
-    let router = on::<MakeNode>(router, namespace);
-    let router = on::<Link>(router, namespace);
-    let router = on::<Unlink>(router, namespace);
-    let router = on::<Rmdir>(router, namespace);
-    let router = on::<Rename>(router, namespace);
-    let router = on::<RemoveSmallTree>(router, namespace);
-    let router = on::<CreateUnnamed>(router, namespace);
-    let router = on::<Publish>(router, namespace);
-    let router = on::<ReadDir>(router, namespace);
-    let router = on::<GetXattr>(router, namespace);
-    let router = on::<ListXattrs>(router, namespace);
-    let router = on::<SetXattr>(router, namespace);
-    let router = on::<RemoveXattr>(router, namespace);
-    let router = on::<GetLock>(router, namespace);
-    let router = on::<SetLayout>(router, namespace);
-    let router = on::<CreateTree>(router, namespace);
-    let router = on::<RemoveTree>(router, namespace);
-    let router = on::<ListLacking>(router, namespace);
-    let router = on::<AcceptLoss>(router, namespace);
-    let router = on::<NoteBackup>(router, namespace);
-    let router = on::<LastBackup>(router, namespace);
-    let router = on::<AddDataSet>(router, namespace);
-    let router = on::<ListDataSets>(router, namespace);
-    let router = on::<ImportObjects>(router, namespace);
-    let router = on::<ChangeDataSet>(router, namespace);
-    let router = on::<PruneDataSet>(router, namespace);
-    let router = on::<CountUse>(router, namespace);
-    let router = on::<ListObjects>(router, namespace);
-    let router = on::<BindUpload>(router, namespace);
-    let router = on::<ListUploads>(router, namespace);
-    let router = on::<NoteUpload>(router, namespace);
-    let router = on::<ListUploaded>(router, namespace);
-    let router = on::<GetWriters>(router, namespace);
-    let (stat_fs, polls, returns) = (namespace.clone(), namespace.clone(), namespace.clone());
-    router
-        .merge(backup_routes(namespace))
-        .merge(capabilities::routes(namespace))
-        .merge(lock_waits::routes(namespace))
-        .merge(change_routes(namespace))
-        .merge(limit_routes(namespace))
-        .on::<Poll, _, _>(move |request, incoming| {
-            let namespace = polls.clone();
-            async move {
-                let (caller, deadline) = (&incoming.caller, incoming.deadline);
-                let polled = namespace.poll(caller, deadline, request).await;
-                polled.map_err(Status::from)
-            }
-        })
-        .on::<GiveBack, _, _>(move |request, incoming| {
-            let returned = (request.inode, request.session);
-            returns.leases.take_back(incoming.caller.client, returned);
-            std::future::ready(Ok(()))
-        })
-        .on::<StatFs, _, _>(move |(), incoming| {
-            let namespace = stat_fs.clone();
-            async move {
-                let (caller, deadline) = (&incoming.caller, incoming.deadline);
-                let result = namespace.stat_fs(caller, deadline).await;
-                result.map_err(Status::from)
-            }
-        })
-}
-
-/// Routes the requests about quotas and cache directories.
-fn limit_routes(namespace: &Arc<Namespace>) -> Router {
-    let router = on::<SetQuota>(Router::new(), namespace);
-    let router = on::<SetCache>(router, namespace);
-    let router = on::<Recount>(router, namespace);
-    let router = on::<ListLimits>(router, namespace);
-    let router = on::<GetQuota>(router, namespace);
-    let router = on::<Reserve>(router, namespace);
-    on::<NoteUses>(router, namespace)
-}
-
-/// Routes the changes of one inode, which are made together with others if possible.
-fn change_routes(namespace: &Arc<Namespace>) -> Router {
-    let (close, close_all) = (namespace.clone(), namespace.clone());
-    let (set_attr, sync) = (namespace.clone(), namespace.clone());
-    Router::new()
-        .on_encoded::<Close, _, _>(move |request, incoming| {
-            let namespace = close.clone();
-            async move {
-                let (caller, deadline) = (&incoming.caller, incoming.deadline);
-                namespace.leases.ends(request.inode, request.session);
-                let lease = namespace.lease(caller);
-                let changed = namespace
-                    .change_once::<Close>(caller, deadline, &request)
-                    .await?;
-                let closed = (request.inode, request.session);
-                namespace.leases.take_back(caller.client, closed);
-                Ok(lease.encode::<Close>(&request, &changed))
-            }
-        })
-        .on_encoded::<CloseAll, _, _>(move |requests, incoming| {
-            let namespace = close_all.clone();
-            async move {
-                let (caller, deadline) = (&incoming.caller, incoming.deadline);
-                for request in &requests {
-                    namespace.leases.ends(request.inode, request.session);
-                }
-                let lease = namespace.lease(caller);
-                let closed = namespace.close_all(caller, deadline, &requests).await;
-                for request in requests.iter().filter(|_| closed.is_some()) {
-                    let closed = (request.inode, request.session);
-                    namespace.leases.take_back(caller.client, closed);
-                }
-                Ok(lease.encode_all(closed))
-            }
-        })
-        .on_encoded::<SetAttr, _, _>(move |request, incoming| {
-            let namespace = set_attr.clone();
-            async move {
-                let (caller, deadline) = (&incoming.caller, incoming.deadline);
-                let lease = namespace.lease(caller);
-                let changed = namespace.set_attr_once(caller, deadline, &request).await?;
-                Ok(lease.encode::<SetAttr>(&request, &changed))
-            }
-        })
-        .on_encoded::<Sync, _, _>(move |request, incoming| {
-            let namespace = sync.clone();
-            async move {
-                let (caller, deadline) = (&incoming.caller, incoming.deadline);
-                let lease = namespace.lease(caller);
-                let changed = namespace.sync_once(caller, deadline, &request).await?;
-                Ok(lease.encode::<Sync>(&request, &changed))
-            }
-        })
-}
-
-/// Routes the requests of backups, which are not operations on names and use no transactions.
-fn backup_routes(namespace: &Arc<Namespace>) -> Router {
-    let (begin, read, end) = (namespace.clone(), namespace.clone(), namespace.clone());
-    Router::new()
-        .on::<BeginBackup, _, _>(move |(), incoming| {
-            let begun = begin.snapshots.begin(&begin.kv, &incoming.caller);
-            std::future::ready(begun.map_err(Status::from))
-        })
-        .on::<ReadBackup, _, _>(move |request, incoming| {
-            let namespace = read.clone();
-            async move {
-                let page = namespace.snapshots.read(&incoming.caller, &request).await;
-                page.map_err(Status::from)
-            }
-        })
-        .on::<EndBackup, _, _>(move |(), incoming| {
-            end.snapshots.end(incoming.caller.client);
-            std::future::ready(Ok(()))
-        })
-}
-
-fn on<M: Operation>(router: Router, namespace: &Arc<Namespace>) -> Router {
-    let namespace = namespace.clone();
-    router.on_encoded::<M, _, _>(move |request, incoming| {
-        let namespace = namespace.clone();
-        async move { namespace.answer::<M>(&incoming, &request).await }
-    })
 }

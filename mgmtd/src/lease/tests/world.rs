@@ -1,0 +1,164 @@
+//! The cluster in which the tests of leases run.
+
+use super::*;
+
+/// A cluster whose state, leader's memory and time are controlled by the test.
+pub(super) struct World {
+    pub(super) cluster: Cluster,
+    pub(super) table: LeaseTable,
+    pub(super) start: Instant,
+    pub(super) now: Instant,
+    pub(super) numbers: BTreeMap<(u32, u64), u64>,
+}
+
+impl World {
+    /// Three storage nodes, and one chain with targets 1, 2, 3 on nodes 1, 2, 3. The leader has heard from all nodes.
+    pub(super) fn settled() -> Self {
+        let mut cluster = Cluster::default();
+        for id in 1..=3 {
+            let registration = Registration {
+                id: NodeId(id),
+                kind: NodeKind::Storage,
+                addresses: Vec::new(),
+                tags: Vec::new(),
+            };
+            apply(&mut cluster, &Command::RegisterNode(registration));
+        }
+        let location = |node| Location {
+            node: NodeId(node),
+            disk: DiskIndex(0),
+        };
+        let chains = vec![(1..=3).map(location).collect()];
+        let table = ChainTableId(1);
+        let asked = Asked {
+            client: ClientId(1),
+            request: RequestId(1),
+        };
+        apply(
+            &mut cluster,
+            &Command::CreateChains {
+                table,
+                chains,
+                asked,
+            },
+        );
+        let start = common::env::Env::seeded(1).now();
+        let mut world = Self {
+            cluster,
+            table: LeaseTable::new(TIMES, start),
+            start,
+            now: start,
+            numbers: BTreeMap::new(),
+        };
+        for node in 1..=3 {
+            world.report(node, LocalState::UpToDate).unwrap();
+        }
+        world.decide();
+        assert!(
+            world
+                .cluster
+                .routing
+                .targets
+                .values()
+                .all(|target| target.opened_on.is_some())
+        );
+        world
+    }
+
+    pub(super) fn at(&mut self, ms: u64) -> &mut Self {
+        self.now = self.start + Duration::from_millis(ms);
+        self
+    }
+
+    pub(super) fn heartbeat(&mut self, node: u32, boot: u64) -> Heartbeat {
+        let number = self.numbers.entry((node, boot)).or_default();
+        *number += 1;
+        Heartbeat {
+            node: NodeId(node),
+            kind: NodeKind::Storage,
+            boot: BootId(boot),
+            number: HeartbeatNumber(*number),
+            addresses: Vec::new(),
+            tags: Vec::new(),
+            disks: vec![DiskReport {
+                times: types::rpc::mgmtd::DiskTimes::default(),
+                disk: DiskIndex(0),
+                id: Some(DiskId(u128::from(node))),
+                capacity_bytes: 0,
+                used_bytes: 0,
+                failure: None,
+            }],
+            targets: Vec::new(),
+            routing_version: self.cluster.routing.version,
+            resyncs: Vec::new(),
+            cut_off: Vec::new(),
+            cluster: None,
+            principals: types::version::RoutingVersion(0),
+            deleted: Vec::new(),
+        }
+    }
+
+    pub(super) fn send(&mut self, heartbeat: &Heartbeat) -> Result<Accepted, Status> {
+        self.table.heartbeat(self.now, heartbeat, &self.cluster)
+    }
+
+    /// Node n reports its target n, with the present map.
+    pub(super) fn report(&mut self, node: u32, state: LocalState) -> Result<Accepted, Status> {
+        let version = self.chain().version;
+        self.report_at(node, 1, state, version)
+    }
+
+    pub(super) fn report_at(
+        &mut self,
+        node: u32,
+        boot: u64,
+        state: LocalState,
+        chain_version: ChainVersion,
+    ) -> Result<Accepted, Status> {
+        let mut heartbeat = self.heartbeat(node, boot);
+        heartbeat.targets = vec![TargetReport {
+            target: TargetId(u64::from(node)),
+            chain_version,
+            state,
+            used_bytes: 0,
+        }];
+        self.send(&heartbeat)
+    }
+
+    /// Node 1 sends a heartbeat a moment later, as it does when another node has closed a target (OP16).
+    pub(super) fn confirm(&mut self) -> &mut Self {
+        self.now += Duration::from_millis(1);
+        self.report(1, LocalState::UpToDate).unwrap();
+        self
+    }
+
+    pub(super) fn chain(&self) -> &Chain {
+        &self.cluster.routing.chains[&CHAIN]
+    }
+
+    pub(super) fn states(&self) -> [PublicState; 3] {
+        [1, 2, 3].map(|id| self.chain().state_of(TargetId(id)).unwrap())
+    }
+
+    pub(super) fn status(&self, node: u32) -> NodeStatus {
+        self.cluster.routing.nodes[&NodeId(node)].status
+    }
+
+    pub(super) fn plan(&mut self) -> Plan {
+        self.table.plan(self.now, &self.cluster)
+    }
+
+    /// Plans and applies, like the keeper, until nothing changes. Returns the number of entries.
+    pub(super) fn decide(&mut self) -> usize {
+        for entries in 0..10 {
+            let plan = self.plan();
+            if plan.observation.is_empty() {
+                return entries;
+            }
+            apply(&mut self.cluster, &Command::Observe(plan.observation));
+            self.cluster.check().unwrap();
+            self.table.decided();
+        }
+        panic!("planning does not end");
+    }
+}
