@@ -76,7 +76,8 @@ def start(printed, parser):
     def start(more="", *, settings=(), is_mla=False, dtype=torch.bfloat16, tp=(0, 1), pp=(0, 1)):
         arguments = parser.parse_args(printed("python -m sglang.launch_server") + more.split())
         device, host = make_pools(is_mla, dtype, arguments.page_size, arguments.hicache_mem_layout)
-        model = {name: getattr(arguments, name) for name in ("model_path", "revision", "kv_cache_dtype", "quantization")}
+        names = ("model_path", "revision", "weight_version", "load_format", "kv_cache_dtype", "quantization")
+        model = {name: getattr(arguments, name) for name in names}
         ranks = {"tp_rank": tp[0], "pp_rank": pp[0], "attn_dcp_rank": 0}
         with get_context().override_server_args(tp_size=tp[1], pp_size=pp[1], **model), get_parallel().override(**ranks):
             controller = HiCacheController(
@@ -122,6 +123,8 @@ def test_tr10_other_models_layouts_and_ranks_are_kept_apart(start):
         start("--model-path Qwen/Qwen3-8B-Base"),
         start("--revision older"),
         start("--quantization fp8"),
+        start("--load-format dummy"),
+        start("--weight-version 2"),
         start(dtype=torch.float16),
         start("--kv-cache-dtype fp8_e5m2", dtype=torch.float8_e5m2),
         start("--kv-cache-dtype fp8_e4m3", dtype=torch.float8_e4m3fn),

@@ -131,6 +131,7 @@ def test_tr10_other_models_and_layouts_are_kept_apart(start):
     for changes in [
         {"model": replace(MODEL, name="Qwen/Qwen3-8B-Base")},
         {"model": replace(MODEL, dtype="float16")},
+        {"model": replace(MODEL, max_model_len=4096)},
         {"kv_cache_layout": "LBHNC"},
         {"canonical_layout": True},
         {"parallel": replace(PARALLEL, tp_size=1, pp_size=2)},

@@ -6,7 +6,7 @@ from typing import Any
 import torch
 from sglang.srt.mem_cache.hicache_storage import HiCacheStorage, HiCacheStorageConfig, PoolName
 from sglang.srt.mem_cache.pool_host import HostKVCache
-from sglang.srt.runtime_context import get_model
+from sglang.srt.runtime_context import get_model, get_serving
 from sglang.version import __version__
 
 from penstock.client import Client
@@ -63,6 +63,8 @@ class HiCachePenstock(HiCacheStorage):
             namespace=self._settings.get("namespace", ""),
             name=config.model_name,
             model={name: getattr(model, name) for name in MODEL_ARGUMENTS},
+            # The format `dummy` gives the model random weights.
+            weights=(get_serving().weight_version, model.load_format == "dummy"),
             pool=(type(pool).__name__, pool.layout, pool.dtype, pool.page_size, pool.size_per_token),
             layers=(pool.start_layer, pool.end_layer),
             # With MLA, all ranks have the same pages, and only the first stores them.

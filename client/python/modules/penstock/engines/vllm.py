@@ -55,6 +55,8 @@ class PenstockTier(SecondaryTierManager):
             namespace=namespace,
             model=config.model.name,
             dtype=config.model.dtype,
+            # With LongRoPE, as in Phi-3, this selects the factors for the positions of all tokens.
+            length=config.model.max_model_len,
             groups=[dataclasses.asdict(group) for group in config.groups],
             cache=dataclasses.asdict(config.cache),
             layout=(config.kv_cache_layout, config.canonical_layout, config.replicated_layout),
