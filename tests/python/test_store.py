@@ -46,7 +46,8 @@ def test_tr8_each_key_has_a_result(store):
 
 def test_tr8_any_string_is_a_key(store, client, cluster, directory):
     keys = ["", *(unit * count for unit in "x/%\0.\N{SNOWMAN}" for count in (85, 86, 253, 254, 255, 256, 5000))]
-    keys.append("x" * 5000 + "y")
+    # UTF-8 has no code for a surrogate, which `os.fsdecode` and `json.loads` can return.
+    keys += ["x" * 5000 + "y", "\ud800", "\udc80"]
     assert all(store.set(keys, [repr(key).encode() for key in keys]))
     # The name of the file of a long key is a key of its own.
     keys += [name for name in client.listdir(directory) if name.startswith("#")]

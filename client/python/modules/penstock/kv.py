@@ -186,12 +186,20 @@ def _shorten(keys: Iterable[str]) -> list[str]:
     """Replaces each key that cannot be the name of a file by its hash. Different keys stay different."""
     if isinstance(keys, str):
         raise TypeError("the keys must be a list of strings, not one string")
-    return [key if _is_name(key) else HASHED + hashlib.sha256(key.encode()).hexdigest() for key in keys]
+    return [key if _is_name(key) else HASHED + _hash(key) for key in keys]
+
+
+def _hash(key: str) -> str:
+    return hashlib.sha256(key.encode(errors="surrogatepass")).hexdigest()
 
 
 def _is_name(key: str) -> bool:
     if not isinstance(key, str):
         raise TypeError(f"a key must be a string, not {type(key).__name__}")
+    try:
+        length = len(key.encode())
+    except UnicodeEncodeError:
+        return False
     # In the name of the file, each of these characters takes three bytes.
     escaped = key.count("/") + key.count("%") + key.count("\0") + key.startswith(".")
-    return 0 < len(key.encode()) + 2 * escaped <= NAME_LENGTH_MAX and not key.startswith(HASHED)
+    return 0 < length + 2 * escaped <= NAME_LENGTH_MAX and not key.startswith(HASHED)
