@@ -277,6 +277,11 @@ def test_a_checkpoint_id_selects_another_path(cluster, directory, mounted):
     assert (loaded["step"], os.listdir(mounted)) == (1, ["one"])
 
 
+def test_the_checkpoint_id_of_a_writer_or_reader_leads_to_its_checkpoint(checkpoint):
+    """TR1: without `penstock://`, it would be a path on the disk of this host."""
+    assert writer(checkpoint).checkpoint_id == CheckpointReader(checkpoint).checkpoint_id == checkpoint
+
+
 def test_what_cannot_be_saved_safely_is_refused(checkpoint, mounted):
     with pytest.raises(ValueError, match="use_collectives=False"):
         dcp.save(state(1), storage_writer=writer(checkpoint), no_dist=True, use_collectives=False)
@@ -363,6 +368,53 @@ def test_all_kinds_of_tensors(checkpoint, monkeypatch, form):
     assert loaded.pop("text") == saved.pop("text")
     for name, tensor in saved.items():
         assert loaded[name].tolist() == tensor.to(loaded[name].dtype).tolist(), name
+
+
+def test_what_the_reader_cannot_load_does_not_replace_a_checkpoint(checkpoint):
+    """TR1: safetensors has a type of four bits, which the reader does not know."""
+    save(1, writer(checkpoint))
+    storage = CheckpointWriter(checkpoint, serialization_format=SerializationFormat.SAFETENSORS)
+    packed = torch.ones(4, 4, dtype=torch.uint8).view(torch.float4_e2m1fn_x2)
+    with pytest.raises(CheckpointException, match="cannot save packed"):
+        dcp.save({**state(2), "packed": packed}, storage_writer=storage, no_dist=True)
+    assert load(CheckpointReader(checkpoint)) == 1
+
+
+@pytest.mark.parametrize("form", SerializationFormat)
+def test_views_are_saved_and_loaded_by_their_values(checkpoint, form):
+    """TR1, TR2: the memory of a conjugate has the other sign, and one element is contiguous with any stride."""
+    saved = {"conjugate": torch.tensor([1 + 2j, 3 - 4j]).conj(), "single": torch.ones(1)}
+    dcp.save(saved, storage_writer=CheckpointWriter(checkpoint, serialization_format=form), no_dist=True)
+    table = torch.zeros(2, 2)
+    loaded = {"conjugate": torch.zeros(2, dtype=torch.complex64), "single": table[1:, 0]}
+    dcp.load(loaded, storage_reader=CheckpointReader(checkpoint), no_dist=True)
+    assert (loaded["conjugate"].tolist(), table.tolist()) == ([1 - 2j, 3 + 4j], [[0, 0], [1, 0]])
+
+
+class Packed(torch.Tensor):
+    """Like some quantized tensors, it can be copied but not sliced."""
+
+    def __new__(cls, inner):
+        return cls._make_wrapper_subclass(cls, inner.shape, dtype=inner.dtype)
+
+    def __init__(self, inner):
+        self.inner = inner
+
+    @classmethod
+    def __torch_dispatch__(cls, function, types, arguments, options):
+        if function.overloadpacket.__name__ not in ("is_pinned", "detach", "clone", "copy_"):
+            return NotImplemented
+        result = function(*(argument.inner for argument in arguments))
+        return cls(result) if isinstance(result, torch.Tensor) else result
+
+
+def test_a_tensor_that_cannot_be_sliced_is_loaded_as_a_whole(checkpoint):
+    """TR2"""
+    dcp.save({"a": Packed(torch.ones(2, 3))}, storage_writer=writer(checkpoint), no_dist=True)
+    loaded = {"a": Packed(torch.zeros(2, 3))}
+    with torch.serialization.safe_globals([Packed]):
+        dcp.load(loaded, storage_reader=CheckpointReader(checkpoint), no_dist=True)
+    assert loaded["a"].inner.tolist() == [[1] * 3] * 2
 
 
 def test_tied_weights(checkpoint):

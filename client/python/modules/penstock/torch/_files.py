@@ -39,6 +39,9 @@ class HostFiles(FileSystem):  # type: ignore[misc]
         # An asynchronous save may outlast a change of the working directory.
         return Path(path).absolute()
 
+    def checkpoint_id(self, path: Path) -> str:
+        return str(path)
+
     def create_directory(self, path: Path, mode: int) -> None:
         os.mkdir(path, mode)
 
@@ -85,6 +88,9 @@ class ClusterFiles(FileSystem):  # type: ignore[misc]
 
     def init_path(self, path: StrPath) -> Path:
         return Path("/", os.fspath(path).removeprefix(SCHEME).lstrip("/"))
+
+    def checkpoint_id(self, path: Path) -> str:
+        return f"{SCHEME}{path}"
 
     def create_stream(self, path: Path, mode: str) -> IO[bytes]:
         if mode == "rb":

@@ -39,7 +39,8 @@ class _Piece(NamedTuple):
 class CheckpointReader(FileSystemReader):  # type: ignore[misc]
     """The `storage_reader` for `dcp.load`. It also loads what DCP's own writer has saved.
 
-    If the checkpoint is replaced during the load, the load fails. Some tensors may have been changed by then.
+    If the checkpoint is replaced during the load, the load fails. Some tensors may have been changed by then. A save by
+    DCP's own writer that is still under way is not noticed, because it changes the files in place.
     """
 
     def __init__(self, path: StrPath, cluster: StrPath | None = None) -> None:
@@ -52,6 +53,10 @@ class CheckpointReader(FileSystemReader):  # type: ignore[misc]
         if checkpoint_id:
             self.fs = _files.select(checkpoint_id, self._cluster)
             self.path = self.fs.init_path(checkpoint_id)
+
+    @property
+    def checkpoint_id(self) -> str:
+        return self.fs.checkpoint_id(self.path)
 
     def read_metadata(self, *args: Any, **kwargs: Any) -> Metadata:
         self._metadata_path = self._get_metadata_path(kwargs.get("rank"))
@@ -132,7 +137,7 @@ class CheckpointReader(FileSystemReader):  # type: ignore[misc]
                 memories.append(scratch[used : used + piece.length])
                 used += _aligned(piece.length)
             else:
-                memories.append(target.view(-1).view(torch.uint8))
+                memories.append(target.as_strided([target.numel()], [1]).view(torch.uint8))
         self._read([(it.file, it.offset, memory.numpy().data) for it, memory in zip(batch, memories) if it.length])
         for piece, target, memory in zip(batch, targets, memories):
             if piece.item.type == LoadItemType.BYTE_IO:
@@ -154,7 +159,10 @@ class CheckpointReader(FileSystemReader):  # type: ignore[misc]
         else:
             tensor, first = memory.view(piece.rows.dtype).view(piece.rows.shape), 1
         for dimension in range(first, tensor.dim()):
-            tensor = tensor.narrow(dimension, item.storage_offsets[dimension], item.lengths[dimension])
+            offset, length = item.storage_offsets[dimension], item.lengths[dimension]
+            # Some kinds of tensors cannot be sliced.
+            if (offset, length) != (0, tensor.size(dimension)):
+                tensor = tensor.narrow(dimension, offset, length)
         return tensor
 
 

@@ -1,13 +1,14 @@
-"""Finds the tensors in the files that DCP writes with `SerializationFormat.SAFETENSORS`.
+"""The files that DCP writes with `SerializationFormat.SAFETENSORS`: which tensors they can have, and where these are.
 
 Such a file has the values that are no tensors first. The rest has the format of safetensors: the length of a header in 8
 bytes, the header in JSON, and the data. For every tensor, the metadata of DCP has only the offset of that rest.
 """
 
 import json
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
+from torch.distributed.checkpoint.planner import SavePlanner, WriteItem
 
 # The length of the header, and its first character. What `torch.save` writes has a zero there.
 START = 9
@@ -41,6 +42,22 @@ class Stored(NamedTuple):
     offset: int
     dtype: torch.dtype
     shape: list[int]
+
+
+class Planner:
+    """The part of a planner that DCP uses while it writes. It returns only tensors that can be loaded again."""
+
+    def __init__(self, planner: SavePlanner) -> None:
+        self._planner = planner
+
+    def resolve_data(self, item: WriteItem) -> Any:
+        data = self._planner.resolve_data(item)
+        if not isinstance(data, torch.Tensor):
+            return data
+        if data.dtype not in TYPES.values():
+            raise ValueError(f"cannot save {item.index.fqn} with safetensors, because its type is {data.dtype}; use TORCH_SAVE")
+        # The format has only the memory of a tensor, and not the flags that change its sign.
+        return data.resolve_conj().resolve_neg()
 
 
 def header_length(start: bytes) -> int | None:

@@ -16,7 +16,7 @@ from torch.distributed.checkpoint.planner import SavePlan, SavePlanner
 from torch.distributed.checkpoint.storage import WriteResult
 from torch.futures import Future
 
-from penstock.torch import _files, _staging
+from penstock.torch import _files, _safetensors, _staging
 from penstock.torch._files import StrPath
 
 
@@ -73,7 +73,7 @@ class CheckpointWriter(FileSystemWriter):  # type: ignore[misc]
 
     @property
     def checkpoint_id(self) -> str:
-        return str(self._destination)
+        return self.fs.checkpoint_id(self._destination)
 
     def set_up_storage_writer(self, is_coordinator: bool, *args: Any, **kwargs: Any) -> None:
         super().set_up_storage_writer(is_coordinator, *args, **kwargs)
@@ -101,6 +101,8 @@ class CheckpointWriter(FileSystemWriter):  # type: ignore[misc]
         assignment.prefix = f"__{assignment.rank}_{uuid.uuid4().hex}_"
         save = self._copy()
         save.path = save._destination.parent / name if name else _staging.find(save.fs, save._destination)
+        if self.serialization_format == SerializationFormat.SAFETENSORS:
+            planner = _safetensors.Planner(planner)
         with save._writing():
             written = FileSystemWriter.write_data(save, plan, planner)
             # DCP does not notice if one of its threads ends without an `Exception`.
