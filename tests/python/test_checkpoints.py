@@ -166,6 +166,20 @@ def test_one_writer_has_two_saves_at_the_same_time(checkpoint):
     assert [load(CheckpointReader(path)) for path in (checkpoint, f"{checkpoint}-2")] == [1, 2]
 
 
+def test_a_save_keeps_its_checkpoint_id_when_a_later_one_overtakes_it(checkpoint):
+    """TR1: otherwise the earlier state would replace the later checkpoint."""
+    storage, planner = writer(checkpoint), dcp.DefaultSavePlanner()
+    create_local_plan = planner.create_local_plan
+
+    def start(step, **options):
+        path = f"{checkpoint}-{step}"
+        return dcp.async_save(state(step), checkpoint_id=path, storage_writer=storage, no_dist=True, **options)
+
+    planner.create_local_plan = lambda: (start(2).result(), create_local_plan())[1]
+    start(1, planner=planner).result()
+    assert [load(CheckpointReader(f"{checkpoint}-{step}")) for step in (2, 1)] == [2, 1]
+
+
 def test_a_save_that_has_skipped_items_is_not_published(checkpoint):
     """TR1: DCP takes `queue.Empty` for the end of its work."""
 

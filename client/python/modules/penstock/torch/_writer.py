@@ -5,6 +5,7 @@ import copy
 import dataclasses
 import threading
 import uuid
+import weakref
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -31,6 +32,17 @@ class _Assignment:
     # DCP begins the names of the files with this. No two checkpoints have a name in common, so a reader that has the
     # metadata of one never opens a file of another.
     prefix: str = ""
+
+
+class _Selection(threading.local):
+    """The `checkpoint_id` of the save in this thread. Another save may reset the same writer before this one writes."""
+
+    writer: "weakref.ref[CheckpointWriter] | None" = None
+    files: _files.Files
+    path: StrPath
+
+
+_selection = _Selection()
 
 
 class CheckpointWriter(FileSystemWriter):  # type: ignore[misc]
@@ -63,13 +75,14 @@ class CheckpointWriter(FileSystemWriter):  # type: ignore[misc]
         self._cluster = cluster
         # On the coordinator: the saves that have begun, by thread. A program may start one before another has ended.
         self._saves: dict[int, CheckpointWriter] = {}
-        self.reset(path)
+        if path:
+            self._select(_files.select(path, cluster), path)
 
     def reset(self, checkpoint_id: StrPath | None = None) -> None:
         if checkpoint_id:
-            self.fs = _files.select(checkpoint_id, self._cluster)
-            self._destination: Path = self.fs.init_path(checkpoint_id)
-            self.sync_files = isinstance(self.fs, _files.HostFiles)
+            files = _files.select(checkpoint_id, self._cluster)
+            _selection.writer, _selection.files, _selection.path = weakref.ref(self), files, files.init_path(checkpoint_id)
+            self._select(files, checkpoint_id)
 
     @property
     def checkpoint_id(self) -> str:
@@ -100,6 +113,7 @@ class CheckpointWriter(FileSystemWriter):  # type: ignore[misc]
         name, assignment.staging = assignment.staging, None
         assignment.prefix = f"__{assignment.rank}_{uuid.uuid4().hex}_"
         save = self._copy()
+        _selection.writer = None
         save.path = save._destination.parent / name if name else _staging.find(save.fs, save._destination)
         if self.serialization_format == SerializationFormat.SAFETENSORS:
             planner = _safetensors.Planner(planner)
@@ -124,7 +138,15 @@ class CheckpointWriter(FileSystemWriter):  # type: ignore[misc]
 
     def _copy(self) -> "CheckpointWriter":
         """A writer for one save. DCP writes to its `path`, which is the staging directory."""
-        return copy.copy(self)
+        save = copy.copy(self)
+        if _selection.writer and _selection.writer() is self:
+            save._select(_selection.files, _selection.path)
+        return save
+
+    def _select(self, files: _files.Files, path: StrPath) -> None:
+        self.fs = files
+        self._destination: Path = files.init_path(path)
+        self.sync_files = isinstance(files, _files.HostFiles)
 
     @contextlib.contextmanager
     def _writing(self) -> Iterator[None]:
