@@ -14,7 +14,7 @@ use crate::meta::MetaClient;
 /// with the number of names so far. If that is interrupted, the next call visits it again.
 ///
 /// # Errors
-/// `NotEmpty` if the directory has content, has no such limits yet, and the request does not include its content; `NotPermitted`;
+/// `NotEmpty` if the directory has content that would get into a quota or cache, and the request does not include it; `NotPermitted`;
 /// `Unsupported` if the metadata server is too old.
 pub async fn set_limits(
     meta: &MetaClient,
@@ -25,7 +25,7 @@ pub async fn set_limits(
     if set(meta, who, kind, &request).await? {
         return Ok(());
     }
-    recount(meta, who, request.top, progress).await?;
+    recount(meta, who, (kind, request.top), progress).await?;
     if let Some(Limits { is_complete, .. }) = &mut request.limits {
         *is_complete = true;
         set(meta, who, kind, &request).await?;
@@ -48,12 +48,16 @@ async fn set(
 async fn recount(
     meta: &MetaClient,
     who: &Identity,
-    top: InodeId,
+    (kind, top): (LimitKind, InodeId),
     mut progress: impl FnMut(u64) + Send,
 ) -> Result<(), Status> {
     let (mut names, mut left) = (0, vec![(top, Vec::new())]);
     while let Some((directory, after)) = left.pop() {
-        let request = RecountRequest { directory, after };
+        let request = RecountRequest {
+            kind,
+            directory,
+            after,
+        };
         let page = match meta.call::<Recount>(who, &request).await {
             Ok(page) => page,
             // The directory was removed, or it belongs to another user.

@@ -83,10 +83,14 @@ impl World {
         reserved.map(|_| file.id)
     }
 
-    async fn recount(&self, who: &Identity, top: InodeId) {
+    async fn recount(&self, who: &Identity, kind: LimitKind, top: InodeId) {
         let mut left = vec![(top, Vec::new())];
         while let Some((directory, after)) = left.pop() {
-            let request = RecountRequest { directory, after };
+            let request = RecountRequest {
+                kind,
+                directory,
+                after,
+            };
             let page = self.run_as::<Recount>(who, request).await.unwrap();
             left.extend(page.last.map(|last| (directory, last)));
             left.extend(page.directories.into_iter().map(|it| (it, Vec::new())));
@@ -236,18 +240,18 @@ async fn existing_content_is_counted_and_an_inner_quota_keeps_its_own() {
     for directory in [inner, top] {
         let set = world.run::<SetQuota>(request(directory, bytes(2 * MIB)));
         assert_eq!(set.await, Ok(false));
-        world.recount(&root, directory).await;
+        world.recount(&root, LimitKind::Quota, directory).await;
     }
     assert_eq!(
         (used(top).await, used(inner).await),
         ((3000, 301), (MIB, 2))
     );
     world.run::<SetQuota>(request(inner, None)).await.unwrap();
-    world.recount(&root, inner).await;
+    world.recount(&root, LimitKind::Quota, inner).await;
     assert_eq!(used(top).await, (MIB + 3000, 303));
     check(&*world.kv).await;
     world.run::<SetQuota>(request(top, None)).await.unwrap();
-    world.recount(&root, top).await;
+    world.recount(&root, LimitKind::Quota, top).await;
     for prefix in [b"L", b"M"] {
         assert_eq!(scan(&*world.kv, prefix).await, []);
     }
@@ -350,7 +354,13 @@ async fn a_user_cannot_make_a_cache_of_the_files_of_others() {
     assert_eq!(set(&other, true).await, Err(StatusCode::NotPermitted));
     assert_eq!(set(&owner, false).await, Err(StatusCode::NotEmpty));
     assert_eq!(set(&owner, true).await, Ok(false));
-    world.recount(&owner, top).await;
+    world.recount(&owner, LimitKind::Cache, top).await;
+    // Neither do counts by the superuser for other limits above it.
+    let quota = request(home, bytes(100 * MIB));
+    world.run::<SetQuota>(quota).await.unwrap();
+    for kind in LimitKind::ALL {
+        world.recount(&Identity::root(), kind, home).await;
+    }
     world.put(foreign, "new", MIB).await.unwrap();
     world.trim().await;
     assert_eq!(world.names(top).await, ["foreign"]);
@@ -359,4 +369,46 @@ async fn a_user_cannot_make_a_cache_of_the_files_of_others() {
     // The file is not in the cache any more, so it must not fill it.
     assert_eq!(world.shown(top).await.used.bytes, 0);
     check(&*world.kv).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cache_removes_nothing_that_has_left_it_during_an_interrupted_count() {
+    let world = World::new().await;
+    let top = world.limited("c", LimitKind::Cache, bytes(100 * MIB)).await;
+    let leaves = world.mkdir(top, "leaves").await;
+    let below = world.mkdir(leaves, "below").await;
+    world.put(below, "precious", MIB).await.unwrap();
+    world.run::<SetCache>(request(top, None)).await.unwrap();
+    let leave = || world.rename((top, "leaves"), (ROOT, "left"), RenameMode::Replace);
+    assert_eq!(leave().await, Err(StatusCode::OtherTree));
+    let first_page = RecountRequest {
+        kind: LimitKind::Cache,
+        directory: top,
+        after: Vec::new(),
+    };
+    world.run::<Recount>(first_page).await.unwrap();
+    leave().await.unwrap();
+    world.run::<SetCache>(request(top, bytes(1))).await.unwrap();
+    world.trim().await;
+    assert_eq!(world.names(below).await, ["precious"]);
+    check(&*world.kv).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_outer_cache_gets_the_files_of_an_inner_one_only_on_request() {
+    let world = World::new().await;
+    let outer = world.limited("c", LimitKind::Cache, bytes(MIB)).await;
+    let inner = world.mkdir(outer, "inner").await;
+    world
+        .run::<SetCache>(request(inner, bytes(9 * MIB)))
+        .await
+        .unwrap();
+    world.put(inner, "file", 2 * MIB).await.unwrap();
+    let off = SetLimitsRequest {
+        includes_content: false,
+        ..request(inner, None)
+    };
+    assert_eq!(world.run::<SetCache>(off).await, Err(StatusCode::NotEmpty));
+    world.trim().await;
+    assert_eq!(world.names(inner).await, ["file"]);
 }

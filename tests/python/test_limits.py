@@ -115,3 +115,35 @@ def test_qu3_the_wheel_and_rings_get_edquot(client, directory, mounted):
     assert pages.transfer(False, [last]) == [PAGE]
     assert pages.transfer(False, [last + 1]) == [-errno.EDQUOT]
     pages.close()
+
+
+def test_qu3_a_file_that_leaves_a_quota_does_not_lift_it_for_others(client, directory, mounted):
+    client.mkdir(f"{directory}/quota")
+    command("admin", "quota", "set", f"{directory}/quota", "--bytes", "1MiB")
+    client.set_cache(f"{directory}/cache", max_bytes=LIMIT)
+    with open(mounted / "quota/leaves", "wb", 0) as leaves, open(mounted / "quota/stays", "wb", 0) as stays:
+        os.rename(mounted / "quota/leaves", mounted / "cache/left")
+        leaves.write(bytes(2 * MIB))
+        with pytest.raises(OSError) as refused:
+            for _ in range(3):
+                stays.write(bytes(MIB // 2))
+    assert refused.value.errno == errno.EDQUOT
+
+
+def test_qu2_a_store_uses_the_last_files_of_a_quota(directory):
+    command("admin", "quota", "set", directory, "--files", "4")
+    with Store(directory) as store:
+        assert [store.set([key], [b"value"]) for key in "abcd"] == [[True], [True], [True], [False]]
+
+
+def test_tr6_a_file_stays_while_one_of_its_descriptors_can_write(client, directory, mounted):
+    client.set_cache(directory, max_bytes=MIB)
+    with open(mounted / "written", "wb", 0) as file:
+        file.write(b"data")
+        # A close reports the length at once only if another client knows the file.
+        client.stat(f"{directory}/written")
+        file.write(b"more")
+        os.close(os.dup(file.fileno()))
+        with client.open(f"{directory}/large", "wb") as large:
+            large.truncate(2 * MIB)
+        assert client.exists(f"{directory}/written")

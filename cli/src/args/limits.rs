@@ -76,8 +76,8 @@ pub(crate) struct SetCacheArgs {
     /// Allow a directory that is not empty. The files that are in it now can be removed too.
     #[arg(long)]
     pub(crate) include_existing: bool,
-    /// Make it an ordinary directory again. Its files stay.
-    #[arg(long, conflicts_with_all = ["max_bytes", "max_age", "include_existing"])]
+    /// Make it an ordinary directory again. Inside of another cache, this needs --include-existing, because that cache gets its files.
+    #[arg(long, conflicts_with_all = ["max_bytes", "max_age"])]
     pub(crate) off: bool,
 }
 

@@ -84,6 +84,8 @@ pub(crate) struct Allowance {
     pub(crate) directory: Option<InodeId>,
     /// The space of the file, and the session that has reserved it.
     pub(crate) reserved: Option<(SessionId, Reserved)>,
+    /// Until when the file counts as one whose bytes are not limited.
+    pub(crate) unlimited_until: Option<Instant>,
 }
 
 /// An open file as a successor finds it. The first note of the record belongs to the page cache, the second one is a

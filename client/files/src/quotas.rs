@@ -13,15 +13,15 @@ use types::{
 
 use crate::{FileSystem, handles::FileHandle, sessions::WriteGuard};
 
-/// An answer that a file has no quota is used for this long. It also applies to the other files that are created in the same directory, so
-/// that a new file in a cache directory needs no request of its own.
+/// An answer that a file or directory has no quota is used for this long. That about a directory applies to the files that are created in
+/// it, so that a new file in a cache directory needs no request of its own.
 const FRESH: Duration = Duration::from_secs(5);
 /// The most answers that are remembered.
 const ANSWERS_MAX: usize = 1024;
 
-/// Files and directories that are counted but have no limit of bytes, and since when that is known.
+/// For some directories that are counted: whether their bytes are limited, and until when this answer is used.
 #[derive(Debug, Default)]
-pub(crate) struct Unlimited(Mutex<BTreeMap<InodeId, Instant>>);
+pub(crate) struct KnownQuotas(Mutex<BTreeMap<InodeId, (bool, Instant)>>);
 
 /// Where a write puts its bytes.
 #[derive(Clone, Copy, Debug)]
@@ -65,12 +65,10 @@ impl FileSystem {
                 && end <= reserved.end
                 && reserved.truncate_version >= file.truncate_version()
         });
-        let is_unlimited = || {
-            let known = self.shared.unlimited.0.lock();
-            let since = known.get(&allowance.directory.unwrap_or(file.inode));
-            since.is_some_and(|since| self.env().now() < *since + FRESH)
-        };
-        (end > length && !is_reserved && !is_unlimited()).then_some(end)
+        let is_unlimited = allowance
+            .unlimited_until
+            .is_some_and(|until| self.env().now() < until);
+        (end > length && !is_reserved && !is_unlimited).then_some(end)
     }
 
     /// Makes sure that the quota of a file, if it has one, allows a write.
@@ -100,23 +98,42 @@ impl FileSystem {
         request: ReserveRequest,
     ) -> Result<(), Status> {
         let (own, asked) = (Identity::of_client(), self.env().now());
+        let directory = handle.allowance.lock().directory;
+        // Later, the file may be in another directory.
+        let until = handle.opened + FRESH;
+        if let Some(directory) = directory.filter(|_| asked < until)
+            && !self.limits_bytes(directory).await
+        {
+            handle.allowance.lock().unlimited_until = Some(until);
+            return Ok(());
+        }
         // Not on behalf of the operation, because the reply says nothing about leases and a successor may ask again.
         let meta = &self.shared.client.meta;
         let reply = meta.call_until::<Reserve>(&own, &request, self.deadline()?);
         let reserved = or_none(reply.await).map_err(Status::refused)?;
-        let directory = {
-            let mut allowance = handle.allowance.lock();
-            allowance.reserved = reserved.map(|reserved| (request.session, reserved));
-            allowance.directory
-        };
-        if reserved.is_none() {
-            let mut known = self.shared.unlimited.0.lock();
-            if known.len() >= ANSWERS_MAX {
-                known.clear();
-            }
-            known.insert(directory.unwrap_or(request.inode), asked);
-        }
+        let mut allowance = handle.allowance.lock();
+        allowance.reserved = reserved.map(|reserved| (request.session, reserved));
+        allowance.unlimited_until = reserved.is_none().then_some(asked + FRESH);
         Ok(())
+    }
+
+    /// Whether a quota may limit the bytes of a directory.
+    async fn limits_bytes(&self, directory: InodeId) -> bool {
+        let (now, known) = (self.env().now(), &self.shared.quotas.0);
+        let answer = known.lock().get(&directory).copied();
+        if let Some((is_limited, _)) = answer.filter(|(_, until)| now < *until) {
+            return is_limited;
+        }
+        let Ok(quota) = self.quota(directory).await else {
+            return true;
+        };
+        let is_limited = quota.is_some_and(|quota| quota.limits.bytes.is_some());
+        let mut known = known.lock();
+        if known.len() >= ANSWERS_MAX {
+            known.clear();
+        }
+        known.insert(directory, (is_limited, now + FRESH));
+        is_limited
     }
 
     /// Sets or removes the limits of a cache directory. **The cluster removes files from it.** See [`client::set_limits`].
@@ -138,7 +155,11 @@ impl FileSystem {
     /// None of its own.
     pub async fn quota(&self, inode: InodeId) -> Result<Option<LimitedDirectory>, Status> {
         let (own, request) = (Identity::of_client(), InodeRequest { inode });
-        or_none(self.ask::<GetQuota>(&own, &request).await)
+        let meta = &self.shared.client.meta;
+        or_none(
+            meta.call_until::<GetQuota>(&own, &request, self.deadline()?)
+                .await,
+        )
     }
 }
 

@@ -205,7 +205,8 @@ impl FileSystem {
         let file = &handle.file;
         self.write_back_at_close(file).await?;
         let is_short = self.env().now().saturating_duration_since(handle.opened) < SHORT_USE;
-        if is_short && file.has_unreported() {
+        // A cache removes files that have no session.
+        if is_short && file.has_unreported() && !file.is_counted() {
             self.end_early(handle).await?;
         }
         // If the session was not ended, or other handles have written meanwhile.

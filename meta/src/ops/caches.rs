@@ -1,14 +1,17 @@
 //! Notes the uses of files in cache directories, and removes the files that were not used for the longest time (protocol TR6).
 
+use std::collections::BTreeSet;
+
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
     id::InodeId,
+    inode::InodeData,
     limit::{LimitId, LimitKind, Limits},
     rpc::meta::{CacheUse, NoteUses, USES_MAX},
 };
 
-use super::{Context, Operation, counting, unlink};
+use super::{Context, Operation, counting, rename::DEPTH_MAX, unlink};
 use crate::{
     error::MetaError,
     store::{
@@ -97,12 +100,13 @@ pub(crate) async fn evict(
     let oldest = limit::oldest(txn, id.top, from_ns, REMOVALS_MAX).await?;
     // A file whose transaction was slow can be behind the start of the search.
     evicted.has_progress = oldest.is_empty() && from_ns > 0;
+    let mut inside = BTreeSet::new();
     for (used_ns, inode) in oldest {
         evicted.next_ns = used_ns;
         if evicted.bytes >= wanted_bytes && used_ns >= expired_ns {
             break;
         }
-        if let Some(bytes) = remove(txn, ctx, id, (used_ns, inode)).await? {
+        if let Some(bytes) = remove(txn, ctx, id, (used_ns, inode), &mut inside).await? {
             evicted.bytes = evicted.bytes.saturating_add(bytes);
             evicted.has_progress = true;
         }
@@ -117,6 +121,7 @@ async fn remove(
     ctx: &Context<'_>,
     id: LimitId,
     (used_ns, inode): (u64, InodeId),
+    inside: &mut BTreeSet<InodeId>,
 ) -> Result<Option<u64>, MetaError> {
     let mode = ReadMode::Serializable;
     let old = limit::load_member(txn, inode).await?;
@@ -133,7 +138,7 @@ async fn remove(
     }
     let dentry = store::dentry::load(txn, *parent, name, mode).await?;
     let is_there = dentry.is_some_and(|dentry| dentry.inode == inode)
-        && limit::load_member(txn, *parent).await?.tops.cache == Some(id.top);
+        && is_inside(txn, *parent, id.top, inside).await?;
     // If the file has another name, that may be outside of the cache. So it stops counting in any case.
     let mut file = store::inode::require(txn, inode, mode).await?;
     let tops = Tops {
@@ -148,4 +153,28 @@ async fn remove(
         limit::add(txn, id, Counter::Removals, 1);
     }
     Ok(Some(old.length))
+}
+
+/// Whether a directory and all above it, up to the top, belong to a cache. The record of a file does not prove that: after an interrupted
+/// count, its directory may have left the cache. `inside` has the directories for which this is known.
+async fn is_inside(
+    txn: &mut dyn Transaction,
+    directory: InodeId,
+    top: InodeId,
+    inside: &mut BTreeSet<InodeId>,
+) -> Result<bool, MetaError> {
+    let (mut at, mut passed) = (directory, Vec::new());
+    while at != top && !inside.contains(&at) {
+        let is_member = limit::load_member(txn, at).await?.tops.cache == Some(top);
+        let found = store::inode::load(txn, at, ReadMode::Serializable).await?;
+        passed.push(at);
+        match found.map(|inode| inode.data) {
+            Some(InodeData::Directory { parent, .. }) if is_member && passed.len() < DEPTH_MAX => {
+                at = parent
+            }
+            _ => return Ok(false),
+        }
+    }
+    inside.extend(passed);
+    Ok(true)
 }

@@ -153,6 +153,8 @@ pub async fn end(
             match (last, inode.nlink) {
                 (true, 0) => {
                     store::unreported::clear(txn, inode.id);
+                    // Readers on other clients may keep the file.
+                    counting::resized(txn, ctx, &inode, Resize::Close).await?;
                     ctx.discard(txn, &inode).await?;
                     return Ok(inode);
                 }

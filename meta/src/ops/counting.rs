@@ -3,6 +3,7 @@
 
 use kv::Transaction;
 use types::{
+    id::InodeId,
     inode::{FileKind, Inode},
     limit::{Amount, LimitId, LimitKind},
 };
@@ -97,13 +98,13 @@ pub(super) async fn assign(
     ctx: &Context<'_>,
     (inode, old): (&mut Inode, &Member),
     tops: Tops,
-    name: Option<(&Inode, &[u8])>,
+    name: Option<(InodeId, &[u8])>,
 ) -> Result<(), MetaError> {
     let name = name.filter(|_| tops.cache.is_some() && inode.kind() == FileKind::File);
     let mut new = Member {
         tops,
         length: inode.length(),
-        name: name.map(|(directory, name)| (directory.id, name.to_vec())),
+        name: name.map(|(directory, name)| (directory, name.to_vec())),
         ..old.clone()
     };
     if (tops.cache, &new.name) != (old.tops.cache, &old.name) {
@@ -143,7 +144,7 @@ pub(super) async fn enter(
         let entered = tops.get(kind).filter(|id| old.tops.get(kind) != Some(*id));
         grow_by(txn, ctx, (entered, new.amount(kind))).await?;
     }
-    let name = name.map(|name| (directory, name));
+    let name = name.map(|name| (directory.id, name));
     assign(txn, ctx, (inode, &old), tops, name).await
 }
 
@@ -165,13 +166,14 @@ pub(super) async fn moved(
     let old = limit::member(txn, &inode).await?;
     if !is_directory {
         return match old.tops == tops || inode.nlink == 1 {
-            true => assign(txn, ctx, (&mut inode, &old), tops, Some((to, name))).await,
+            true => assign(txn, ctx, (&mut inode, &old), tops, Some((to.id, name))).await,
             // It counts for the directory of another name.
             false => Ok(()),
         };
     }
     // A count that is under way could miss a directory that it has not reached yet.
-    let is_reached = [tops.quota, Some(inode.id)].contains(&old.tops.quota);
+    let is_reached = [tops.quota, Some(inode.id)].contains(&old.tops.quota)
+        && [tops.cache, Some(inode.id), None].contains(&old.tops.cache);
     match is_reached || inode.data_set.is_some() {
         true => Ok(()),
         false => Err(MetaError::OtherLimits),

@@ -95,6 +95,10 @@ async fn set(
             }
             _ => tops.get(kind).map(|id| id.top).filter(|it| *it != top.id),
         };
+        let is_taken_over = kind == LimitKind::Cache && tops.cache.is_some();
+        if is_taken_over && !request.includes_content {
+            return Err(MetaError::NotEmpty { inode: top.id });
+        }
         counting::assign(txn, ctx, (&mut top, &old), tops, None).await?;
         return Ok(false);
     };
@@ -133,7 +137,8 @@ impl Operation for Recount {
         let (who, mode) = (ctx.identity(), ReadMode::Serializable);
         let directory = resolve::directory(txn, who, request.directory, mode).await?;
         permission::check(who, &directory, Access::READ)?;
-        let above = limit::member(txn, &directory).await?.tops;
+        let kind = request.kind;
+        let above = limit::member(txn, &directory).await?.tops.get(kind);
         let (names, more) = store::dentry::list(txn, directory.id, &request.after, PAGE).await?;
         store::inode::prefetch(txn, names.iter().map(|(_, dentry)| dentry.inode)).await?;
         let last = names.last().filter(|_| more);
@@ -149,17 +154,19 @@ impl Operation for Recount {
             let Some(mut inode) = found.filter(|inode| inode.data_set.is_none()) else {
                 continue;
             };
-            let (old, mut tops) = (limit::member(txn, &inode).await?, above);
-            let is_directory = inode.kind() == FileKind::Directory;
+            let old = limit::member(txn, &inode).await?;
+            let (mut tops, is_directory) = (old.tops, inode.kind() == FileKind::Directory);
             // A user must not let a cache remove files that this user could not remove.
             let is_foreign = !owns(&directory) || is_directory && !owns(&inode);
-            if old.tops.cache == Some(inode.id) || is_foreign && above.cache.is_some() {
-                tops.cache = old.tops.cache;
+            let is_top = *tops.top_mut(kind) == Some(inode.id);
+            if is_top || is_foreign && kind == LimitKind::Cache && above.is_some() {
+                continue;
             }
-            if old.tops.quota == Some(inode.id) {
-                tops.quota = old.tops.quota;
-            }
-            let name = Some((&directory, &*name)).filter(|_| tops.cache == above.cache);
+            *tops.top_mut(kind) = above.map(|id| id.top);
+            let name = match kind {
+                LimitKind::Cache => Some((directory.id, &*name)),
+                LimitKind::Quota => old.name.as_ref().map(|(parent, name)| (*parent, &**name)),
+            };
             counting::assign(txn, ctx, (&mut inode, &old), tops, name).await?;
             reply.directories.extend(is_directory.then_some(inode.id));
         }

@@ -91,7 +91,7 @@ async fn change(
     match client::set_limits(&client.meta, &Identity::root(), (kind, request), progress).await {
         Ok(()) => {}
         Err(status) if status.code == StatusCode::NotEmpty => bail!(
-            "{path} is not empty, and a cache would remove its files; add --include-existing if they may be removed"
+            "{path} is not empty, or lies in another cache, and a cache would remove its files; add --include-existing if they may be removed"
         ),
         Err(status) => bail!("cannot change the limits of {path}: {}", status.message),
     }

@@ -153,15 +153,23 @@ impl FileSystem {
             self.discard(publisher, &file);
         }
         let (session, created) = (self.new_session(), self.env().now());
-        let request = CreateUnnamedRequest {
+        let mut request = CreateUnnamedRequest {
             parent: publisher.directory,
             mode: publisher.mode.permissions(),
             umask: publisher.mode.umask,
             session,
             count: UNNAMED_MAX,
         };
-        let inodes = self.ask::<CreateUnnamed>(&publisher.identity, &request);
-        stock.extend(inodes.await?.into_iter().map(|inode| Unnamed {
+        let mut inodes = self
+            .ask::<CreateUnnamed>(&publisher.identity, &request)
+            .await;
+        if matches!(&inodes, Err(status) if status.code == StatusCode::QuotaExceeded) {
+            request.count = 1;
+            inodes = self
+                .ask::<CreateUnnamed>(&publisher.identity, &request)
+                .await;
+        }
+        stock.extend(inodes?.into_iter().map(|inode| Unnamed {
             inode,
             session,
             created,

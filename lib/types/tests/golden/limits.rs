@@ -45,8 +45,15 @@ fn requests_of_counted_files() {
         last: Some(after.clone()),
     };
     on_the_wire(&reply, "020105010161");
-    let directory = inode;
-    on_the_wire(&meta::RecountRequest { directory, after }, "050161");
+    let (kind, directory) = (LimitKind::Cache, inode);
+    on_the_wire(
+        &meta::RecountRequest {
+            kind,
+            directory,
+            after,
+        },
+        "01050161",
+    );
     let (session, end) = (SessionId(6), 300);
     on_the_wire(
         &meta::ReserveRequest {

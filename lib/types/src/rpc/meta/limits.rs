@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     id::{InodeId, SessionId},
-    limit::Limits,
+    limit::{LimitKind, Limits},
     version::TruncateVersion,
 };
 
@@ -15,13 +15,15 @@ pub struct SetLimitsRequest {
     pub top: InodeId,
     /// The limits, or `None` to remove them. With `is_complete`, the client says that it has sent `Recount` for all directories.
     pub limits: Option<Limits>,
-    /// Whether a directory without limits may have content. A cache may remove that.
+    /// Whether content of the directory may become part of a cache, or of a quota, that it does not belong to yet. A cache may remove it.
     pub includes_content: bool,
 }
 
 /// Makes a page of the inodes in a directory count for the same limits as the directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecountRequest {
+    /// Which limits have changed. The other kind stays as it is.
+    pub kind: LimitKind,
     /// The directory.
     pub directory: InodeId,
     /// The last name of the previous page; empty for the first one.
@@ -33,7 +35,7 @@ pub struct RecountRequest {
 pub struct RecountReply {
     /// The number of names on the page.
     pub names: u64,
-    /// The directories among them.
+    /// The directories among them whose content has to be counted too.
     pub directories: Vec<InodeId>,
     /// The last name, if there are more.
     pub last: Option<Vec<u8>>,
