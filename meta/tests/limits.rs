@@ -273,6 +273,8 @@ async fn a_cache_removes_the_oldest_files_and_keeps_those_that_are_used() {
     let renamed = world.rename((below, "temporary"), (below, "unused"), RenameMode::Replace);
     renamed.await.unwrap();
     for number in 100..260 {
+        // Otherwise all uses would have the same time.
+        tokio::time::advance(Duration::from_millis(1)).await;
         world.put(top, &number.to_string(), MIB).await.unwrap();
         let used = vec![(read, CacheUse { hits: 1, misses: 0 })];
         world.run::<NoteUses>(used).await.unwrap();
@@ -343,7 +345,7 @@ async fn a_user_cannot_make_a_cache_of_the_files_of_others() {
     let foreign = world.mkdir_as(&other, top, "foreign", 0o755).await;
     world.put(foreign, "kept", MIB).await.unwrap();
     let linked = world.put(top, "linked", MIB).await.unwrap();
-    world.link(linked, home, "outside").await.unwrap();
+    world.link(linked, ROOT, "outside").await.unwrap();
     let set = async |who, includes_content| {
         let request = SetLimitsRequest {
             includes_content,
@@ -365,7 +367,7 @@ async fn a_user_cannot_make_a_cache_of_the_files_of_others() {
     world.trim().await;
     assert_eq!(world.names(top).await, ["foreign"]);
     assert_eq!(world.names(foreign).await, ["kept", "new"]);
-    assert_eq!(world.lookup(home, "outside").await.unwrap().id, linked);
+    assert_eq!(world.lookup(ROOT, "outside").await.unwrap().id, linked);
     // The file is not in the cache any more, so it must not fill it.
     assert_eq!(world.shown(top).await.used.bytes, 0);
     check(&*world.kv).await;

@@ -7,10 +7,10 @@ import select
 import signal
 import subprocess
 import sys
-import time
 
 import penstock
 import pytest
+from servers import until
 
 
 class Adapter:
@@ -206,8 +206,7 @@ assert ok and buffer.count(buffer[0]) == len(buffer), error
         try:
             before = metrics()[removed]
             assert adapter.set({"key": b"2" * (128 << 20)})[0]
-            while metrics()[removed] < before + 128:
-                time.sleep(0.05)
+            until(lambda: metrics()[removed] >= before + 128)
         finally:
             reader.send_signal(signal.SIGCONT)
     assert reader.returncode == 0
