@@ -20,7 +20,7 @@ use crate::{
     chain_picker::DEFAULT_TABLE,
     duty,
     error::MetaError,
-    gates::Gate,
+    limiters::Limiter,
     service::Namespace,
     store::{self, limit},
 };
@@ -46,8 +46,8 @@ const DISK_SHARE: u64 = 10;
 #[derive(Debug)]
 pub struct CacheTrimmer {
     namespace: Arc<Namespace>,
-    /// The gates of all caches, which remember where their searches continue.
-    caches: BTreeMap<LimitId, Arc<Gate>>,
+    /// The limiters of all caches, which remember where their searches continue.
+    caches: BTreeMap<LimitId, Arc<Limiter>>,
     last_thorough: Option<Instant>,
 }
 
@@ -71,9 +71,11 @@ impl CacheTrimmer {
             true => self.list().await?,
             false => Vec::new(),
         };
-        let gates = caches.iter().map(|(id, _)| (*id, namespace.gates.of(*id)));
-        self.caches = gates.collect();
-        namespace.gates.prune();
+        let limiters = caches
+            .iter()
+            .map(|(id, _)| (*id, namespace.limiters.of(*id)));
+        self.caches = limiters.collect();
+        namespace.limiters.prune();
         let now = namespace.env.now();
         let is_due = |last| now.saturating_duration_since(last) >= THOROUGH_EVERY;
         let mut space = None;
@@ -111,7 +113,7 @@ impl CacheTrimmer {
         space: Option<&SpaceReply>,
     ) -> Result<(), MetaError> {
         let namespace = &*self.namespace;
-        let (env, gate) = (&namespace.env, namespace.gates.of(id));
+        let (env, limiter) = (&namespace.env, namespace.limiters.of(id));
         let mut kept = limits.bytes.map_or(u64::MAX, |it| it - it / FREE_SHARE);
         if let Some(space) = space {
             let mut txn = namespace.kv.begin();
@@ -125,11 +127,11 @@ impl CacheTrimmer {
                 let used = limit::used(&mut *txn, id).await?.bytes;
                 kept = kept.min(used - used / DISK_SHARE);
             }
-            *gate.turn.lock().await = 0;
+            *limiter.position.lock().await = 0;
         }
         let end = env.now() + TRIM_TIME;
         while env.now() < end {
-            let mut from_ns = gate.turn.lock().await;
+            let mut from_ns = limiter.position.lock().await;
             let used = limit::used(&mut *namespace.kv.begin(), id).await?;
             let excess = used.bytes.saturating_sub(kept);
             if excess == 0 && limits.age_seconds.is_none() {

@@ -12,7 +12,7 @@ use types::{
     version::TruncateVersion,
 };
 
-use crate::gates::Growth;
+use crate::limiters::Growth;
 
 /// Why an operation failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

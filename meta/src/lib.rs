@@ -19,8 +19,8 @@ pub mod resolve;
 
 pub mod chain_picker;
 mod free_space;
-pub mod gates;
 pub mod inode_ids;
+pub mod limiters;
 pub mod store;
 
 pub mod backup;

@@ -73,8 +73,8 @@ use types::{
 use crate::{
     chain_picker::ChainPicker,
     error::MetaError,
-    gates::Admission,
     leases::OpenElsewhere,
+    limiters::Admission,
     permission::Ownership,
     store::{
         self,

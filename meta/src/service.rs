@@ -40,9 +40,9 @@ use crate::{
     duty,
     error::{MetaError, Need},
     free_space,
-    gates::Gates,
     inode_ids::InodeIds,
     leases::{Author, LeasedKv, Leases},
+    limiters::Limiters,
     merge,
     ops::{self, AskedChains, Context, Operation, close},
     store::{
@@ -77,7 +77,7 @@ pub struct Namespace {
     /// The inode ids that this server hands out.
     pub ids: Arc<InodeIds>,
     pub(crate) lock_waits: LockWaits,
-    pub(crate) gates: Gates,
+    pub(crate) limiters: Limiters,
     picker: ChainPicker,
     clock: RisingClock,
     merging: Arc<merge::Queues>,
@@ -105,7 +105,7 @@ impl Namespace {
             snapshots: Arc::new(Snapshots::new(env)),
             ids: Arc::new(InodeIds::new(env, kv, cluster.clone())),
             lock_waits: LockWaits::default(),
-            gates: Gates::default(),
+            limiters: Limiters::default(),
             picker,
             clock: RisingClock::default(),
             merging: Arc::default(),

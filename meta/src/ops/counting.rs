@@ -11,7 +11,7 @@ use types::{
 use super::Context;
 use crate::{
     error::{MetaError, Need},
-    gates::Growth,
+    limiters::Growth,
     store::{
         self,
         limit::{self, Counter, Member, Tops},

@@ -11,7 +11,7 @@ use types::{
 use super::{Context, Operation, counting};
 use crate::{
     error::MetaError,
-    gates::Growth,
+    limiters::Growth,
     store::{
         self,
         limit::{self, Member},

@@ -12,7 +12,7 @@ use types::{
 use super::Namespace;
 use crate::{
     error::{MetaError, Need},
-    gates::{Admission, Growth},
+    limiters::{Admission, Growth},
     ops::caches::{self, Evicted},
     store::limit,
 };
@@ -33,11 +33,11 @@ impl Namespace {
         growth: Growth,
         deadline: Instant,
     ) -> Result<Admission, MetaError> {
-        let (id, gate) = (growth.id, self.gates.of(growth.id));
+        let (id, limiter) = (growth.id, self.limiters.of(growth.id));
         let late = |_| MetaError::Needs(Need::Admission(growth));
-        let turn = self.env.timeout_at(deadline, gate.turn.lock());
-        let mut from_ns = turn.await.map_err(late)?;
-        let mut admitted = gate.admitted.subscribe();
+        let locked = self.env.timeout_at(deadline, limiter.position.lock());
+        let mut from_ns = locked.await.map_err(late)?;
+        let mut admitted = limiter.admitted.subscribe();
         loop {
             // Before the counters, so that an operation that ends in between is counted twice rather than not at all.
             let under_way = *admitted.borrow_and_update();
@@ -50,7 +50,7 @@ impl Namespace {
             let (limits, used) = read.await?;
             let used = used.plus(under_way);
             if let Some(amount) = limits.free(used).and_then(|free| growth.within(free)) {
-                return Ok(gate.admit(id, amount));
+                return Ok(limiter.admit(id, amount));
             }
             let most = limits.bytes.unwrap_or(u64::MAX);
             if id.kind == LimitKind::Cache && under_way.bytes <= most / UNDER_WAY_SHARE {
@@ -65,16 +65,16 @@ impl Namespace {
                 return match id.kind {
                     LimitKind::Quota => Err(MetaError::QuotaExceeded { top: id.top }),
                     // All files that are left are in use.
-                    LimitKind::Cache => Ok(gate.admit(id, growth.needed)),
+                    LimitKind::Cache => Ok(limiter.admit(id, growth.needed)),
                 };
             }
             let changed = self.env.timeout_at(deadline, admitted.changed());
-            // The sender belongs to the gate, so it still exists.
+            // The sender belongs to the limiter, so it still exists.
             let _changed = changed.await.map_err(late)?;
         }
     }
 
-    /// Removes files from a cache in one transaction (`caches::evict`). `from_ns` is the value of the locked `Gate::turn`.
+    /// Removes files from a cache in one transaction (`caches::evict`). `from_ns` is the value of the locked `Limiter::position`.
     pub(crate) async fn evict(
         &self,
         id: LimitId,

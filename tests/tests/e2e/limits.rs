@@ -32,10 +32,11 @@ fn lengths(directory: &Path) -> Vec<u64> {
     found.map(|found| found.len()).collect()
 }
 
-/// The first entry of a list of quotas or caches.
+/// The first entry of a list of quotas or caches; null if it is empty.
 fn first(cluster: &Cluster, command: &str) -> serde_json::Value {
     let listed = admin(cluster, &format!("{command} --json")).expect_ok(command);
-    serde_json::from_str::<serde_json::Value>(&listed.stdout).expect("it prints JSON")[0].take()
+    let all: Vec<serde_json::Value> = serde_json::from_str(&listed.stdout).expect("it prints JSON");
+    all.into_iter().next().unwrap_or_default()
 }
 
 /// Each mount fills the directory in another way: one stream, small files, appends, and fallocate(2).

@@ -36,36 +36,42 @@ impl Growth {
     }
 }
 
-/// The gates of all directories that were near a limit.
+/// The limiters of all directories that were near a limit.
 #[derive(Debug, Default)]
-pub(crate) struct Gates(Mutex<BTreeMap<LimitId, Arc<Gate>>>);
+pub(crate) struct Limiters(Mutex<BTreeMap<LimitId, Arc<Limiter>>>);
 
-impl Gates {
-    pub(crate) fn of(&self, id: LimitId) -> Arc<Gate> {
+impl Limiters {
+    pub(crate) fn of(&self, id: LimitId) -> Arc<Limiter> {
         self.0.lock().entry(id).or_default().clone()
     }
 
-    /// Forgets the gates that are not in use.
+    /// Forgets the limiters that are not in use.
     pub(crate) fn prune(&self) {
-        self.0.lock().retain(|_, gate| Arc::strong_count(gate) > 1);
+        self.0
+            .lock()
+            .retain(|_, limiter| Arc::strong_count(limiter) > 1);
     }
 }
 
 /// What this server remembers about one directory.
 #[derive(Debug, Default)]
-pub(crate) struct Gate {
+pub(crate) struct Limiter {
     /// Locked while an admission is decided, or files are removed. The value is the time from which the search for old files continues,
     /// because a store may be slow to skip the keys that it has just removed.
-    pub(crate) turn: tokio::sync::Mutex<u64>,
+    pub(crate) position: tokio::sync::Mutex<u64>,
     /// The sum of all admissions.
     pub(crate) admitted: watch::Sender<Amount>,
 }
 
-impl Gate {
+impl Limiter {
     pub(crate) fn admit(self: &Arc<Self>, id: LimitId, amount: Amount) -> Admission {
         self.admitted.send_modify(|sum| *sum = sum.plus(amount));
-        let gate = self.clone();
-        Admission { id, amount, gate }
+        let limiter = self.clone();
+        Admission {
+            id,
+            amount,
+            limiter,
+        }
     }
 }
 
@@ -74,12 +80,12 @@ impl Gate {
 pub struct Admission {
     pub(crate) id: LimitId,
     pub(crate) amount: Amount,
-    gate: Arc<Gate>,
+    limiter: Arc<Limiter>,
 }
 
 impl Drop for Admission {
     fn drop(&mut self) {
-        let admitted = &self.gate.admitted;
+        let admitted = &self.limiter.admitted;
         admitted.send_modify(|sum| *sum = sum.minus(self.amount));
     }
 }
