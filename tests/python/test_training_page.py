@@ -16,7 +16,7 @@ EXAMPLES = re.findall(r"^```python\n(.*?)^```", PAGE, re.DOTALL | re.MULTILINE)
 RESULTS = {
     "checkpoints": ("", "runs/first/latest/.metadata"),
     "samples": ("torch.Size([100, 4096])\n" * 10, "tokens.npy"),
-    "caches": ("[True] [False] [True] bytearray(b'hello')\n", "kv"),
+    "caches": ("[True] [False] [True] bytearray(b'hello')\n", "values"),
 }
 
 
