@@ -133,12 +133,11 @@ impl CacheTrimmer {
         while env.now() < end {
             let mut from_ns = limiter.position.lock().await;
             let used = limit::used(&mut *namespace.kv.begin(), id).await?;
-            let excess = used.bytes.saturating_sub(kept);
-            if excess == 0 && limits.age_seconds.is_none() {
+            if used.bytes <= kept && limits.age_seconds.is_none() {
                 break;
             }
             let deadline = env.now() + TRANSACTION_TIME;
-            let evicted = namespace.evict(id, (excess, &mut from_ns), deadline);
+            let evicted = namespace.evict(id, (kept, &mut from_ns), deadline);
             if !evicted.await?.has_progress {
                 break;
             }

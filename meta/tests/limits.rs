@@ -286,13 +286,14 @@ async fn a_cache_removes_the_oldest_files_and_keeps_those_that_are_used() {
     let newest = 260 - names.len()..260;
     assert_eq!(names, newest.map(|it| it.to_string()).collect::<Vec<_>>());
     let shown = world.shown(top).await;
-    // If the result of a commit is unknown, hits can be counted twice, and files can be removed twice over.
     assert!(
-        (8 * MIB..=16 * MIB).contains(&shown.used.bytes),
+        (14 * MIB..=16 * MIB).contains(&shown.used.bytes),
         "{shown:?}"
     );
-    assert!((160..200).contains(&shown.hits), "{shown:?}");
-    assert_eq!(shown.removals, 161 - names.len() as u64);
+    assert_eq!(
+        (shown.hits, shown.removals),
+        (160, 161 - names.len() as u64)
+    );
     check(&*world.kv).await;
 }
 
@@ -328,11 +329,10 @@ async fn a_cache_shrinks_while_a_disk_of_its_table_is_nearly_full() {
     for number in 10..30 {
         world.put(top, &number.to_string(), MIB).await.unwrap();
     }
-    // A tenth goes, or more if the result of a commit is unknown.
-    for (chain, percent, left) in [(1, 90, 20..=20), (9, 95, 20..=20), (1, 91, 12..=18)] {
+    for (chain, percent, left) in [(1, 90, 20), (9, 95, 20), (1, 91, 18)] {
         world.set_disk(ChainId(chain), percent);
         world.trim().await;
-        assert!(left.contains(&world.names(top).await.len()), "{percent} %");
+        assert_eq!(world.names(top).await.len(), left);
     }
 }
 

@@ -310,19 +310,22 @@ def test_a_large_tree_is_removed_in_parts(client, directory, requests):
     assert client.listdir(directory) == []
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs another user")
 def test_a_user_removes_only_trees_that_it_could_remove_by_name(client, directory, mounted):
     """TR4"""
     fill(client, f"{directory}/tree/foreign", 3)
+    os.chmod(mounted / "tree/foreign", 0o555)
+    # Root may remove everything, so it acts as another user.
+    own = os.geteuid()
+    user = own or 1000
     for path in (mounted, mounted / "tree"):
-        os.chown(path, 1000, 1000)
+        os.chown(path, user, -1)
 
     def remove():
-        os.seteuid(1000)
+        os.seteuid(user)
         try:
             client.remove_tree(f"{directory}/tree")
         finally:
-            os.seteuid(0)
+            os.seteuid(own)
 
     with pytest.raises(PermissionError):
         remove()

@@ -30,8 +30,8 @@ const REMOVALS_MAX: usize = 128;
 
 #[async_trait]
 impl Operation for NoteUses {
-    /// A retry counts hits twice, which does no harm.
-    const RECORDED: bool = false;
+    /// Otherwise a retry would count hits twice.
+    const RECORDED: bool = true;
 
     async fn run(
         txn: &mut dyn Transaction,
@@ -75,21 +75,21 @@ fn is_worth_noting(limits: &Limits, member: &Member, (turnover, now_ns): (u64, u
 /// What one transaction has done to a cache.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Evicted {
-    /// The bytes of the files that it has removed.
-    pub(crate) bytes: u64,
+    /// The bytes that the cache had before.
+    pub(crate) found_bytes: u64,
     /// Whether another transaction may find more to remove.
     pub(crate) has_progress: bool,
     /// The time from which the next search can continue.
     pub(crate) next_ns: u64,
 }
 
-/// Removes the oldest files of a cache until they have `wanted_bytes` together, and those that are too old. Skips the files that were last
-/// used before `from_ns`.
+/// Removes the oldest files of a cache until at most `kept_bytes` are left, and those that are too old. Skips the files that were last used
+/// before `from_ns`. The transaction itself finds out how much has to go, so a retry after a commit with an unknown result removes no more.
 pub(crate) async fn evict(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
     id: LimitId,
-    (wanted_bytes, from_ns): (u64, u64),
+    (kept_bytes, from_ns): (u64, u64),
 ) -> Result<Evicted, MetaError> {
     let mut evicted = Evicted::default();
     let Some(limits) = limit::load(txn, id).await? else {
@@ -101,13 +101,15 @@ pub(crate) async fn evict(
     // A file whose transaction was slow can be behind the start of the search.
     evicted.has_progress = oldest.is_empty() && from_ns > 0;
     let mut inside = BTreeSet::new();
+    let mut left = limit::counter(txn, id, Counter::Bytes).await?;
+    evicted.found_bytes = left;
     for (used_ns, inode) in oldest {
         evicted.next_ns = used_ns;
-        if evicted.bytes >= wanted_bytes && used_ns >= expired_ns {
+        if left <= kept_bytes && used_ns >= expired_ns {
             break;
         }
         if let Some(bytes) = remove(txn, ctx, id, (used_ns, inode), &mut inside).await? {
-            evicted.bytes = evicted.bytes.saturating_add(bytes);
+            left = left.saturating_sub(bytes);
             evicted.has_progress = true;
         }
     }

@@ -48,16 +48,18 @@ impl Namespace {
                 })
             });
             let (limits, used) = read.await?;
-            let used = used.plus(under_way);
-            if let Some(amount) = limits.free(used).and_then(|free| growth.within(free)) {
+            let free = limits.free(used.plus(under_way));
+            if let Some(amount) = free.and_then(|free| growth.within(free)) {
                 return Ok(limiter.admit(id, amount));
             }
             let most = limits.bytes.unwrap_or(u64::MAX);
             if id.kind == LimitKind::Cache && under_way.bytes <= most / UNDER_WAY_SHARE {
-                let kept = most - most / SLACK_SHARE;
-                let excess = used.plus(growth.needed).bytes.saturating_sub(kept);
-                let evicted = self.evict(id, (excess, &mut from_ns), deadline).await?;
-                if evicted.has_progress && self.env.now() < deadline {
+                let coming = under_way.plus(growth.needed).bytes;
+                let kept = (most - most / SLACK_SHARE).saturating_sub(coming);
+                let evicted = self.evict(id, (kept, &mut from_ns), deadline).await?;
+                // Files may also have gone through an attempt whose result was unknown, or through other requests.
+                let has_changed = evicted.has_progress || evicted.found_bytes < used.bytes;
+                if has_changed && self.env.now() < deadline {
                     continue;
                 }
             }
@@ -78,7 +80,7 @@ impl Namespace {
     pub(crate) async fn evict(
         &self,
         id: LimitId,
-        (wanted_bytes, from_ns): (u64, &mut u64),
+        (kept_bytes, from_ns): (u64, &mut u64),
         deadline: Instant,
     ) -> Result<Evicted, MetaError> {
         let caller = Caller {
@@ -87,7 +89,7 @@ impl Namespace {
             identity: Identity::root(),
             grant: None,
         };
-        let (ctx, wanted) = (&self.context(&caller, InodeId(0)), (wanted_bytes, *from_ns));
+        let (ctx, wanted) = (&self.context(&caller, InodeId(0)), (kept_bytes, *from_ns));
         let kv = self.kv.on_behalf_of(None, &ctx.open_elsewhere);
         let evicted = transact(&self.env, &kv, deadline, |txn| {
             Box::pin(caches::evict(txn, ctx, id, wanted))

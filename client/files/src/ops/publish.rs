@@ -24,7 +24,7 @@ use super::create::NewMode;
 use crate::{FileSystem, time_limit};
 
 /// Older files of a stock are not used, because they have inherited the settings that their directory had then.
-const STOCK_AGE_MAX: Duration = Duration::from_secs(10);
+pub(crate) const STOCK_AGE_MAX: Duration = Duration::from_secs(10);
 /// Data is copied and sent in pieces of this size.
 const PIECE_BYTES: usize = 4 << 20;
 /// How many pieces of one file are sent at the same time.

@@ -4,6 +4,7 @@ use futures::future::join_all;
 use types::rpc::meta::UNNAMED_MAX;
 
 use super::*;
+use crate::ops::publish::STOCK_AGE_MAX;
 
 fn publisher() -> Publisher {
     let mode = NewMode {
@@ -38,7 +39,7 @@ async fn a_stock_is_used_until_it_is_old() {
         fixture.publish(&publisher).await.unwrap();
         assert_eq!(fixture.asked(), expected);
     }
-    fixture.files.env().sleep(Duration::from_secs(10)).await;
+    tokio::time::advance(STOCK_AGE_MAX).await;
     fixture.publish(&publisher).await.unwrap();
     let expected = (UNNAMED_MAX - 2, requests.to_vec());
     assert_eq!(fixture.closes_and_others().await, expected);
