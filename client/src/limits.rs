@@ -14,8 +14,7 @@ use crate::meta::MetaClient;
 /// with the number of names so far. If that is interrupted, the next call visits it again.
 ///
 /// # Errors
-/// `NotEmpty` if the directory has content that would get into a quota or cache, and the request does not include it; `NotPermitted`;
-/// `Unsupported` if the metadata server is too old.
+/// `NotEmpty` if the directory has content that would get into a quota or cache, and the request does not include it; `NotPermitted`.
 pub async fn set_limits(
     meta: &MetaClient,
     who: &Identity,

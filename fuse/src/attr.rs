@@ -74,7 +74,7 @@ pub(crate) fn statx(inode: &Inode) -> abi::fuse_statx {
         size: attributes.size,
         blocks: attributes.blocks,
         atime: sx_time((attributes.atime, attributes.atimensec)),
-        btime: sx_time(time(signed(inode.times.birth_ns()))),
+        btime: sx_time(time(signed(inode.times.birth_ns))),
         ctime: sx_time((attributes.ctime, attributes.ctimensec)),
         mtime: sx_time((attributes.mtime, attributes.mtimensec)),
         rdev_major: (device & 0xf_ff00) >> 8,
@@ -186,7 +186,7 @@ fn time(nanoseconds: i64) -> (u64, u32) {
 mod tests {
     use types::{
         acl::Acls,
-        inode::{InodeData, Times},
+        inode::{InodeData, InodeFlags, Times},
     };
 
     use super::*;
@@ -202,11 +202,12 @@ mod tests {
             times: Times {
                 mtime_ns: 1_500_000_000_123_456_789,
                 atime_ns: -1,
-                birth: 2_000_000_003,
+                birth_ns: 2_000_000_003,
                 ..Times::default()
             },
             acls: Acls::default(),
             has_extras: false,
+            flags: InodeFlags::NONE,
             data_set: None,
             data: InodeData::Symlink {
                 target: vec![b'x'; 513],

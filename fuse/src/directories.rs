@@ -75,7 +75,7 @@ mod tests {
     use types::{
         acl::Acls,
         id::InodeId,
-        inode::{InodeData, Times},
+        inode::{InodeData, InodeFlags, Times},
     };
 
     use super::*;
@@ -93,6 +93,7 @@ mod tests {
             times: Times::default(),
             acls: Acls::default(),
             has_extras: false,
+            flags: InodeFlags::NONE,
             data_set: None,
             data: InodeData::Directory {
                 parent: InodeId(1),

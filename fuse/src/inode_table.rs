@@ -497,7 +497,7 @@ mod tests {
     use common::env::Env;
     use types::{
         acl::Acls,
-        inode::{InodeData, Times},
+        inode::{InodeData, InodeFlags, Times},
         lease::TERM,
     };
 
@@ -526,6 +526,7 @@ mod tests {
             times: Times::default(),
             acls: Acls::default(),
             has_extras: false,
+            flags: InodeFlags::NONE,
             data_set: None,
             data: InodeData::Symlink { target: Vec::new() },
             tree: None,

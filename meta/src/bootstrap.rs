@@ -7,7 +7,7 @@ use kv::{Kv, Transaction, transact};
 use types::{
     acl::Acls,
     id::ROOT_INODE,
-    inode::{Inode, InodeData, Times},
+    inode::{Inode, InodeData, InodeFlags, Times},
 };
 
 use crate::{
@@ -56,6 +56,7 @@ async fn make_root(txn: &mut dyn Transaction, new: Owner, now_ns: u64) -> Result
         times: Times::new(now_ns),
         acls: Acls::default(),
         has_extras: false,
+        flags: InodeFlags::NONE,
         data_set: None,
         data: InodeData::Directory {
             parent: ROOT_INODE,

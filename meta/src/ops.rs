@@ -58,7 +58,7 @@ use kv::Transaction;
 use types::{
     dentry::Dentry,
     id::{InodeId, SessionId},
-    inode::{Inode, InodeData, Times},
+    inode::{Inode, InodeData, InodeFlags, Times},
     lease::Fact,
     routing::RoutingInfo,
     rpc::{
@@ -330,6 +330,7 @@ fn new_inode(ctx: &Context<'_>, owner: Ownership, data: InodeData) -> Inode {
         times: Times::new(ctx.now_ns),
         acls: owner.acls,
         has_extras: false,
+        flags: InodeFlags::NONE,
         data_set: None,
         data,
         tree: owner.tree,

@@ -339,7 +339,7 @@ mod tests {
     use types::{
         acl::{Acl, ExtendedAcl, NamedRights},
         id::InodeId,
-        inode::{InodeData, Times, WrittenBy},
+        inode::{InodeData, InodeFlags, Times, WrittenBy},
     };
 
     use types::user::Groups;
@@ -385,6 +385,7 @@ mod tests {
             times: Times::default(),
             acls: Acls::default(),
             has_extras: false,
+            flags: InodeFlags::NONE,
             data_set: None,
             data,
             tree: None,

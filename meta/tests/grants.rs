@@ -7,7 +7,7 @@ use types::{
     grant::{Account, Grant},
     id::InodeId,
     id_set::IdSet,
-    inode::{Inode, InodeData, Times},
+    inode::{Inode, InodeData, InodeFlags, Times},
     user::{Groups, Identity},
 };
 
@@ -24,6 +24,7 @@ fn directory(owner: u32, mode: u32, acl: Option<ExtendedAcl>) -> Inode {
             default: None,
         },
         has_extras: false,
+        flags: InodeFlags::NONE,
         data_set: None,
         data: InodeData::Directory {
             parent: InodeId(1),

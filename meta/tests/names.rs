@@ -296,7 +296,10 @@ async fn changes_of_a_directory_change_its_times_only() {
     let times = world.get(dir).await.unwrap().times;
     assert_eq!(times.mtime_ns, signed(created_at));
     assert_eq!(times.ctime_ns, created_at);
-    assert_eq!((times.atime_ns, times.birth), (made.atime_ns, made.birth));
+    assert_eq!(
+        (times.atime_ns, times.birth_ns),
+        (made.atime_ns, made.birth_ns)
+    );
     // utimensat overrides earlier changes, and is overridden by later ones.
     let set_at = pause().await;
     let change = types::rpc::meta::AttrChange {

@@ -110,7 +110,7 @@ impl Facts {
         usable.map(|(at, disk)| (*at, space(disk))).collect()
     }
 
-    /// The servers that are alive and have not reported the release of this manager. Release 0.1.0 sends no reports.
+    /// The servers that are alive and have not reported the release of this manager.
     pub(crate) fn other_releases(&self, cluster: &Cluster) -> impl Iterator<Item = NodeId> {
         let alive = cluster
             .routing

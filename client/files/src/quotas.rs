@@ -7,7 +7,7 @@ use types::{
     id::InodeId,
     limit::{LimitKind, LimitedDirectory},
     rpc::meta::{GetQuota, InodeRequest, Reserve, ReserveRequest, SetLimitsRequest},
-    status::{Status, StatusCode},
+    status::Status,
     user::Identity,
 };
 
@@ -110,7 +110,7 @@ impl FileSystem {
         // Not on behalf of the operation, because the reply says nothing about leases and a successor may ask again.
         let meta = &self.shared.client.meta;
         let reply = meta.call_until::<Reserve>(&own, &request, self.deadline()?);
-        let reserved = or_none(reply.await).map_err(Status::refused)?;
+        let reserved = reply.await.map_err(Status::refused)?;
         let mut allowance = handle.allowance.lock();
         allowance.reserved = reserved.map(|reserved| (request.session, reserved));
         allowance.unlimited_until = reserved.is_none().then_some(asked + FRESH);
@@ -156,17 +156,7 @@ impl FileSystem {
     pub async fn quota(&self, inode: InodeId) -> Result<Option<LimitedDirectory>, Status> {
         let (own, request) = (Identity::of_client(), InodeRequest { inode });
         let meta = &self.shared.client.meta;
-        or_none(
-            meta.call_until::<GetQuota>(&own, &request, self.deadline()?)
-                .await,
-        )
-    }
-}
-
-/// An older metadata server has no quotas.
-fn or_none<T>(reply: Result<Option<T>, Status>) -> Result<Option<T>, Status> {
-    match reply {
-        Err(status) if status.code == StatusCode::Unsupported => Ok(None),
-        reply => reply,
+        meta.call_until::<GetQuota>(&own, &request, self.deadline()?)
+            .await
     }
 }

@@ -52,7 +52,7 @@ impl Attributes {
             inode.times.atime_ns,
             inode.times.mtime_ns,
             signed(inode.times.ctime_ns),
-            signed(inode.times.birth_ns()),
+            signed(inode.times.birth_ns),
             inode.used().div_ceil(SECTOR),
             device,
         )

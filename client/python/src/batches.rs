@@ -18,7 +18,7 @@ use std::{
 };
 
 use common::sync::Mutex;
-use files::{Access, CreateOptions, FileRange, HandleId, IfTaken, LastName, NewMode, Publisher};
+use files::{Access, FileRange, HandleId, IfTaken, LastName, NewMode, Publisher};
 use pyo3::{
     exceptions::{PyOSError, PyValueError},
     prelude::*,
@@ -29,16 +29,15 @@ use rustix::{
 };
 use tokio::sync::{Semaphore, watch};
 use types::{
-    id::LockOwner,
     inode::Inode,
-    rpc::meta::{CacheUse, RenameMode},
+    rpc::meta::CacheUse,
     status::{Status, StatusCode},
 };
 
 use crate::{
     cluster::{Connection, umask},
     errors::path_error,
-    file::{RESOLVES_MAX, write_all},
+    file::RESOLVES_MAX,
     memory::{Memory, MemoryMut, check_apart},
     namespace::{Namespace, make_directories},
 };
@@ -78,8 +77,6 @@ enum Buffers {
 #[derive(Debug)]
 struct Store {
     connection: Connection,
-    /// With the umask that the process had when it opened the store.
-    mode: NewMode,
     /// As it was when the store was opened.
     directory: Inode,
     publisher: Publisher,
@@ -129,7 +126,6 @@ impl Batches {
                 publisher: Publisher::new(connection.user.clone(), directory.id, mode),
                 directory,
                 connection,
-                mode,
                 if_taken: match overwrites {
                     true => IfTaken::Replace,
                     false => IfTaken::Fail,
@@ -393,43 +389,8 @@ impl Store {
         match published.await {
             // Another process has stored the value since the lookup.
             Err(status) if status.code == StatusCode::Exists => Ok(()),
-            Err(status) if status.code == StatusCode::Unsupported => {
-                Box::pin(self.set_by_rename(name, value)).await
-            }
             published => published,
         }
-    }
-
-    /// Stores a value under a temporary name first. This is for metadata servers of release 0.1.0.
-    async fn set_by_rename(&self, name: &[u8], value: &[u8]) -> Result<(), Status> {
-        let Connection { files, user, .. } = &self.connection;
-        // Names of values never start with a dot.
-        let temporary = format!(".{:032x}", files.env().random_u128());
-        let temporary = temporary.as_bytes();
-        let options = CreateOptions {
-            access: Access::Write,
-            is_exclusive: true,
-            truncates: false,
-        };
-        let created = files.create(user, self.directory.id, temporary, self.mode, options);
-        let handle = created.await?.handle;
-        let result = async {
-            write_all(files, handle, 0, value, false).await?;
-            // Reports the length, so that it is right when the value gets its name.
-            files.flush(handle, LockOwner(0)).await?;
-            let (from, to) = ((self.directory.id, temporary), (self.directory.id, name));
-            files.rename(user, from, to, RenameMode::Replace).await
-        };
-        let result = result.await;
-        files.close(handle);
-        if result.is_err() {
-            // If this fails too, the file stays. It disturbs no reader.
-            let _removed = files
-                .unlink(user, self.directory.id, temporary)
-                .await
-                .is_ok();
-        }
-        result.map(drop)
     }
 }
 

@@ -301,7 +301,7 @@ async fn truncate(open: &Open, inode: InodeId, length: u64) -> Result<(), Status
 }
 
 /// Writes all of `data`. Returns its length.
-pub(crate) async fn write_all(
+async fn write_all(
     files: &FileSystem,
     handle: HandleId,
     offset: u64,

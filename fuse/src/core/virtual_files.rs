@@ -11,7 +11,7 @@ use ring_server::{Link, Program, RingServer};
 use types::{
     acl::Acls,
     id::InodeId,
-    inode::{FileKind, Inode, InodeData, Times},
+    inode::{FileKind, Inode, InodeData, InodeFlags, Times},
     status::{Status, StatusCode},
 };
 
@@ -43,6 +43,7 @@ fn inode(id: InodeId, mode: u32, data: InodeData) -> Inode {
         times: Times::default(),
         acls: Acls::default(),
         has_extras: false,
+        flags: InodeFlags::NONE,
         data_set: None,
         data,
         tree: None,
@@ -67,7 +68,7 @@ fn link(link: Link) -> Inode {
             atime_ns: made,
             mtime_ns: made,
             ctime_ns: link.made.0,
-            birth: link.made.0,
+            birth_ns: link.made.0,
         },
         ..inode(
             id,

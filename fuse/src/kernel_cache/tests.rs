@@ -3,7 +3,7 @@
 use types::{
     acl::Acls,
     id::ChainTableId,
-    inode::{InodeData, Times, WrittenBy},
+    inode::{InodeData, InodeFlags, Times, WrittenBy},
     layout::Layout,
     version::{ChainTableVersion, TruncateVersion},
 };
@@ -37,6 +37,7 @@ fn inode(length: u64) -> Inode {
         times: Times::default(),
         acls: Acls::default(),
         has_extras: false,
+        flags: InodeFlags::NONE,
         data_set: None,
         data: InodeData::File {
             length,

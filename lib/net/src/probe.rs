@@ -5,12 +5,7 @@ use std::time::Duration;
 
 use common::env::{Env, Instant};
 use futures::future::join_all;
-use types::{
-    id::RequestId,
-    rpc::Caller,
-    status::{Status, StatusCode},
-    user::Identity,
-};
+use types::{id::RequestId, rpc::Caller, status::Status, user::Identity};
 
 use crate::{
     buf::Bulk,
@@ -56,16 +51,9 @@ pub async fn release(
     address: &str,
     deadline: Instant,
 ) -> Result<String, Status> {
-    match endpoint
+    endpoint
         .ask::<Release>(address, &caller(endpoint), &(), deadline)
         .await
-    {
-        // That release lacks the method. Its metadata servers refuse everything while they stand by.
-        Err(status) if matches!(status.code, StatusCode::Unsupported | StatusCode::NotReady) => {
-            Ok("0.1.0".to_owned())
-        }
-        answer => answer,
-    }
 }
 
 /// Measures the network to a server, for `duration` in each direction.

@@ -49,13 +49,9 @@ pub struct Times {
     pub mtime_ns: i64,
     /// Last change of the inode.
     pub ctime_ns: u64,
-    /// Creation, and `Inode::is_counted` in the highest bit. `birth_ns` returns the time alone.
-    pub birth: u64,
+    /// Creation.
+    pub birth_ns: u64,
 }
-
-/// The bit of `Times::birth` that marks a counted inode. The encoding of inodes cannot change, because older clients read it, and they use
-/// that field only for display (ADR 0051).
-const COUNTED: u64 = 1 << 63;
 
 /// A client's clock may be ahead of the server's by this much: an hour. Otherwise the server's time counts.
 const CLOCKS_DIFFER_NS: u64 = 3600 * 1_000_000_000;
@@ -79,13 +75,8 @@ impl Times {
             atime_ns: signed(now_ns),
             mtime_ns: signed(now_ns),
             ctime_ns: now_ns,
-            birth: now_ns & !COUNTED,
+            birth_ns: now_ns,
         }
-    }
-
-    /// The time of creation.
-    pub fn birth_ns(&self) -> u64 {
-        self.birth & !COUNTED
     }
 
     /// Updates the times after a change of the content.
@@ -213,6 +204,27 @@ pub enum InodeData {
     },
 }
 
+/// Properties of an inode that are either set or not.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InodeFlags(u32);
+
+impl InodeFlags {
+    /// No flag.
+    pub const NONE: Self = Self(0);
+    /// The inode counts for a quota or a cache directory (protocol QU1).
+    pub const COUNTED: Self = Self(1);
+
+    /// Whether all of `flags` are set.
+    pub fn contains(self, flags: Self) -> bool {
+        self.0 & flags.0 == flags.0
+    }
+
+    /// Sets or clears `flags`.
+    pub fn set(&mut self, flags: Self, is_set: bool) {
+        self.0 = self.0 & !flags.0 | if is_set { flags.0 } else { 0 };
+    }
+}
+
 /// An inode.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Inode {
@@ -241,14 +253,28 @@ pub struct Inode {
     pub data: InodeData,
     /// The tree that it belongs to, by its top directory (protocol AU21). Inodes get it from their directory, and never leave it.
     pub tree: Option<InodeId>,
+    /// Its flags.
+    pub flags: InodeFlags,
 }
 
 impl Versioned for Inode {
-    const VERSION: u16 = 6;
+    const VERSION: u16 = 7;
 
     fn from_older(version: u16, body: &[u8]) -> Option<Result<Self, DecodeError>> {
-        // Version 5 ends before `tree`. `None` is encoded as a zero.
-        (version == 5).then(|| codec::decode_body(&[body, &[0]].concat()))
+        /// Up to version 6, this bit of the time of creation was `InodeFlags::COUNTED`.
+        const COUNTED: u64 = 1 << 63;
+        // Version 5 ends before `tree`, and version 6 before `flags`. A zero encodes `None`, and no flags.
+        let missing: &[u8] = match version {
+            5 => &[0, 0],
+            6 => &[0],
+            _ => return None,
+        };
+        let decoded = codec::decode_body::<Self>(&[body, missing].concat());
+        Some(decoded.map(|mut inode| {
+            inode.set_counted(inode.times.birth_ns & COUNTED != 0);
+            inode.times.birth_ns &= !COUNTED;
+            inode
+        }))
     }
 }
 
@@ -303,12 +329,12 @@ impl Inode {
 
     /// Whether the inode counts for a quota or a cache directory.
     pub fn is_counted(&self) -> bool {
-        self.times.birth & COUNTED != 0
+        self.flags.contains(InodeFlags::COUNTED)
     }
 
     /// Changes `is_counted`.
     pub fn set_counted(&mut self, is_counted: bool) {
-        self.times.birth = self.times.birth_ns() | if is_counted { COUNTED } else { 0 };
+        self.flags.set(InodeFlags::COUNTED, is_counted);
     }
 
     /// The layout of a file; `None` for other inodes.

@@ -1,8 +1,8 @@
 //! The requests and replies between processes. There is one file per service. Each method is a type that implements
 //! `Rpc`, so clients and servers always use the same types.
 //!
-//! Bodies are encoded with postcard. The messages of a method that was released never change: a new message gets a new
-//! method, and its callers expect that older servers answer Unsupported (protocol OP20). A body contains no bulk data: it
+//! Bodies are encoded with postcard. So a change of a message needs a new version of the wire protocol (protocol OP20).
+//! A body contains no bulk data: it
 //! refers to buffers by `BulkIndex`, and the transport moves them (protocol section 10).
 
 pub mod access;

@@ -24,7 +24,9 @@ use types::{
         BootId, ChainId, ChainTableId, ChannelId, ChannelSeq, ClientId, ClusterId, DiskId,
         DiskIndex, InodeId, NamespaceId, NodeId, RequestId, SessionId, TargetId,
     },
-    inode::{FileKind, Inode, InodeData, SpecialKind, Times, TruncateIntent, WrittenBy},
+    inode::{
+        FileKind, Inode, InodeData, InodeFlags, SpecialKind, Times, TruncateIntent, WrittenBy,
+    },
     layout::Layout,
     lease::Fact,
     lock::{FileLock, LockMode, OwnedLocks},
@@ -91,7 +93,7 @@ fn inode(data: InodeData) -> Inode {
         atime_ns: 1,
         mtime_ns: 2,
         ctime_ns: 3,
-        birth: 4,
+        birth_ns: 4,
     };
     Inode {
         id: InodeId(300),
@@ -102,6 +104,7 @@ fn inode(data: InodeData) -> Inode {
         times,
         acls: Acls::default(),
         has_extras: false,
+        flags: InodeFlags::NONE,
         data_set: None,
         data,
         tree: None,
@@ -122,27 +125,27 @@ fn inodes() {
             holes: 7,
             written_by,
         }),
-        "0600ac020a14a40301020403040000000000050601028080400403820201090709ad02ac0200",
+        "0700ac020a14a40301020403040000000000050601028080400403820201090709ad02ac020000",
     );
     persisted(
         &inode(InodeData::Directory {
             parent: InodeId(1),
             layout: None,
         }),
-        "0600ac020a14a40301020403040000000001010000",
+        "0700ac020a14a4030102040304000000000101000000",
     );
     persisted(
         &inode(InodeData::Symlink {
             target: b"a/b".to_vec(),
         }),
-        "0600ac020a14a4030102040304000000000203612f6200",
+        "0700ac020a14a4030102040304000000000203612f620000",
     );
     persisted(
         &inode(InodeData::Special {
             kind: SpecialKind::BlockDevice,
             device: 300,
         }),
-        "0600ac020a14a4030102040304000000000303ac0200",
+        "0700ac020a14a4030102040304000000000303ac020000",
     );
 }
 
@@ -169,7 +172,7 @@ fn acls() {
     directory.data_set = Some(InodeId(300));
     persisted(
         &directory,
-        "0600ac020a14a4030102040304010501ac020701080401e803000101ac0201010000",
+        "0700ac020a14a4030102040304010501ac020701080401e803000101ac020101000000",
     );
 }
 
@@ -183,7 +186,24 @@ fn an_inode_of_version_5_is_in_no_tree() {
     ];
     assert_eq!(decode(&older).as_ref(), Ok(&symlink));
     symlink.tree = Some(InodeId(9));
-    persisted(&symlink, "0600ac020a14a4030102040304000000000203612f620109");
+    persisted(
+        &symlink,
+        "0700ac020a14a4030102040304000000000203612f62010900",
+    );
+}
+
+#[test]
+fn an_inode_of_version_6_is_counted_by_a_bit_in_its_time_of_creation() {
+    let mut symlink = inode(InodeData::Symlink { target: vec![b'a'] });
+    let older = |birth: &[u8]| {
+        let before = [6, 0, 0xac, 2, 10, 20, 0xa4, 3, 1, 2, 4, 3];
+        decode::<Inode>(&[&before, birth, &[0, 0, 0, 0, 2, 1, b'a', 0]].concat())
+    };
+    assert_eq!(older(&[4]).as_ref(), Ok(&symlink));
+    symlink.set_counted(true);
+    let counted = [0x84, 0x80, 0x80, 0x80, 0x80, 0x80, 0x80, 0x80, 0x80, 1];
+    assert_eq!(older(&counted).as_ref(), Ok(&symlink));
+    persisted(&symlink, "0700ac020a14a4030102040304000000000201610001");
 }
 
 #[test]
@@ -213,10 +233,10 @@ fn grants_and_capabilities() {
 
 #[test]
 fn inodes_of_other_versions_are_refused() {
-    for version in [1, 4, 7] {
+    for version in [1, 4, 8] {
         let refused = DecodeError::Version {
             found: version,
-            expected: 6,
+            expected: 7,
         };
         let [low, high] = version.to_le_bytes();
         assert_eq!(decode::<Inode>(&[low, high, 1]), Err(refused));

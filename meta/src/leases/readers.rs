@@ -189,6 +189,7 @@ mod tests {
             times: types::inode::Times::default(),
             acls: types::acl::Acls::default(),
             has_extras: false,
+            flags: types::inode::InodeFlags::NONE,
             data_set: None,
             data: InodeData::Directory {
                 parent: InodeId(1),

@@ -16,7 +16,7 @@ use types::{
     data_set::{DataSet, DataSetState, LeftOut, ObjectFile, SOURCE_ATTRIBUTE, STRIPE_SIZE, Source},
     dentry::Dentry,
     id::InodeId,
-    inode::{FileKind, Inode, InodeData, Times, WrittenBy},
+    inode::{FileKind, Inode, InodeData, InodeFlags, Times, WrittenBy},
     layout::{FILE_LENGTH_MAX, Layout},
     rpc::meta::{
         IMPORTED_MAX, ImportObjects, ImportRequest, LISTED_MAX, LayoutWish, ListedObject,
@@ -438,6 +438,7 @@ impl<'a> Import<'a> {
             times: Times::new(self.ctx.now_ns),
             acls: Acls::default(),
             has_extras: false,
+            flags: InodeFlags::NONE,
             data_set: Some(self.set.directory),
             data,
             tree: self.tree,

@@ -51,7 +51,7 @@ mod tests {
     use kv::{ConflictSets, KeyRange, Kv, mem::MemKv};
     use types::{
         acl::Acls,
-        inode::{InodeData, Times},
+        inode::{InodeData, InodeFlags, Times},
     };
 
     use super::*;
@@ -74,6 +74,7 @@ mod tests {
             },
             acls: Acls::default(),
             has_extras: false,
+            flags: InodeFlags::NONE,
             data_set: None,
             data,
             tree: None,

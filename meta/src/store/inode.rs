@@ -61,7 +61,7 @@ mod tests {
     use kv::{Kv, mem::MemKv};
     use types::{
         acl::Acls,
-        inode::{InodeData, Times},
+        inode::{InodeData, InodeFlags, Times},
     };
 
     use super::*;
@@ -83,6 +83,7 @@ mod tests {
             times: Times::default(),
             acls: Acls::default(),
             has_extras: false,
+            flags: InodeFlags::NONE,
             data_set: None,
             data: InodeData::Symlink {
                 target: b"x".to_vec(),

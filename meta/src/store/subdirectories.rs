@@ -50,7 +50,7 @@ mod tests {
     use kv::{ConflictSets, KeyRange, Kv, mem::MemKv};
     use types::{
         acl::Acls,
-        inode::{InodeData, Times},
+        inode::{InodeData, InodeFlags, Times},
     };
 
     use super::*;
@@ -70,6 +70,7 @@ mod tests {
             times: Times::default(),
             acls: Acls::default(),
             has_extras: false,
+            flags: InodeFlags::NONE,
             data_set: None,
             data,
             tree: None,

@@ -81,7 +81,7 @@ mod tests {
     use kv::{Kv, mem::MemKv};
     use types::{
         acl::Acls,
-        inode::{InodeData, Times},
+        inode::{InodeData, InodeFlags, Times},
     };
 
     use super::*;
@@ -107,6 +107,7 @@ mod tests {
             times: Times::default(),
             acls: Acls::default(),
             has_extras: true,
+            flags: InodeFlags::NONE,
             data_set: None,
             data: InodeData::Symlink { target: Vec::new() },
             tree: None,

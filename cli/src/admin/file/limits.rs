@@ -107,12 +107,7 @@ async fn change(
 async fn all(client: &Client, kind: LimitKind) -> anyhow::Result<Vec<LimitedDirectory>> {
     let (mut all, mut after) = (Vec::new(), None::<LimitId>);
     loop {
-        let page = match ask::<ListLimits>(client, &after).await {
-            Err(status) if status.code == StatusCode::Unsupported => {
-                bail!("the metadata server is too old for quotas and caches; upgrade it first")
-            }
-            page => page?,
-        };
+        let page = ask::<ListLimits>(client, &after).await?;
         let Some(last) = page.last() else {
             return Ok(all);
         };

@@ -3,7 +3,7 @@
 use types::{
     acl::Acls,
     id::ChainTableId,
-    inode::{Times, TruncateIntent, WrittenBy},
+    inode::{InodeFlags, Times, TruncateIntent, WrittenBy},
     version::ChainTableVersion,
 };
 
@@ -19,6 +19,7 @@ fn inode(length: u64, version: u64) -> Inode {
         times: Times::default(),
         acls: Acls::default(),
         has_extras: false,
+        flags: InodeFlags::NONE,
         data_set: None,
         data: InodeData::File {
             length,

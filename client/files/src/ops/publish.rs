@@ -75,7 +75,7 @@ impl FileSystem {
     ///
     /// # Errors
     /// `Exists`, `IsDirectory`, `AccessDenied`, `NotPermitted`, `NameTooLong`, `NoSpace`, `QuotaExceeded`; `Stale` when the directory was
-    /// removed; `Unsupported` when the metadata server has release 0.1.0.
+    /// removed.
     pub fn publish<'a>(
         &'a self,
         publisher: &'a Publisher,

@@ -1,7 +1,7 @@
 //! Removes a directory with everything in it (protocol TR4).
 //!
 //! The metadata server removes a small tree with one request. Of a larger one, the client removes the files in the top
-//! directory, and treats each directory in it as another tree. With a server of release 0.1.0, all trees count as large.
+//! directory, and treats each directory in it as another tree.
 
 use futures::{StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
 use types::{
@@ -66,10 +66,8 @@ impl FileSystem {
 
     /// Asks the server to remove a tree. Returns what is left to do, with the next step at the end.
     async fn try_tree(&self, identity: &Identity, tree: NameRequest) -> Result<Vec<Step>, Status> {
-        match self.ask::<RemoveSmallTree>(identity, &tree).await {
-            Ok(true) => return Ok(Vec::new()),
-            Err(status) if status.code != StatusCode::Unsupported => return Err(status),
-            Ok(false) | Err(_) => {}
+        if self.ask::<RemoveSmallTree>(identity, &tree).await? {
+            return Ok(Vec::new());
         }
         let top = self.lookup(identity, tree.parent, &tree.name).await?;
         Ok(vec![Step::Rmdir(tree), Step::Empty(top.id, Vec::new())])

@@ -14,7 +14,7 @@ use types::{
     checksum::Checksum,
     codec,
     id::{ChainId, ChainTableId, DiskIndex, InodeId, NodeId, ROOT_INODE, SessionId, TargetId},
-    inode::{Inode, InodeData, Modified, Times, WrittenBy, signed},
+    inode::{Inode, InodeData, InodeFlags, Modified, Times, WrittenBy, signed},
     layout::Layout,
     node::{Node, NodeKind, NodeStatus},
     routing::RoutingInfo,
@@ -104,6 +104,7 @@ fn directory() -> Inode {
         times: Times::default(),
         acls: Acls::default(),
         has_extras: false,
+        flags: InodeFlags::NONE,
         data_set: None,
         data: InodeData::Directory {
             parent: ROOT_INODE,
@@ -127,6 +128,7 @@ impl World {
             },
             acls: Acls::default(),
             has_extras: false,
+            flags: InodeFlags::NONE,
             data_set: None,
             data: InodeData::File {
                 length: self.length,
