@@ -83,7 +83,7 @@ pub(crate) enum Command {
     Bench(BenchArgs),
     /// Mount the file system at a directory.
     Mount(MountArgs),
-    /// Unmount the file system. Returns when all data has been written.
+    /// Unmount the file system. Returns when all data has been written, and fails if some could not be written.
     Umount(UmountArgs),
     /// Run a cluster manager. Managers monitor the nodes and assign replicas to disks.
     Mgmtd(MgmtdArgs),
@@ -402,7 +402,8 @@ pub(crate) struct MountArgs {
 pub(crate) struct UmountArgs {
     /// The mount point.
     pub(crate) dir: PathBuf,
-    /// Detach the mount point immediately, even if it is in use or the mount process is dead.
+    /// Detach the mount point immediately, even if it is in use or the mount process is dead. DATA LOSS: this does not wait
+    /// for data, and reports no errors.
     #[arg(long)]
     pub(crate) lazy: bool,
 }

@@ -18,19 +18,29 @@ mod mount_table;
 mod out;
 mod serve;
 
-use std::process::ExitCode;
+use std::{os::unix::process::CommandExt as _, process::ExitCode};
 
 use anyhow::Context as _;
 use clap::Parser;
 use common::env::Env;
 
-use crate::args::{Args, Command};
+use crate::{
+    args::{Args, Command},
+    mount_helper::Call,
+};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    let args = Args::parse_from(mount_helper::rewrite(std::env::args_os().collect()));
+    let args = match mount_helper::rewrite(std::env::args_os().collect()) {
+        Call::Own(args) => Args::parse_from(args),
+        Call::Umount(args) => {
+            let error = std::process::Command::new("umount").args(args).exec();
+            out::warn(&format!("cannot run umount: {error}"));
+            return ExitCode::from(error::FAILED);
+        }
+    };
     if args.new_session
         && let Err(error) = rustix::process::setsid()
     {
@@ -38,7 +48,7 @@ fn main() -> ExitCode {
         out::warn(&format!("cannot start a new session: {error}"));
     }
     if let Some(parent) = args.end_with
-        && let Err(error) = end_with(parent)
+        && let Err(error) = end_with(parent, &args.command)
     {
         out::warn(&error::text(&error));
         return ExitCode::from(error::FAILED);
@@ -73,11 +83,15 @@ fn main() -> ExitCode {
     }
 }
 
-/// Makes the kernel kill this process when its parent process ends.
-fn end_with(parent: u32) -> anyhow::Result<()> {
+/// Makes the kernel end this process when its parent process ends.
+fn end_with(parent: u32, command: &Command) -> anyhow::Result<()> {
     use rustix::process::{Signal, getppid, set_parent_process_death_signal};
-    set_parent_process_death_signal(Some(Signal::KILL))
-        .context("tie this process to its caller")?;
+    let signal = match command {
+        // It has data that programs have written (protocol DU12).
+        Command::Mount(args) if args.serve => Signal::TERM,
+        _ => Signal::KILL,
+    };
+    set_parent_process_death_signal(Some(signal)).context("tie this process to its caller")?;
     let now = getppid().map(|pid| pid.as_raw_nonzero().get().unsigned_abs());
     anyhow::ensure!(now == Some(parent), "process {parent} has already ended");
     Ok(())

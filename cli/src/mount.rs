@@ -14,23 +14,27 @@ use std::{
     process::{Command, Stdio},
 };
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use common::{
     env::Env,
     logging::{self, LogFile, LogFormat},
 };
 use fuse::{MountOptions, OptionError};
 
+use self::waiters::Waiter;
 use crate::{
     args::{MountArgs, UmountArgs},
     cluster,
     error::{self, Usage},
-    join, mount_log, mount_table, out, serve,
+    join, mount_log,
+    mount_table::{self, MountEntry},
+    out, serve,
 };
 
 mod holder;
 mod replace;
 mod serving;
+pub(crate) mod waiters;
 
 /// The line that the serving process prints once the file system answers.
 const READY: &str = "ready";
@@ -57,7 +61,9 @@ pub(crate) async fn mount(env: &Env, args: MountArgs) -> anyhow::Result<()> {
     }
     if args.serve {
         let ended = serving::run(env, &args, &cluster, options).await;
-        if let Err(error) = &ended {
+        if let Err(error) = &ended
+            && !error.is::<error::SaidElsewhere>()
+        {
             tracing::error!(error = error::text(error), "the mount failed");
             out::say(&error::text(error));
         }
@@ -138,23 +144,46 @@ fn background(args: &MountArgs, cluster: &Path) -> anyhow::Result<()> {
 pub(crate) async fn umount(env: &Env, args: &UmountArgs) -> anyhow::Result<()> {
     let point = mount_table::absolute(&args.dir)
         .with_context(|| format!("cannot find {}", args.dir.display()))?;
-    match mount_table::mounted_at(&point)? {
+    let mounted = match mount_table::mounted_at(&point)? {
         None => bail!("{} is not a mount point", args.dir.display()),
         Some(entry) if !entry.is_penstock() => bail!(
             "{} is a mount of {}, not of Penstock; use umount(8)",
             args.dir.display(),
             entry.kind
         ),
-        Some(_) => {}
-    }
+        Some(entry) => entry,
+    };
     let lazy = args.lazy;
     env.blocking(move || {
         if lazy {
-            fuse::unmount_lazy(&point)
+            Ok(fuse::unmount_lazy(&point)?)
+        } else if mounted.has_other_mounts()? {
+            Ok(fuse::unmount(&point)?)
         } else {
-            fuse::unmount(&point)
+            unmount_and_wait(&mounted)
         }
     })
     .await
-    .with_context(|| format!("unmount {}", args.dir.display()))
+}
+
+/// Returns when everything is written (protocol DU11).
+fn unmount_and_wait(mounted: &MountEntry) -> anyhow::Result<()> {
+    let point = mounted.point.display();
+    let mut waiter = Waiter::connect(mounted);
+    if let Ok(waiter) = &mut waiter {
+        // The data is kept for as long as the file system is mounted.
+        let asked = waiter.ask();
+        let mut waiting = asked.with_context(|| format!("{point} stays mounted; try again"))?;
+        waiting.retain(|file| !file.is_lost);
+        ensure!(
+            waiting.is_empty(),
+            "{point} stays mounted, because these files are not written yet; see `penstock status` and try again, or give \
+             them up with --lazy:{}",
+            waiters::list(&waiting)
+        );
+    }
+    fuse::unmount(&mounted.point)?;
+    // Programs may have written more since the first question.
+    let checked = waiters::check(waiter.and_then(|mut waiter| waiter.ask()));
+    checked.with_context(|| format!("{point} is unmounted"))
 }

@@ -1,14 +1,25 @@
-//! `mount.penstock`, which mount(8) and fstab call for file systems of type `penstock`.
+//! `mount.penstock`, which mount(8) and fstab call for file systems of type `penstock`, and `umount.fuse`, which umount(8) calls.
 //!
 //! mount(8) runs `mount.penstock SPEC DIR [-sfnv] [-o OPTIONS]`, where SPEC is the cluster file. This module rewrites
 //! that to `penstock mount`. It drops options that are only for mount(8) or systemd. `penstock mount` gets the others
 //! and refuses unknown ones.
+//!
+//! umount(8) runs `umount.fuse DIR [-flnrv] [-N NAMESPACE] [-t TYPE]`. For root it usually does not find out the subtype, so a helper with
+//! the name `umount.fuse.penstock` would not be called. So this one gets all FUSE mounts, and gives those of others back to umount(8).
 
 use std::ffi::OsString;
 use std::path::Path;
 
-/// The name under which mount(8) calls this program.
-const HELPER: &str = "mount.penstock";
+use crate::mount_table;
+
+/// What a call of this program stands for.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Call {
+    /// This command line of `penstock`.
+    Own(Vec<OsString>),
+    /// umount(8) with these arguments.
+    Umount(Vec<OsString>),
+}
 
 /// Options that are only for mount(8), fstab and systemd.
 const IGNORED: [&str; 12] = [
@@ -16,12 +27,34 @@ const IGNORED: [&str; 12] = [
     "rw", "relatime",
 ];
 
-/// Rewrites the arguments of a call as `mount.penstock`. Returns those of any other call unchanged.
-pub(crate) fn rewrite(args: Vec<OsString>) -> Vec<OsString> {
-    let called_as = args.first().map(|name| Path::new(name).file_name());
-    if called_as != Some(Some(HELPER.as_ref())) {
-        return args;
+/// Rewrites the arguments of a call as a helper. Returns those of any other call unchanged.
+pub(crate) fn rewrite(args: Vec<OsString>) -> Call {
+    let called_as = args.first().and_then(|name| Path::new(name).file_name());
+    match called_as.and_then(|name| name.to_str()) {
+        Some("mount.penstock") => Call::Own(of_mount(args)),
+        Some("umount.fuse") => of_umount(&args[1..], |dir| {
+            let mounted = mount_table::absolute(dir).and_then(|dir| mount_table::mounted_at(&dir));
+            mounted.is_ok_and(|entry| entry.is_some_and(|entry| entry.is_penstock()))
+        }),
+        _ => Call::Own(args),
     }
+}
+
+fn of_umount(args: &[OsString], is_penstock: impl Fn(&Path) -> bool) -> Call {
+    // With these flags the caller does not want to wait, or means another mount namespace.
+    let waits = !args
+        .iter()
+        .any(|arg| ["-l", "-f", "-N"].iter().any(|flag| arg == *flag));
+    match args.first() {
+        Some(dir) if waits && is_penstock(Path::new(dir)) => {
+            Call::Own(vec!["penstock".into(), "umount".into(), dir.clone()])
+        }
+        // With these flags, umount(8) calls no helper, and does not resolve the path again.
+        _ => Call::Umount([&["-i".into(), "-c".into()], args].concat()),
+    }
+}
+
+fn of_mount(args: Vec<OsString>) -> Vec<OsString> {
     let mut positional = Vec::new();
     let mut options = Vec::new();
     let mut rest = args.into_iter().skip(1);
@@ -66,11 +99,23 @@ fn is_ignored(option: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn rewritten(line: &str) -> Vec<String> {
-        rewrite(line.split(' ').map(OsString::from).collect())
-            .into_iter()
-            .map(|arg| arg.into_string().unwrap())
-            .collect()
+    fn words(line: &str) -> Vec<OsString> {
+        line.split(' ').map(OsString::from).collect()
+    }
+
+    fn rewritten(line: &str) -> Vec<OsString> {
+        match rewrite(words(line)) {
+            Call::Own(args) => args,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn umount_8_gets_back_what_is_not_ours_or_must_not_wait() {
+        let call = |line| of_umount(&words(line), |dir| dir == Path::new("/ours"));
+        assert_eq!(call("/ours -n"), Call::Own(words("penstock umount /ours")));
+        assert_eq!(call("/ours -l"), Call::Umount(words("-i -c /ours -l")));
+        assert_eq!(call("/sshfs -v"), Call::Umount(words("-i -c /sshfs -v")));
     }
 
     #[test]

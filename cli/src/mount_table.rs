@@ -3,6 +3,7 @@
 
 use std::{
     io,
+    os::fd::AsFd,
     path::{Path, PathBuf},
 };
 
@@ -29,6 +30,24 @@ impl MountEntry {
                 .iter()
                 .any(|name| name.contains("penstock"))
     }
+
+    /// Checks that a socket leads to a process of root or of the user who has mounted. Every user can make a socket with any name.
+    pub(crate) fn check_server(&self, socket: impl AsFd) -> anyhow::Result<()> {
+        let owner = rustix::net::sockopt::socket_peercred(socket)?.uid;
+        anyhow::ensure!(
+            owner.is_root() || Some(owner.as_raw()) == self.user,
+            "a process of user {} pretends to be that of {}",
+            owner.as_raw(),
+            self.point.display()
+        );
+        Ok(())
+    }
+
+    /// Whether the same file system is mounted at another directory too, so that it outlives this mount.
+    pub(crate) fn has_other_mounts(&self) -> io::Result<bool> {
+        let same = all()?.into_iter().filter(|it| it.device == self.device);
+        Ok(same.count() > 1)
+    }
 }
 
 /// The topmost file system that is mounted at `point`, which must be absolute and without symbolic links, as `absolute`
@@ -37,8 +56,11 @@ impl MountEntry {
 /// # Errors
 /// When the kernel's list cannot be read.
 pub(crate) fn mounted_at(point: &Path) -> io::Result<Option<MountEntry>> {
-    let text = std::fs::read_to_string("/proc/self/mountinfo")?;
-    Ok(parse(&text).into_iter().rfind(|entry| entry.point == point))
+    Ok(all()?.into_iter().rfind(|entry| entry.point == point))
+}
+
+fn all() -> io::Result<Vec<MountEntry>> {
+    Ok(parse(&std::fs::read_to_string("/proc/self/mountinfo")?))
 }
 
 /// Makes `path` absolute. Resolves symbolic links only in its parent, because the system returns errors for the last

@@ -36,7 +36,7 @@ use self::{
 use crate::{
     flags,
     kernel_cache::{self, KernelCache},
-    options::{CloseWait, MountOptions},
+    options::{CloseWait, MountOptions, Synchronous},
     top::Top,
 };
 
@@ -60,6 +60,7 @@ pub(crate) struct Core {
     space: LastKnown<StatFsReply>,
     /// How long the kernel uses names and attributes if there are no leases.
     cache_time: Duration,
+    synchronous: Synchronous,
 }
 
 impl Core {
@@ -87,11 +88,22 @@ impl Core {
             top_attributes: LastKnown::default(),
             space: LastKnown::default(),
             cache_time: options.cache,
+            synchronous: options.synchronous,
         }
     }
 
     pub(crate) fn env(&self) -> &Env {
         self.files.env()
+    }
+
+    /// Makes a change durable that the metadata server has just made, if the options of the mount include this kind of change.
+    async fn sync_if(&self, kind: Synchronous) -> Result<(), Status> {
+        if self.synchronous < kind {
+            return Ok(());
+        }
+        // The metadata server syncs its whole store.
+        let own = Identity::of_client();
+        self.files.sync_dir(&own, self.top.0).await
     }
 
     /// Runs an operation on a name in a directory. If the directory was removed, the result depends on how the program
@@ -522,7 +534,9 @@ impl Core {
     ) -> Result<(), Status> {
         let (attribute, mode) = ((name, value), flags::xattr(flags)?);
         let _change = self.cache.inodes.change(inode);
-        self.files.set_xattr(identity, inode, attribute, mode).await
+        let set = self.files.set_xattr(identity, inode, attribute, mode);
+        set.await?;
+        self.sync_if(Synchronous::Everything).await
     }
 
     /// Removes an extended attribute.
@@ -543,7 +557,8 @@ impl Core {
         match self.files.remove_xattr(identity, inode, name).await {
             // A report of earlier writes has removed them meanwhile.
             Err(status) if is_by_kernel && status.code == StatusCode::NoAttribute => Ok(()),
-            removed => removed,
+            Err(status) => Err(status),
+            Ok(()) => self.sync_if(Synchronous::Everything).await,
         }
     }
 }

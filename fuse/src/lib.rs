@@ -28,9 +28,11 @@ mod refreshes;
 mod top;
 mod unmount;
 
+pub use files::Unwritten;
+
 pub use crate::{
     mount::Mount,
     mount_error::MountError,
-    options::{LockScope, MountOptions, OptionError},
+    options::{LockScope, MountOptions, OptionError, Synchronous},
     unmount::{unmount, unmount_lazy},
 };

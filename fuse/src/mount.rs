@@ -21,6 +21,7 @@ use common::{
     shutdown::Shutdown,
     sync::Mutex,
 };
+use files::Unwritten;
 use fuse_session::{Offer, Session, Unanswered};
 use futures::future::BoxFuture;
 use handover::Kind;
@@ -32,7 +33,7 @@ use crate::{
     core::Core,
     mount_error::MountError,
     mount_point,
-    options::MountOptions,
+    options::{MountOptions, Synchronous},
     unmount::{unmount, unmount_lazy},
 };
 
@@ -68,8 +69,8 @@ pub struct Mount {
     ended: Ended,
     /// Ends the task that keeps the leases.
     leases: Mutex<Option<(Shutdown, Task<()>)>>,
-    /// Whether `finish` has run. Locked while it runs.
-    finished: tokio::sync::Mutex<bool>,
+    /// The result of `finish`. Locked while it runs.
+    finished: tokio::sync::Mutex<Option<Vec<Unwritten>>>,
 }
 
 impl Mount {
@@ -207,7 +208,7 @@ impl Mount {
             device,
             ended,
             leases: Mutex::new(Some((leases, follows))),
-            finished: tokio::sync::Mutex::new(false),
+            finished: tokio::sync::Mutex::new(None),
         }
     }
 
@@ -222,40 +223,58 @@ impl Mount {
         self.core.files.all_resumed().await;
     }
 
+    /// `major:minor` of the file system, as the list of mounts shows it.
+    pub fn device(&self) -> Option<&str> {
+        self.device.as_deref()
+    }
+
     /// Where it is mounted.
     pub fn point(&self) -> &Path {
         &self.point
     }
 
-    /// Waits until the file system was unmounted from outside and all files are closed at the metadata servers.
+    /// Waits until the kernel has closed the connection. Data may still be on its way to the servers.
+    pub async fn unmounted(&self) {
+        // Without a sender, the threads have ended as well.
+        let _gone = self.ended.clone().wait_for(Option::is_some).await.is_err();
+    }
+
+    /// See `FileSystem::write_all`. Returns `None` if the mount is ending: then the result of [`wait`](Self::wait) counts.
+    pub async fn write_all(&self) -> Option<Vec<Unwritten>> {
+        let unwritten = self.core.files.write_all().await;
+        let is_ending = self.ended.borrow().is_some();
+        (!is_ending).then_some(unwritten)
+    }
+
+    /// Waits until the file system was unmounted from outside and all files are closed at the metadata servers. Returns the files of
+    /// which data is lost.
     ///
     /// # Errors
     /// When the connection to the kernel failed.
-    pub fn wait<'a>(&'a self) -> BoxFuture<'a, Result<(), MountError>> {
+    pub fn wait<'a>(&'a self) -> BoxFuture<'a, Result<Vec<Unwritten>, MountError>> {
         Box::pin(async move {
             let mut ended = self.ended.clone();
             let result = match ended.wait_for(Option::is_some).await {
                 Ok(result) => result.clone(),
                 Err(_) => Some(Err(String::from("the thread that serves it has ended"))),
             };
-            self.finish().await;
+            let unwritten = self.finish().await;
             match result {
                 Some(Err(reason)) => Err(MountError::Broken { reason }),
-                Some(Ok(())) | None => Ok(()),
+                Some(Ok(())) | None => Ok(unwritten),
             }
         })
     }
 
     /// Unmounts, and closes all files at the metadata servers. If files are still open, the directory is released at
-    /// once and the files are served for a few seconds.
+    /// once and the files are served for a few seconds. Returns the files of which data is lost.
     ///
     /// # Errors
     /// When the system refuses.
-    pub fn unmount<'a>(&'a self) -> BoxFuture<'a, Result<(), MountError>> {
+    pub fn unmount<'a>(&'a self) -> BoxFuture<'a, Result<Vec<Unwritten>, MountError>> {
         Box::pin(async move {
             if self.ended.borrow().is_some() {
-                self.finish().await;
-                return Ok(());
+                return Ok(self.finish().await);
             }
             let env = self.core.env();
             let (point, device) = (self.point.clone(), self.device.clone());
@@ -266,19 +285,18 @@ impl Mount {
             if env.timeout(DETACHED_LIMIT, gone).await.is_err() {
                 tracing::warn!("files are still open; their processes will see errors");
             }
-            self.finish().await;
-            Ok(())
+            Ok(self.finish().await)
         })
     }
 
-    /// Ends the use of the cluster. Later calls wait for the first one and do nothing.
-    async fn finish(&self) {
+    /// Ends the use of the cluster. Later calls wait for the first one and return its result.
+    async fn finish(&self) -> Vec<Unwritten> {
         let mut finished = self.finished.lock().await;
-        if !std::mem::replace(&mut *finished, true) {
+        if finished.is_none() {
             if let Some(rings) = &self.core.rings {
                 rings.end().await;
             }
-            self.core.files.disconnect().await;
+            *finished = Some(self.core.files.disconnect().await);
             // Last, because data that programs have written may be sent only while a server says that it is not too old (protocol LE12).
             let leases = self.leases.lock().take();
             if let Some((end, follows)) = leases {
@@ -286,6 +304,7 @@ impl Mount {
                 let _panicked = follows.join().await.is_none();
             }
         }
+        finished.clone().unwrap_or_default()
     }
 }
 
@@ -342,6 +361,7 @@ fn session_options(options: &MountOptions) -> fuse_session::MountOptions {
     fuse_session::MountOptions {
         name: mount_point::NAME.to_owned(),
         is_read_only: options.read_only,
+        is_synchronous: options.synchronous == Synchronous::Everything,
         allows_suid: options.suid,
         allows_exec: options.exec,
         allows_others: options.allows_others(),

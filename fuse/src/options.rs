@@ -17,6 +17,8 @@ pub struct MountOptions {
     pub locks: LockScope,
     /// What close(2) waits for.
     pub close: CloseWait,
+    /// Which changes are durable when their system call returns.
+    pub synchronous: Synchronous,
     /// How long the kernel uses attributes and names if there are no leases. With 0 it always asks, and leases are not used.
     pub cache: Duration,
     /// Threads that take requests from the kernel; 0 chooses by the number of processors.
@@ -49,6 +51,17 @@ pub enum CloseWait {
     Always,
 }
 
+/// Which changes are durable without an fsync(2). Each value includes those before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Synchronous {
+    /// None.
+    Nothing,
+    /// Changes of names.
+    Names,
+    /// Writes and changes of attributes too.
+    Everything,
+}
+
 impl Default for MountOptions {
     fn default() -> Self {
         Self {
@@ -58,6 +71,7 @@ impl Default for MountOptions {
             exec: true,
             locks: LockScope::Cluster,
             close: CloseWait::ForOthers,
+            synchronous: Synchronous::Nothing,
             cache: Duration::from_secs(1),
             threads: 0,
             background_max: 128,
@@ -95,7 +109,7 @@ pub enum OptionError {
 }
 
 /// Every option: name, what it takes after `=`, what it does.
-const OPTIONS: [(&str, Option<&str>, &str); 20] = [
+const OPTIONS: [(&str, Option<&str>, &str); 23] = [
     ("ro", None, "read-only"),
     ("rw", None, "files can be changed (default)"),
     (
@@ -137,6 +151,17 @@ const OPTIONS: [(&str, Option<&str>, &str); 20] = [
         None,
         "each close waits until the data is stored; otherwise it can be lost with this host for 50 ms",
     ),
+    (
+        "sync",
+        None,
+        "each write and each change of names or attributes is durable when it returns",
+    ),
+    (
+        "dirsync",
+        None,
+        "each change of names is durable when it returns",
+    ),
+    ("async", None, "neither `sync` nor `dirsync` (default)"),
     (
         "cache",
         Some("milliseconds"),
@@ -233,6 +258,9 @@ impl MountOptions {
             "noexec" => self.exec = false,
             "local_locks" => self.locks = LockScope::Mount,
             "sync_on_close" => self.close = CloseWait::Always,
+            "sync" => self.synchronous = Synchronous::Everything,
+            "dirsync" => self.synchronous = self.synchronous.max(Synchronous::Names),
+            "async" => self.synchronous = Synchronous::Nothing,
             _ => {}
         }
     }

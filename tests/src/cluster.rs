@@ -12,7 +12,6 @@ use std::{
 };
 
 use common::sync::{Mutex, MutexGuard};
-use rustix::process::Signal;
 use serde::Deserialize;
 use tempfile::TempDir;
 
@@ -187,7 +186,7 @@ impl Cluster {
     pub fn kill_all(&self) {
         let pids = self.pids();
         for pid in &pids {
-            process::signal(*pid, Signal::KILL);
+            process::kill_group(*pid);
         }
         wait::until("all to be dead", Duration::from_secs(10), || {
             let left = pids.iter().filter(|pid| process::is_alive(**pid)).count();

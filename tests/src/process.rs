@@ -2,7 +2,7 @@
 
 use std::{fs, time::Duration};
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
 /// Clock ticks in a second, as /proc counts them on every Linux.
 const TICKS_PER_SECOND: u64 = 100;
@@ -18,11 +18,6 @@ pub fn is_alive(pid: u32) -> bool {
 pub fn child_of(parent: u32) -> Option<u32> {
     let processes = fs::read_dir("/proc").ok()?.flatten();
     let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    let parent_of = |pid: u32| {
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        let (_, fields) = stat.rsplit_once(") ")?;
-        fields.split(' ').nth(1)?.parse::<u32>().ok()
-    };
     let mut children = pids.filter(|pid| parent_of(*pid) == Some(parent));
     children.find(|pid| is_alive(*pid))
 }
@@ -34,6 +29,19 @@ pub fn child_of(parent: u32) -> Option<u32> {
 pub fn signal(pid: u32, signal: Signal) {
     let pid = i32::try_from(pid).ok().and_then(Pid::from_raw);
     kill_process(pid.expect("a pid"), signal).expect("our own process can be signalled");
+}
+
+/// Kills the process of a service together with those that it has started, as the death of their machine would. A mount has two.
+pub fn kill_group(leader: u32) {
+    let pid = i32::try_from(leader).ok().and_then(Pid::from_raw);
+    kill_process_group(pid.expect("a pid"), Signal::KILL).expect("our own processes can be killed");
+}
+
+/// The parent of a process.
+pub fn parent_of(pid: u32) -> Option<u32> {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    let (_, fields) = stat.rsplit_once(") ")?;
+    fields.split(' ').nth(1)?.parse().ok()
 }
 
 /// The memory that only this process uses, plus its share of memory that it shares with others.

@@ -7,7 +7,7 @@ use std::{
 
 use serde_json::Value;
 
-use crate::{cluster::Cluster, run};
+use crate::{cluster::Cluster, process, run};
 
 /// A second mount. Dropping it unmounts it, also if the test has failed, because a remaining mount would block all later
 /// tests.
@@ -22,9 +22,14 @@ impl SecondMount {
 
     /// The same for tests with more than two mounts.
     pub fn named(cluster: &Cluster, name: &str) -> Self {
+        Self::with_options(cluster, name, "")
+    }
+
+    /// The same with mount options.
+    pub fn with_options(cluster: &Cluster, name: &str, options: &str) -> Self {
         let dir = cluster.local(name);
         fs::create_dir_all(&dir).expect("a directory can be made");
-        let mounted = cluster.mount_at(&dir.display().to_string(), "");
+        let mounted = cluster.mount_at(&dir.display().to_string(), options);
         mounted.expect_ok("mount");
         Self(dir)
     }
@@ -72,6 +77,11 @@ impl SecondMount {
         found.next().expect("a process serves the mount")
     }
 
+    /// The process that replaces the serving one if that dies.
+    pub fn holder_pid(&self) -> u32 {
+        process::parent_of(self.serving_pid()).expect("the serving process has a parent")
+    }
+
     /// Where it is mounted.
     pub fn path(&self) -> &Path {
         &self.0
@@ -81,7 +91,9 @@ impl SecondMount {
 impl Drop for SecondMount {
     fn drop(&mut self) {
         let dir = self.0.display().to_string();
-        if run::penstock(["umount", &dir]).code != Some(0) {
+        let ended = run::penstock(["umount", &dir]);
+        let is_gone = ["is unmounted", "is not a mount point"].map(|it| ended.stderr.contains(it));
+        if ended.code != Some(0) && !is_gone.contains(&true) {
             let ended = run::penstock(["umount", "--lazy", &dir]);
             run::note(&format!("{dir} is in use; unmounted with {ended:?}"));
         }

@@ -44,6 +44,7 @@ mod stolen_servers;
 mod strangers;
 mod surviving_mount;
 mod two_hosts;
+mod unmounting;
 mod xattrs;
 
 /// This is not a test: probers run in it.

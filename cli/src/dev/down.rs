@@ -1,15 +1,19 @@
 //! `dev down`: unmounts first, so that all written data is flushed while the servers still run. Then stops all servers
-//! at the same time. Leaves neither a mount nor a process.
+//! at the same time. Leaves neither a mount nor a process. Fails if the mount could not write all data.
 
 use std::{path::PathBuf, time::Duration};
 
+use anyhow::Context as _;
 use common::env::Env;
 
 use super::{lock, mounting, paths::Paths, services, state::State};
-use crate::out;
+use crate::{
+    mount::waiters::{self, Waiter},
+    mount_table, out,
+};
 
 /// How long the mount may take to flush.
-const MOUNT_LIMIT: Duration = Duration::from_secs(15);
+const MOUNT_LIMIT: Duration = Duration::from_secs(90);
 
 /// Runs the command.
 pub(crate) async fn run(env: &Env, dir: &std::path::Path) -> anyhow::Result<()> {
@@ -22,13 +26,24 @@ pub(crate) async fn run(env: &Env, dir: &std::path::Path) -> anyhow::Result<()> 
         .iter()
         .filter(|s| s.running().is_some())
         .count();
-    services::end(env, state.mount(), MOUNT_LIMIT).await?;
+    let is_running = state.mount().running().is_some();
+    let mounted = mount_table::mounted_at(&point)?.filter(|it| is_running && it.is_penstock());
+    let waiter = env.blocking(move || mounted.map(|mounted| Waiter::connect(&mounted)));
+    let waiter = waiter.await;
+    let written = env.blocking(move || {
+        let answer = waiter.map(|waiter| waiter?.answer());
+        answer.map_or(Ok(()), waiters::check)
+    });
+    let (written, unmounted) =
+        tokio::join!(written, services::end(env, state.mount(), MOUNT_LIMIT));
+    unmounted?;
     // The servers must be stopped even if this fails.
     let cleared = mounting::clear_stale(env, &point).await;
     let ended = services::end_servers(env, &mut state).await;
     state.save(&paths)?;
     ended?;
     cleared?;
+    written.context("the cluster is stopped")?;
     match running {
         0 => out::say("nothing was running"),
         count => out::say(&format!(

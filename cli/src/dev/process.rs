@@ -69,6 +69,19 @@ impl Process {
         }
     }
 
+    /// Kills the process together with those that it has started. Returns false when it has ended.
+    pub(crate) fn kill_group(&self) -> io::Result<bool> {
+        // A stopped process does not end by itself, so its id stays its own.
+        let pid = i32::try_from(self.pid).ok().and_then(Pid::from_raw);
+        match pid {
+            Some(pid) if self.signal(Signal::STOP)? => {
+                rustix::process::kill_process_group(pid, Signal::KILL)?;
+                Ok(true)
+            }
+            _ => Ok(false),
+        }
+    }
+
     fn open(&self) -> io::Result<Option<OwnedFd>> {
         let Some(pid) = i32::try_from(self.pid).ok().and_then(Pid::from_raw) else {
             return Ok(None);

@@ -300,7 +300,7 @@ pub(crate) async fn end(env: &Env, service: &mut Service, limit: Duration) -> an
             limit.as_secs(),
             service.log.display()
         ));
-        process.signal(Signal::KILL)?;
+        process.kill_group()?;
         if !process.wait_end(env, KILL_LIMIT).await {
             anyhow::bail!(
                 "{} (process {}) cannot be killed; it is blocked in the kernel, see `dmesg`",

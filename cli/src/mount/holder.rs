@@ -4,8 +4,8 @@
 //! memory in which it notes what a successor must know (`handover`). If the serving process dies, the holder starts another
 //! one and passes them on. Programs that use the mount wait meanwhile, and notice nothing else.
 //!
-//! The holder itself does very little, so there is little that can fail. If it is killed, the kernel ends the serving process
-//! as well.
+//! The holder itself does very little, so there is little that can fail. If it is killed, the serving process gets SIGTERM,
+//! writes its data, and ends the mount (protocol DU12).
 
 use std::{
     ffi::OsStr,
@@ -35,7 +35,7 @@ use tokio::sync::mpsc;
 
 use super::{
     replace::{self, Request},
-    serving::DEVICES,
+    serving::{DATA_LOST, DEVICES},
 };
 use crate::{
     args::MountArgs,
@@ -138,6 +138,9 @@ pub(super) async fn run(env: &Env, args: &MountArgs, cluster: &Path) -> anyhow::
         let why = match end {
             End::Exited(status) if status.success() && (has_worked || holder.is_released()) => {
                 return Ok(());
+            }
+            End::Exited(status) if status.code() == Some(DATA_LOST.into()) => {
+                bail!("the mount has ended, and could not write all data; its log names the files");
             }
             End::Exited(status) => format!("it has ended with {status}"),
             End::Died(how) => how,
@@ -354,7 +357,7 @@ struct Serving {
 }
 
 impl Serving {
-    /// Must be called on the main thread: the kernel kills the process when the thread ends that has started it.
+    /// Must be called on the main thread: the kernel signals the process when the thread ends that has started it.
     fn start(env: &Env, mut command: Command, kept: &Descriptors) -> anyhow::Result<Self> {
         let (own, its) = Channel::pair().context("make a socket")?;
         command.stdin(Stdio::from(OwnedFd::from(its)));

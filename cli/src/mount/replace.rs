@@ -105,13 +105,7 @@ pub(super) fn replace(dir: &Path) -> anyhow::Result<()> {
             "the process of {shown} does not answer; it has ended, or is in another network namespace"
         );
     }
-    // Every user can make a socket with this name.
-    let owner = socket_peercred(&socket)?.uid;
-    ensure!(
-        owner.is_root() || Some(owner.as_raw()) == mounted.user,
-        "a process of user {} pretends to be that of {shown}",
-        owner.as_raw()
-    );
+    mounted.check_server(&socket)?;
     let holder = Channel::from(socket);
     let program = File::open("/proc/self/exe").context("open this program's own file")?;
     holder.keep(&FORMAT.to_string(), &[program.as_fd()])?;

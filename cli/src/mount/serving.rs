@@ -10,20 +10,28 @@ use common::{
     http::{self, Readiness},
     shutdown::{self, Shutdown},
 };
-use fuse::{Mount, MountOptions};
+use fuse::{Mount, MountOptions, Unwritten};
 use handover::{
     Handover,
     store::{Channel, Descriptors},
 };
 
-use super::READY;
-use crate::{args::MountArgs, cluster, error, out};
+use super::{READY, waiters};
+use crate::{
+    args::MountArgs,
+    cluster,
+    error::{self, SaidElsewhere},
+    out,
+};
 
 /// The names under which the holder keeps descriptors: the devices of the mount, the memory of the handover, and the files of
 /// buffers with their numbers.
 pub(crate) const DEVICES: &str = "devices";
 const MEMORY: &str = "memory";
 const BUFFERS: &str = "buffers ";
+
+/// The exit code of a process that has ended the mount, and could not write all data.
+pub(super) const DATA_LOST: u8 = 3;
 
 /// How long a new process tries to listen at the address of the previous one, which may not have ended completely.
 const LISTEN_LIMIT: Duration = Duration::from_secs(60);
@@ -44,6 +52,8 @@ pub(crate) async fn run(
     let left = holder.take_over();
     let mut left = left.context("receive the descriptors of the previous process")?;
     let devices = left.remove(DEVICES);
+    // A successor has data to write, so the signal must not kill it while it starts.
+    let asked = devices.is_some().then(shutdown::termination);
     match &devices {
         None => listen(env, args.admin_listen, &readiness, &shutdown).await?,
         // The mount is more important.
@@ -69,14 +79,25 @@ pub(crate) async fn run(
             mount
         }
     };
-    holder.ready().context("tell the holder")?;
+    let asked = asked.unwrap_or_else(shutdown::termination);
+    // If the holder is dead, this process has got SIGTERM.
+    let _told = holder.ready().is_ok();
     readiness.ready("mount");
     tracing::info!(point = %point.display(), "mounted");
-    tokio::select! {
-        ended = until_end(&mount) => ended?,
-        () = forget_buffers(&mount, (&handover, &holder), &earlier) => {}
-    }
+    let forgets = async {
+        forget_buffers(&mount, (&handover, &holder), &earlier).await;
+        std::future::pending().await
+    };
+    let unwritten = tokio::select! {
+        ended = waiters::answer_until(env, &mount, until_end(&mount, asked)) => ended?,
+        never = forgets => never,
+    };
     shutdown.trigger();
+    if !unwritten.is_empty() {
+        let files = waiters::list(&unwritten);
+        tracing::error!("the mount has ended, and these files are not complete:{files}");
+        return Err(SaidElsewhere(DATA_LOST).into());
+    }
     Ok(())
 }
 
@@ -131,22 +152,26 @@ fn listen_later(env: &Env, address: SocketAddr, readiness: &Readiness, shutdown:
     });
 }
 
-async fn until_end(mount: &Mount) -> anyhow::Result<()> {
+/// `asked` is ready when this process is asked to end. Returns the files of which data is lost.
+async fn until_end(
+    mount: &Mount,
+    asked: impl Future<Output = std::io::Result<()>>,
+) -> anyhow::Result<Vec<Unwritten>> {
+    // A signal must not interrupt `wait`, which writes the last data.
     tokio::select! {
-        ended = mount.wait() => {
-            ended.context("the mount ended")?;
+        () = mount.unmounted() => {
             tracing::info!("unmounted from outside");
+            mount.wait().await.context("the mount ended")
         }
-        asked = shutdown::termination() => {
+        asked = asked => {
             asked.context("listen for SIGTERM and SIGINT")?;
             tracing::info!("asked to end, unmounting");
-            mount.unmount().await.context("unmount")?;
+            mount.unmount().await.context("unmount")
         }
     }
-    Ok(())
 }
 
-/// Closes the buffers of previous processes when they are not needed any more, also in the holder. Then waits for ever.
+/// Closes the buffers of previous processes when they are not needed any more, also in the holder.
 async fn forget_buffers(
     mount: &Mount,
     (handover, holder): (&Handover, &Channel),
@@ -158,7 +183,6 @@ async fn forget_buffers(
         // If the holder is dead, this process is about to end.
         let _forgotten = holder.forget(name).is_ok();
     }
-    std::future::pending().await
 }
 
 /// Takes over what the previous process has left, or prepares memory for a successor.

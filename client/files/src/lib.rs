@@ -65,6 +65,7 @@ mod resting;
 mod resume;
 mod sessions;
 mod time_limit;
+mod unwritten;
 mod write_behind;
 mod write_buffer;
 mod write_errors;
@@ -141,6 +142,7 @@ pub use self::{
         seek::SeekTarget,
     },
     resume::Resumed,
+    unwritten::Unwritten,
 };
 use client::{Answers, Client, ClientOptions, Leases, MetaClient, Origin, Since, StorageClient};
 use discovery::{ClusterConfig, OPERATION_LIMIT};
@@ -349,14 +351,15 @@ impl FileSystem {
     }
 
     /// Disconnects from the cluster: closes all handles, releases all locks, and ends the session of the client.
-    /// Returns after 72 s at the latest. After that, all operations fail with `BadSession`.
+    /// Returns after 77 s at the latest. After that, all operations fail with `BadSession`.
     ///
     /// It first waits up to 10 s for the work that runs in [`operation`](Self::operation), and refuses new work there.
     /// It does not wait for other calls, which may fail with `BadSession`, except for writes: it closes a file after
     /// the writes that are under way, and reports their length.
     ///
-    /// **Buffered data is lost if its chains do not take it within 60 s.** The log names the files.
-    pub fn disconnect<'a>(&'a self) -> BoxFuture<'a, ()> {
+    /// **Buffered data is lost if its chains do not take it within 60 s.** The result names these files, and those with lost data that no
+    /// [`sync`](Self::sync) has reported.
+    pub fn disconnect<'a>(&'a self) -> BoxFuture<'a, Vec<Unwritten>> {
         Box::pin(async move {
             let (shared, env) = (&*self.shared, self.env());
             shared.reports.0.trigger();
@@ -374,12 +377,13 @@ impl FileSystem {
                 tracing::error!(
                     "gave up closing files at the metadata servers; their sessions will expire"
                 );
-                self.log_buffered();
             }
+            let unwritten = self.left_unwritten().await;
             self.report_uses().await;
             // First, so that no write is acknowledged after the metadata servers have determined the length of its file.
             shared.connection.0.trigger();
             shared.client.end_session().await;
+            unwritten
         })
     }
 

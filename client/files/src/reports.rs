@@ -477,7 +477,11 @@ impl FileSystem {
             tracing::warn!(inode = file.inode.0, %status, "the length of a closed file cannot be reported yet");
             // The server may have opened the file.
             self.end_session_later(&own, file.inode, session);
-            return status.retry() == Retry::Never;
+            let is_final = status.retry() == Retry::Never;
+            if is_final {
+                self.shared.errors.add(file.inode, status);
+            }
+            return is_final;
         }
         let close = CloseRequest {
             inode: file.inode,

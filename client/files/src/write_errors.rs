@@ -6,6 +6,7 @@
 //! - **close** returns the failure each time, through each handle that was open then. When a program exits, the kernel
 //!   ignores the result, but the program that has started it may still have the same handle.
 //! - **rename** does not replace a file by one whose data is lost, until an fsync has returned the failure.
+//! - **syncfs** and the end of the client report the failure, until an fsync has returned it (`unwritten`).
 //!
 //! Failures are kept after the last close of their file, also for a successor of this process. They are forgotten when the
 //! file is emptied.
@@ -158,6 +159,14 @@ impl WriteErrors {
         let failure = failures.files.get(&inode);
         let unseen = failure.filter(|failure| !failure.is_synced);
         unseen.map(|failure| failure.status.clone())
+    }
+
+    /// The same for all files.
+    pub(crate) fn all_unseen(&self) -> Vec<(InodeId, Status)> {
+        let failures = self.0.lock();
+        let unseen = failures.files.iter().filter(|(_, it)| !it.is_synced);
+        let unseen = unseen.map(|(inode, failure)| (*inode, failure.status.clone()));
+        unseen.collect()
     }
 
     /// The file was emptied, so nothing of it is missing.

@@ -35,6 +35,8 @@ pub struct MountOptions {
     pub name: String,
     /// Nothing can be changed.
     pub is_read_only: bool,
+    /// Each write behaves as with O_SYNC.
+    pub is_synchronous: bool,
     /// Programs can have the rights of their owner (setuid).
     pub allows_suid: bool,
     /// Programs can be run.
@@ -53,6 +55,9 @@ impl MountOptions {
         ];
         if self.is_read_only {
             flags.push((MountFlags::RDONLY, "ro"));
+        }
+        if self.is_synchronous {
+            flags.push((MountFlags::SYNCHRONOUS, "sync"));
         }
         if !self.allows_suid {
             flags.push((MountFlags::NOSUID, "nosuid"));

@@ -118,6 +118,7 @@ pub enum Operation<'a> {
         handle: u64,
     },
     FSyncDir,
+    SyncFs,
     GetLk(abi::fuse_lk_in),
     /// `waits` until no other lock is in the way.
     SetLk {
@@ -159,6 +160,7 @@ impl Operation<'_> {
                 | Self::Open { .. }
                 | Self::Read(_)
                 | Self::StatFs
+                | Self::SyncFs
                 | Self::GetXattr { .. }
                 | Self::ListXattr { .. }
                 | Self::OpenDir
@@ -429,6 +431,7 @@ impl<'a> Body<'a> {
                 Operation::ReleaseDir { handle: release.fh }
             }
             Code::FUSE_FSYNCDIR => Operation::FSyncDir,
+            Code::FUSE_SYNCFS => Operation::SyncFs,
             Code::FUSE_GETLK => Operation::GetLk(self.take()?),
             Code::FUSE_SETLK | Code::FUSE_SETLKW => Operation::SetLk {
                 arguments: self.take()?,

@@ -7,11 +7,14 @@ use crate::options::LockScope;
 /// The largest read or write that the kernel sends: one chunk of the default size.
 pub(crate) const REQUEST_BYTES: u32 = 1 << 20;
 
+/// The kernel sends `FUSE_SYNCFS` for sync(2) and syncfs(2). Protocol 7.47 has this flag, and only root gets it.
+const FUSE_HAS_SYNCFS: u64 = 1 << 44;
+
 /// Each is optional: the mount works with a kernel that lacks it.
 ///
 /// ATOMIC_O_TRUNC is not among them: with it, the kernel would not stop the write-back of mapped pages while open(2) cuts the
 /// file, and old bytes could appear again.
-const WANTED: [(&str, u64); 11] = [
+const WANTED: [(&str, u64); 12] = [
     // For NFS servers and open_by_handle_at(2): the kernel looks up `.` and `..` of inodes that it has forgotten.
     ("EXPORT_SUPPORT", abi::FUSE_EXPORT_SUPPORT as u64),
     ("ASYNC_READ", abi::FUSE_ASYNC_READ as u64),
@@ -26,6 +29,7 @@ const WANTED: [(&str, u64); 11] = [
     ("HANDLE_KILLPRIV", abi::FUSE_HANDLE_KILLPRIV as u64),
     ("HANDLE_KILLPRIV_V2", abi::FUSE_HANDLE_KILLPRIV_V2 as u64),
     ("DIRECT_IO_ALLOW_MMAP", abi::FUSE_DIRECT_IO_ALLOW_MMAP),
+    ("HAS_SYNCFS", FUSE_HAS_SYNCFS),
 ];
 
 /// The second flag leaves the umask to the metadata server, because it has no effect in a directory with a default ACL.
@@ -84,6 +88,7 @@ mod tests {
         };
         let limits = negotiate(offer, 64, LockScope::Cluster);
         assert_eq!(unknown(limits.capabilities), 0);
+        assert_ne!(limits.capabilities & FUSE_HAS_SYNCFS, 0);
         let cuts = u64::from(abi::FUSE_ATOMIC_O_TRUNC);
         assert_eq!(unknown(limits.capabilities | cuts), cuts);
     }

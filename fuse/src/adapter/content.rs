@@ -121,6 +121,12 @@ impl Adapter {
         self.run_empty((header, Needs::Storage), "fsync", reply, work);
     }
 
+    /// The kernel has written back mapped pages before it sends this.
+    pub(super) fn syncfs(&self, header: Header, reply: Reply) {
+        let work = move |core: Arc<Core>| async move { core.files.sync_all().await };
+        self.run_empty((header, Needs::Storage), "syncfs", reply, work);
+    }
+
     pub(super) fn fallocate(
         &self,
         header: Header,

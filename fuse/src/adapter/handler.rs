@@ -103,6 +103,7 @@ impl Adapter {
             Operation::ReadDirPlus(read) => self.readdirplus(header, &read, reply),
             Operation::ReleaseDir { handle } => self.releasedir(HandleId(handle), reply),
             Operation::FSyncDir => self.fsyncdir(header, reply),
+            Operation::SyncFs => self.syncfs(header, reply),
             Operation::GetLk(lock) => self.getlk(header, &lock, reply),
             Operation::SetLk { arguments, waits } => self.setlk(header, &arguments, waits, reply),
             Operation::Create {

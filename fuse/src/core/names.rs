@@ -13,7 +13,7 @@ use types::{
 };
 
 use super::{Core, virtual_files::read_only};
-use crate::{flags, inode_table::Change, known_names::LISTED_MAX};
+use crate::{flags, inode_table::Change, known_names::LISTED_MAX, options::Synchronous};
 
 /// How many files the mount asks for before programs do.
 const AHEAD: u32 = 512;
@@ -34,6 +34,7 @@ impl Core {
         });
         let made = made?;
         change.done(&made.directory);
+        self.sync_if(Synchronous::Names).await?;
         Ok((made.inode, since))
     }
 
@@ -72,9 +73,13 @@ impl Core {
         if let Some(directory) = &created.directory {
             change.done(directory);
         }
-        if options.access == Access::Read
-            && let Err(status) = self.protect(&created.inode, since).await
-        {
+        let ready = async {
+            if options.access == Access::Read {
+                self.protect(&created.inode, since).await?;
+            }
+            self.sync_if(Synchronous::Names).await
+        };
+        if let Err(status) = ready.await {
             self.files.close(created.handle);
             return Err(status);
         }
@@ -281,7 +286,7 @@ impl Core {
         let removed = FileSystem::noting(&change.answers, operation).await;
         self.ended(&change, (parent, name), &removed, |_| None);
         self.changed_names(&removed?, [change]);
-        Ok(())
+        self.sync_if(Synchronous::Names).await
     }
 
     /// See `FileSystem::rename`.
@@ -316,7 +321,7 @@ impl Core {
             inodes.renamed(*inode, from, to);
         }
         self.changed_names(&changed, [old].into_iter().chain(new));
-        Ok(())
+        self.sync_if(Synchronous::Names).await
     }
 
     /// Ends the changes of the directories to which the names belong.
@@ -348,6 +353,7 @@ impl Core {
         if inode == self.top.0 {
             self.top_attributes.set(changed.clone());
         }
+        self.sync_if(Synchronous::Everything).await?;
         Ok(changed)
     }
 }

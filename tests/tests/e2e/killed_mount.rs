@@ -10,7 +10,7 @@ use std::{
 };
 
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
-use rustix::{fs::OFlags, process::Signal};
+use rustix::fs::OFlags;
 use tests::{cluster::Cluster, history::History, process, run};
 
 /// How often the mount is killed. `PENSTOCK_MOUNT_KILLS` changes it.
@@ -47,7 +47,7 @@ impl Killer {
     fn count(&self) {
         if self.operations_left.fetch_sub(1, Ordering::SeqCst) == 1 {
             self.killed.store(true, Ordering::SeqCst);
-            process::signal(self.mount, Signal::KILL);
+            process::kill_group(self.mount);
         }
     }
 }

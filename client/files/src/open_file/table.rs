@@ -72,6 +72,13 @@ impl OpenFiles {
         files.values().any(|slot| slot.file.is_dirty())
     }
 
+    /// The files that have such writes.
+    pub(crate) fn dirty(&self) -> Vec<Arc<OpenFile>> {
+        let files = self.files.lock();
+        let all = files.values().map(|slot| &slot.file);
+        all.filter(|file| file.is_dirty()).cloned().collect()
+    }
+
     /// The files whose length on the chains is not reported.
     pub(crate) fn unreported(&self) -> Vec<Arc<OpenFile>> {
         let files = self.files.lock();

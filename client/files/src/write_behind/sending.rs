@@ -257,21 +257,6 @@ impl FileSystem {
         self.shared.errors.add(file.inode, status);
     }
 
-    /// Data that is still here when the client ends is lost.
-    pub(crate) fn log_buffered(&self) {
-        for (inode, file) in &self.shared.behind.files.lock().files {
-            let buffer = file.buffer.lock();
-            if !buffer.is_empty() {
-                let memory = buffer.memory();
-                tracing::error!(
-                    file = self.describe(*inode),
-                    memory,
-                    "data that a program has written is lost, because its chains are away"
-                );
-            }
-        }
-    }
-
     /// In the background, because the page cache may hold pages locked until a write is answered.
     pub(crate) fn invalidate_later(&self, file: &OpenFile) {
         let (files, inode, user) = (self.clone(), file.inode, file.user());

@@ -78,6 +78,16 @@ fn names_and_modes_are_those_of_the_program() {
 }
 
 #[test]
+fn syncfs_is_a_request_that_a_killed_program_need_not_wait_for() {
+    let bytes = with_code(recorded("STATFS"), Code::FUSE_SYNCFS);
+    let Ok(Message::Request(request)) = Message::parse(&bytes) else {
+        panic!("not a request");
+    };
+    assert_eq!(request.operation, Operation::SyncFs);
+    assert!(request.operation.can_end_late());
+}
+
+#[test]
 fn a_file_is_created_with_a_name_and_flags() {
     let bytes = recorded("CREATE");
     let Ok(Message::Request(request)) = Message::parse(&bytes) else {

@@ -206,7 +206,7 @@ fn programs_see_the_death_of_the_mount(cluster: &Cluster, pid: u32) {
         program.reads.prepare(&io).expect("the I/O is valid");
     }
     program.reads.submit().expect("the mount lives");
-    process::signal(pid, Signal::KILL);
+    process::kill_group(pid);
     let mut done = Vec::new();
     while done.len() < 8 {
         let waited = program.reads.wait(&mut done, 8, 8, None);

@@ -1,0 +1,195 @@
+//! Commands that wait until a mount has written its data (protocol DU11): `penstock umount` and `dev down`.
+//!
+//! The kernel ends umount(2) without asking the mount. So these commands ask the serving process, at a socket whose name contains the
+//! device of the mount. Each byte that a command sends is a question. Each answer is a line of JSON with the files that are not written. The
+//! process also sends an empty answer as its greeting, and a last answer when it ends.
+
+use std::{
+    io::{self, BufRead as _, BufReader, Write as _},
+    os::{
+        linux::net::SocketAddrExt as _,
+        unix::net::{self, SocketAddr},
+    },
+    pin::pin,
+    time::Duration,
+};
+
+use anyhow::{Context as _, bail, ensure};
+use common::env::{Env, pause_thread};
+use fuse::{Mount, Unwritten};
+use futures::{StreamExt as _, stream::FuturesUnordered};
+use rustix::{io::Errno, net::sockopt::socket_peercred, process::geteuid};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::{UnixListener, UnixStream, unix::WriteHalf},
+    sync::watch,
+};
+
+use crate::mount_table::MountEntry;
+
+/// The pause between two attempts to listen or to connect.
+const AGAIN: Duration = Duration::from_millis(50);
+/// How often a command tries to connect. The process listens a moment after it begins to serve.
+const CONNECTS_MAX: u32 = 60;
+/// How long a command waits for an answer. A mount ends within 90 s.
+const ANSWER_LIMIT: Duration = Duration::from_secs(120);
+/// How long the process waits at its end until the commands have taken the last answer.
+const LAST_LIMIT: Duration = Duration::from_secs(5);
+/// The most files that an error message names.
+const SHOWN_MAX: usize = 20;
+
+fn address(device: &str) -> io::Result<SocketAddr> {
+    SocketAddr::from_abstract_name(format!("penstock-unmount-{device}"))
+}
+
+/// Answers commands until `end` returns, and then tells them its result.
+pub(super) async fn answer_until(
+    env: &Env,
+    mount: &Mount,
+    end: impl Future<Output = anyhow::Result<Vec<Unwritten>>>,
+) -> anyhow::Result<Vec<Unwritten>> {
+    let (tell, last) = watch::channel(None);
+    let (mut talks, mut end, mut listener) = (FuturesUnordered::new(), pin!(end), None);
+    let mut is_mounted = true;
+    let unwritten = loop {
+        tokio::select! {
+            ended = &mut end => break ended?,
+            // The kernel gives the number of the device to the next mount.
+            () = mount.unmounted(), if is_mounted => (is_mounted, listener) = (false, None),
+            stream = accept(env, mount, &mut listener), if is_mounted => {
+                talks.push(talk(stream, mount, last.clone()));
+            }
+            // After an error, the command has ended.
+            Some(_ended) = talks.next() => {}
+        }
+    };
+    drop(listener);
+    tell.send_replace(Some(unwritten.clone()));
+    let _late = env.timeout(LAST_LIMIT, talks.count()).await.is_err();
+    Ok(unwritten)
+}
+
+/// Waits for a command of root or of the user who has mounted. Other users must not learn the names of files.
+async fn accept(env: &Env, mount: &Mount, listener: &mut Option<UnixListener>) -> UnixStream {
+    loop {
+        if listener.is_none() {
+            // This fails while a previous process has not ended completely.
+            *listener = mount.device().and_then(|device| listen(device).ok());
+        }
+        let accepted = match listener {
+            Some(listener) => listener.accept().await.ok(),
+            None => None,
+        };
+        let Some((stream, _)) = accepted else {
+            env.sleep(AGAIN).await;
+            continue;
+        };
+        if socket_peercred(&stream).is_ok_and(|peer| peer.uid.is_root() || peer.uid == geteuid()) {
+            return stream;
+        }
+    }
+}
+
+fn listen(device: &str) -> io::Result<UnixListener> {
+    let listener = net::UnixListener::bind_addr(&address(device)?)?;
+    listener.set_nonblocking(true)?;
+    UnixListener::from_std(listener)
+}
+
+async fn talk(
+    mut stream: UnixStream,
+    mount: &Mount,
+    mut last: watch::Receiver<Option<Vec<Unwritten>>>,
+) -> io::Result<()> {
+    let (mut questions, mut answers) = stream.split();
+    let mut answer = Vec::new();
+    loop {
+        send(&mut answers, &answer).await?;
+        let next = async {
+            questions.read_u8().await?;
+            match mount.write_all().await {
+                Some(unwritten) => io::Result::Ok(unwritten),
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            biased;
+            changed = last.changed() => break changed.map_err(io::Error::other)?,
+            next = next => answer = next?,
+        }
+    }
+    let answer = last.borrow().clone().unwrap_or_default();
+    send(&mut answers, &answer).await
+}
+
+async fn send(answers: &mut WriteHalf<'_>, unwritten: &[Unwritten]) -> io::Result<()> {
+    let mut line = serde_json::to_vec(unwritten)?;
+    line.push(b'\n');
+    answers.write_all(&line).await
+}
+
+/// The connection of a command to the process that serves a mount. All methods block.
+pub(crate) struct Waiter(BufReader<net::UnixStream>);
+
+impl Waiter {
+    /// # Errors
+    /// When the processes of the mount are dead, or cannot be reached.
+    pub(crate) fn connect(mounted: &MountEntry) -> anyhow::Result<Self> {
+        for _ in 0..CONNECTS_MAX {
+            if let Ok(stream) = net::UnixStream::connect_addr(&address(&mounted.device)?) {
+                return Self::greet(stream, mounted);
+            }
+            // If the process is being replaced, this waits for the new one.
+            if matches!(rustix::fs::statfs(&mounted.point), Err(Errno::NOTCONN)) {
+                bail!("its processes have died");
+            }
+            pause_thread(AGAIN);
+        }
+        bail!("its process cannot be reached from this network namespace")
+    }
+
+    fn greet(stream: net::UnixStream, mounted: &MountEntry) -> anyhow::Result<Self> {
+        mounted.check_server(&stream)?;
+        stream.set_read_timeout(Some(ANSWER_LIMIT))?;
+        let mut waiter = Self(BufReader::new(stream));
+        waiter.answer()?;
+        Ok(waiter)
+    }
+
+    /// Waits until the mount has written everything, or has ended. Returns what is not written.
+    pub(crate) fn ask(&mut self) -> anyhow::Result<Vec<Unwritten>> {
+        // If this fails, the process has ended, and may have sent its last answer.
+        let _ended = self.0.get_mut().write_all(b"?").is_err();
+        self.answer()
+    }
+
+    /// The next answer. Without a question, that is the last one.
+    pub(crate) fn answer(&mut self) -> anyhow::Result<Vec<Unwritten>> {
+        let mut line = String::new();
+        let read = self.0.read_line(&mut line);
+        read.context("its process does not answer")?;
+        ensure!(!line.is_empty(), "its process has ended without an answer");
+        serde_json::from_str(&line).context("its process has another version")
+    }
+}
+
+/// One line for each file, for an error message.
+pub(crate) fn list(unwritten: &[Unwritten]) -> String {
+    let shown = unwritten.iter().take(SHOWN_MAX);
+    let mut lines: Vec<_> = shown.map(|file| format!("\n  {file}")).collect();
+    if let Some(more @ 1..) = unwritten.len().checked_sub(SHOWN_MAX) {
+        lines.push(format!("\n  and {more} more; see the log of the mount"));
+    }
+    lines.concat()
+}
+
+/// Returns an error unless the last answer of a mount says that everything is written.
+pub(crate) fn check(answer: anyhow::Result<Vec<Unwritten>>) -> anyhow::Result<()> {
+    let unwritten = answer.context("data that programs have not synced may be lost")?;
+    ensure!(
+        unwritten.is_empty(),
+        "these files are not complete; write them again:{}",
+        list(&unwritten)
+    );
+    Ok(())
+}
