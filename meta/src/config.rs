@@ -176,7 +176,7 @@ impl Config for MetaConfig {
             ),
             (
                 "embedded.sync",
-                "when commits reach stable storage: \"always\" (before they are acknowledged) or { interval = milliseconds }; fsync waits for it either way",
+                "when commits reach stable storage: \"always\" (before they are acknowledged) or { interval = milliseconds }, with which a loss of power undoes acknowledged changes unless a program has synced them",
             ),
             (
                 "embedded.cache_bytes",

@@ -22,7 +22,7 @@ use std::{
 };
 
 use common::{env::Env, sync::Mutex};
-use kv::{KvError, ReadMode, Transaction, transact};
+use kv::{Kv as _, KvError, ReadMode, Transaction, transact};
 use tokio::sync::OwnedMutexGuard;
 use types::{
     id::InodeId,
@@ -103,6 +103,8 @@ impl Truncates {
                 pending = pending_of(&found);
                 continue;
             }
+            // A loss of power must not bring back the old length of a file whose chunks are cut (protocol DU7).
+            self.kv.sync().await?;
             match self.chunks.cut(inode, &wanted.layout, length, chunks).await {
                 Ok(()) if !more => break,
                 Ok(()) => {}

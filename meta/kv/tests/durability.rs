@@ -23,7 +23,11 @@ async fn becomes_synced(kv: &EmbeddedKv) -> bool {
 #[tokio::test]
 async fn a_commit_is_synced_within_the_interval() {
     let dir = tempfile::tempdir().unwrap();
-    let kv = support::open(dir.path()).await;
+    let config = EmbeddedConfig {
+        sync: SyncPolicy::Interval(10),
+        ..EmbeddedConfig::default()
+    };
+    let kv = support::open_with(dir.path(), config).unwrap();
     support::set(&*kv, "a", "1").await.unwrap();
     assert!(becomes_synced(&kv).await, "{:?}", kv.status());
 }
@@ -41,14 +45,11 @@ async fn a_commit_is_synced_early_only_on_request() {
     assert_eq!(synced, status.committed);
 }
 
+/// DU7.
 #[tokio::test]
-async fn with_the_policy_always_commits_are_synced_before_they_are_acknowledged() {
+async fn by_default_commits_are_synced_before_they_are_acknowledged() {
     let dir = tempfile::tempdir().unwrap();
-    let config = EmbeddedConfig {
-        sync: SyncPolicy::Always,
-        ..EmbeddedConfig::default()
-    };
-    let kv = support::open_with(dir.path(), config).unwrap();
+    let kv = support::open(dir.path()).await;
     for number in 0..10 {
         let mut txn = kv.begin();
         txn.set(b"a", &[number]);

@@ -12,7 +12,7 @@ use super::files;
 
 /// For each crate, the crates of this workspace that it may use. All crates may use `types` and `common`, except these
 /// two themselves.
-const ALLOWED: [(&str, &[&str]); 30] = [
+const ALLOWED: [(&str, &[&str]); 31] = [
     ("types", &[]),
     // Memory that is shared with other processes. `ring` uses it too.
     ("mapping", &[]),
@@ -22,7 +22,9 @@ const ALLOWED: [(&str, &[&str]); 30] = [
     ("handover", &["common", "mapping"]),
     // Shared code of the benchmarks, for `penstock bench` and for benches.
     ("measure", &["types", "common"]),
-    ("kv", &["common"]),
+    // Checks the journals of fjall, for the two crates that use fjall.
+    ("journal", &["common"]),
+    ("kv", &["common", "journal"]),
     // The interface to RDMA cards. It can be replaced without changing another crate than `net`.
     ("rdma", &[]),
     ("net", &["types", "common", "mapping", "rdma"]),
@@ -30,7 +32,7 @@ const ALLOWED: [(&str, &[&str]); 30] = [
     ("discovery", &["types", "common", "net"]),
     // What all servers have in common. It knows none of them.
     ("role", &["types", "common", "net", "discovery"]),
-    ("engine", &["types", "common"]),
+    ("engine", &["types", "common", "journal"]),
     (
         "client",
         &["types", "common", "net", "discovery", "handover"],

@@ -293,7 +293,11 @@ mod tests {
     async fn a_single_transaction_needs_no_other_thread_unless_the_disk_is_busy() {
         let (env, dir) = (Env::seeded(1), tempfile::tempdir().unwrap());
         // The thread of the committer is not started.
-        let (shared, mut jobs) = open::open(&env, dir.path(), EmbeddedConfig::default()).unwrap();
+        let config = EmbeddedConfig {
+            sync: SyncPolicy::Interval(10),
+            ..EmbeddedConfig::default()
+        };
+        let (shared, mut jobs) = open::open(&env, dir.path(), config).unwrap();
         let first = shared.commit(request()).now_or_never();
         let version = first.expect("this thread commits it").unwrap();
         assert_eq!(shared.view.lock().version, version);

@@ -11,7 +11,8 @@ use crate::key::KeyRange;
 pub enum SyncPolicy {
     /// Before the commit is acknowledged.
     Always,
-    /// Within this many milliseconds after the commit.
+    /// Within this many milliseconds after the commit. This is only safe if all clients lose their power together with the server
+    /// (protocol DU7).
     Interval(u64),
 }
 
@@ -38,7 +39,7 @@ pub struct EmbeddedConfig {
 impl Default for EmbeddedConfig {
     fn default() -> Self {
         Self {
-            sync: SyncPolicy::Interval(10),
+            sync: SyncPolicy::Always,
             cache_bytes: 256 << 20,
             // One thread is enough for a store of about 60 GB. With several threads, fjall 3.1 makes the first one wake
             // the others for every merge, repeatedly while one is running.

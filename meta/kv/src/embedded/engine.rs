@@ -12,6 +12,7 @@ use fjall::{
     compaction::Leveled,
     config::{HashRatioPolicy, PartitioningPolicy, PinningPolicy},
 };
+use journal::{JournalError, VERSION_KEY, Versions};
 
 use super::{config::EmbeddedConfig, journal::Journal, trees::Trees};
 use crate::{
@@ -22,8 +23,6 @@ use crate::{
     transaction::{CommitVersion, RangeOptions, RangePage},
 };
 
-/// The key of the last commit's version, a little-endian u64.
-const VERSION_KEY: &[u8] = b"\xff/version";
 /// The size of a file. fjall's own choice of 64 MiB makes merges that need more than `space` keeps free.
 const TABLE_BYTES: u64 = 16 << 20;
 /// The limit for the journals of memtables that are not on disk yet. fjall's minimum is 64 MiB.
@@ -33,6 +32,16 @@ pub(super) struct Engine {
     database: Database,
     trees: Trees,
     journal: Journal,
+    versions: Versions,
+}
+
+/// Why the engine cannot be opened.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum EngineError {
+    #[error(transparent)]
+    Journal(#[from] JournalError),
+    #[error(transparent)]
+    Fjall(#[from] fjall::Error),
 }
 
 /// How far a batch must get before the write returns.
@@ -43,7 +52,8 @@ pub(super) enum Durability {
 }
 
 impl Engine {
-    pub(super) fn open(path: &Path, config: &EmbeddedConfig) -> Result<Self, fjall::Error> {
+    pub(super) fn open(path: &Path, config: &EmbeddedConfig) -> Result<Self, EngineError> {
+        let checked = journal::check(path)?;
         let database = Database::builder(path)
             .cache_size(config.block_cache_bytes())
             .worker_threads(config.worker_threads.max(1))
@@ -66,7 +76,9 @@ impl Engine {
                 .data_block_hash_ratio_policy(HashRatioPolicy::all(1.33))
         };
         let trees = Trees::open(&database, options, &config.short_lived)?;
+        let versions = checked.confirm(trees.long_lived.get(VERSION_KEY)?.as_deref())?;
         Ok(Self {
+            versions,
             database,
             trees,
             journal: Journal::new(path),
@@ -79,17 +91,8 @@ impl Engine {
     }
 
     /// The version of the last commit; 0 in an empty store.
-    pub(super) fn last_version(
-        &self,
-        snapshot: &fjall::Snapshot,
-    ) -> Result<CommitVersion, KvError> {
-        let Some(bytes) = self.get(snapshot, VERSION_KEY)? else {
-            return Ok(CommitVersion(0));
-        };
-        let bytes = bytes.as_ref().try_into().map_err(|_| KvError::Corrupt {
-            detail: format!("the version takes {} bytes instead of 8", bytes.len()),
-        })?;
-        Ok(CommitVersion(u64::from_le_bytes(bytes)))
+    pub(super) fn last_version(&self) -> CommitVersion {
+        CommitVersion(self.versions.last())
     }
 
     pub(super) fn get(
@@ -157,8 +160,13 @@ impl Engine {
                 None => batch.remove(tree, key.clone()),
             }
         }
-        batch.insert(&self.trees.long_lived, VERSION_KEY, version.0.to_le_bytes());
-        batch.commit()
+        let stamp = self.versions.stamp(version.0, self.database.seqno());
+        batch.insert(&self.trees.long_lived, VERSION_KEY, stamp);
+        batch.commit()?;
+        if durability == Durability::StableStorage {
+            self.versions.synced(version.0);
+        }
+        Ok(())
     }
 
     /// Whether the next write may have to wait for fjall's workers, or to seal the memtables.
@@ -176,11 +184,13 @@ impl Engine {
         self.trees.rotate()
     }
 
-    /// Makes everything written so far durable.
-    pub(super) fn sync(&self) -> Result<(), fjall::Error> {
+    /// Makes everything written so far durable. `written` is the version of a batch whose write has returned.
+    pub(super) fn sync(&self, written: CommitVersion) -> Result<(), fjall::Error> {
         self.journal.sync()?;
         // This writes nothing. It returns an error that fjall has met in the background, which our own sync would miss.
-        self.database.persist(PersistMode::Buffer)
+        self.database.persist(PersistMode::Buffer)?;
+        self.versions.synced(written.0);
+        Ok(())
     }
 }
 
@@ -298,7 +308,7 @@ mod tests {
 
         let engine = Engine::open(dir.path(), &config).unwrap();
         let snapshot = engine.snapshot();
-        assert_eq!(engine.last_version(&snapshot), Ok(CommitVersion(1)));
+        assert_eq!(engine.last_version(), CommitVersion(1));
         for number in 0..KEYS {
             let (key, value) = item(number);
             assert_eq!(engine.get(&snapshot, &key), Ok(Some(value)));

@@ -83,7 +83,7 @@ mod tests {
             engine
                 .write(&changes, version, Durability::OperatingSystem)
                 .unwrap();
-            engine.sync().unwrap();
+            engine.sync(version).unwrap();
             let journal = Journal::new(dir.path());
             let number = journal.newest_number().unwrap();
             let content = fs::read(dir.path().join(format!("{number}{SUFFIX}"))).unwrap();

@@ -16,20 +16,21 @@ use common::{
     env::Env,
     sync::Mutex,
 };
+use journal::JournalError;
 use tokio::sync::mpsc;
 
 use super::{
     OpenStore, View,
     committer::{Committer, DiskWork, JOBS_MAX, Job},
     config::EmbeddedConfig,
-    engine::Engine,
+    engine::{Engine, EngineError},
     failure::Failure,
     record_cache::RecordCache,
     rotator::RotationState,
     space::Space,
     syncer::SyncState,
 };
-use crate::{error::KvError, transaction::CommitVersion};
+use crate::transaction::CommitVersion;
 
 /// The role in the `VERSION` file.
 const ROLE: &str = "kv";
@@ -66,9 +67,18 @@ pub enum OpenError {
         /// The engine's message.
         detail: String,
     },
-    /// The content of the store is invalid.
-    #[error(transparent)]
-    Content(KvError),
+    /// The journals lack changes that were synced (protocol DU6).
+    #[error(
+        "cannot use the key-value store in {}: {source}. Its journals are unchanged. Restore a backup into a new data directory with \
+         `penstock admin backup restore` (see \"A damaged metadata store\" in docs/operations.md)",
+        path.display()
+    )]
+    Damaged {
+        /// The engine's directory.
+        path: PathBuf,
+        /// What is missing.
+        source: JournalError,
+    },
     /// The thread of the committer could not be started.
     #[error("cannot start the thread that commits transactions: {0}")]
     Thread(io::Error),
@@ -91,7 +101,7 @@ pub(super) fn open(
         source,
     })?;
     let snapshot = engine.snapshot();
-    let last = engine.last_version(&snapshot).map_err(OpenError::Content)?;
+    let last = engine.last_version();
     let version = CommitVersion(last.0.saturating_add(VERSION_GAP));
     let (sender, jobs) = mpsc::channel(JOBS_MAX);
     let shared = OpenStore {
@@ -126,7 +136,8 @@ fn make_engine(dir: &Path, path: &Path, config: &EmbeddedConfig) -> Result<(), O
         fs::remove_dir_all(&new_path).map_err(fail("remove the incomplete engine", &new_path))?;
     }
     let engine = open_engine(&new_path, config)?;
-    engine.sync().map_err(|error| engine_error(path, &error))?;
+    let synced = engine.sync(engine.last_version());
+    synced.map_err(|error| engine_error(path, error.into()))?;
     drop(engine);
     fs::rename(&new_path, path).map_err(fail("rename", &new_path))?;
     File::open(dir)
@@ -138,7 +149,7 @@ fn make_engine(dir: &Path, path: &Path, config: &EmbeddedConfig) -> Result<(), O
 fn open_engine(path: &Path, config: &EmbeddedConfig) -> Result<Engine, OpenError> {
     let opened = catch_unwind(AssertUnwindSafe(|| Engine::open(path, config)));
     match opened {
-        Ok(opened) => opened.map_err(|error| engine_error(path, &error)),
+        Ok(opened) => opened.map_err(|error| engine_error(path, error)),
         Err(panic) => {
             let detail = panic
                 .downcast_ref::<String>()
@@ -153,9 +164,17 @@ fn open_engine(path: &Path, config: &EmbeddedConfig) -> Result<Engine, OpenError
     }
 }
 
-fn engine_error(path: &Path, error: &fjall::Error) -> OpenError {
-    OpenError::Engine {
-        path: path.to_owned(),
-        detail: error.to_string(),
+fn engine_error(path: &Path, error: EngineError) -> OpenError {
+    let path = path.to_owned();
+    match error {
+        EngineError::Journal(
+            source @ (JournalError::Damaged { .. } | JournalError::Behind { .. }),
+        ) => OpenError::Damaged { path, source },
+        EngineError::Journal(JournalError::Io { .. }) | EngineError::Fjall(_) => {
+            OpenError::Engine {
+                path,
+                detail: error.to_string(),
+            }
+        }
     }
 }

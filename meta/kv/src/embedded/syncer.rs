@@ -134,7 +134,11 @@ async fn sync_once(shared: &Arc<OpenStore>) {
     let target = shared.sync.committed.load(SeqCst);
     let begun = shared.env.now();
     let worker = shared.clone();
-    let sync = move || worker.disk_work.run(|| worker.engine.sync());
+    let sync = move || {
+        worker
+            .disk_work
+            .run(|| worker.engine.sync(CommitVersion(target)))
+    };
     let outcome = shared.env.blocking(sync).await;
     match outcome {
         Ok(()) => {

@@ -5,7 +5,8 @@
 //!
 //! fjall stops permanently when its journal hits a full disk. So there is a reserve file next to it, which is deleted
 //! when the file system runs short of space. Then records, and therefore removals, can still be written. fjall cannot
-//! open a store whose creation was interrupted, so a new store is created under another name first.
+//! open a store whose creation was interrupted, so a new store is created under another name first. A store whose journals
+//! lack synced batches is refused (protocol DU6).
 
 mod copy;
 
@@ -21,6 +22,7 @@ use std::{
 use async_trait::async_trait;
 use common::{env::Env, sync::Mutex};
 use fjall::{Database, Keyspace, KeyspaceCreateOptions, PersistMode, config::PartitioningPolicy};
+use journal::{VERSION_KEY, Versions};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
 use super::{MetaStore, MetaStoreError, RecordChange};
@@ -54,6 +56,7 @@ struct Inner {
 struct Open {
     database: Database,
     records: Keyspace,
+    versions: Arc<Versions>,
 }
 
 impl fmt::Debug for Inner {
@@ -137,16 +140,31 @@ impl Inner {
 
     fn write(&self, changes: Vec<RecordChange>) -> Result<(), MetaStoreError> {
         self.reserve.remove_if_short();
-        self.with_open("write", |Open { database, records }| {
-            let mut batch = database.batch().durability(Some(PersistMode::SyncData));
-            for (key, value) in changes {
-                match value {
-                    Some(value) => batch.insert(records, key, value),
-                    None => batch.remove(records, key),
+        self.with_open(
+            "write",
+            |Open {
+                 database,
+                 records,
+                 versions,
+             }| {
+                let mut batch = database.batch().durability(Some(PersistMode::SyncData));
+                for (key, value) in changes {
+                    match value {
+                        Some(value) => batch.insert(records, key, value),
+                        None => batch.remove(records, key),
+                    }
                 }
-            }
-            batch.commit().map_err(|error| error.to_string())
-        })
+                let version = versions.last() + 1;
+                batch.insert(
+                    records,
+                    VERSION_KEY,
+                    versions.stamp(version, database.seqno()),
+                );
+                batch.commit().map_err(|error| error.to_string())?;
+                versions.synced(version);
+                Ok(())
+            },
+        )
     }
 
     fn scan(&self, prefix: u8, visit: &mut dyn FnMut(&[u8], &[u8])) -> Result<(), MetaStoreError> {
@@ -237,7 +255,8 @@ fn create(dir: &Path, path: &Path, cache_bytes: u64) -> Result<(), String> {
 }
 
 fn open_database(path: &Path, cache_bytes: u64) -> Result<Open, String> {
-    let open = || -> Result<Open, ::fjall::Error> {
+    let open = || -> Result<Open, Box<dyn std::error::Error>> {
+        let checked = journal::check(path)?;
         let database = Database::builder(path)
             .cache_size(cache_bytes)
             .worker_threads(1)
@@ -253,7 +272,12 @@ fn open_database(path: &Path, cache_bytes: u64) -> Result<Open, String> {
                 .index_block_partitioning_policy(in_parts())
         };
         let records = database.keyspace(KEYSPACE, options)?;
-        Ok(Open { database, records })
+        let versions = Arc::new(checked.confirm(records.get(VERSION_KEY)?.as_deref())?);
+        Ok(Open {
+            database,
+            records,
+            versions,
+        })
     };
     guarded(|| open().map_err(|error| error.to_string()))
 }
