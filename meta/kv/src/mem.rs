@@ -35,6 +35,8 @@ struct MemStore {
 struct MemData {
     keys: BTreeMap<Bytes, Versions>,
     current: CommitVersion,
+    /// The last commit before the last `sync`.
+    synced: CommitVersion,
     resolver: Resolver,
     /// Which key was changed in which version. It is used to drop old versions.
     log: VecDeque<(CommitVersion, Bytes)>,
@@ -49,6 +51,7 @@ impl MemKv {
         let state = MemData {
             keys: BTreeMap::new(),
             current: CommitVersion(0),
+            synced: CommitVersion(0),
             resolver: Resolver::new(CommitVersion(0), ENTRIES_MAX),
             log: VecDeque::new(),
         };
@@ -57,6 +60,29 @@ impl MemKv {
             env: Env::real(),
             state: Mutex::new(state),
         })))
+    }
+
+    /// Whether there was a commit since the last `sync`.
+    pub fn has_unsynced(&self) -> bool {
+        let state = self.0.state.lock();
+        state.synced < state.current
+    }
+
+    /// Simulates a loss of power: undoes the commits since the last `sync`. Open transactions must not be used afterwards.
+    ///
+    /// # Panics
+    /// If these commits are older than a transaction can be.
+    pub fn lose_unsynced(&self) {
+        let state = &mut *self.0.state.lock();
+        let synced = state.synced;
+        assert!(
+            state.resolver.oldest() <= synced,
+            "the synced version is gone"
+        );
+        state.keys.retain(|_, versions| {
+            versions.retain(|(written, _)| *written <= synced);
+            !versions.is_empty()
+        });
     }
 }
 
@@ -77,6 +103,8 @@ impl Kv for MemKv {
     }
 
     async fn sync(&self) -> Result<(), KvError> {
+        let mut state = self.0.state.lock();
+        state.synced = state.current;
         Ok(())
     }
 

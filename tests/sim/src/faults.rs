@@ -181,7 +181,7 @@ impl Faults {
         let is_chosen =
             !world.metadata.is_empty() && (world.scenario.closes_early || pick(world, 4) == 0);
         if is_chosen {
-            self.end_metadata(world);
+            self.end_metadata(world).await;
             return Ok(());
         }
         match world.context.env.random_below(16) {
@@ -216,11 +216,17 @@ impl Faults {
         Ok(())
     }
 
-    fn end_metadata(&mut self, world: &mut World) {
+    async fn end_metadata(&mut self, world: &mut World) {
         let (gone, index) = (gone(world), pick(world, world.metadata.len()));
+        let how = [End::Killed, End::PowerLost][pick(world, 2)];
+        match how {
+            End::PowerLost => world.metadata[index].lose_power(gone).await,
+            _ => world.metadata[index].end(gone),
+        }
         let log = &world.context.log;
-        log.add(format_args!("metadata server {index} ends: {gone:?}"));
-        world.metadata[index].end(gone);
+        log.add(format_args!(
+            "metadata server {index} ends: {how:?}, {gone:?}"
+        ));
         self.due.push((self.away(world), Repair::Metadata(index)));
     }
 

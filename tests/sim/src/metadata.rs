@@ -1,16 +1,22 @@
-//! A metadata server, which can crash and be started again with its store. Two of them can share a store, as with FoundationDB.
+//! A metadata server, which can crash or lose power, and be started again with its store. Two of them can share a store, as with FoundationDB.
 
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
+    time::Duration,
 };
 
 use common::shutdown::Shutdown;
-use kv::{faulty::FaultyKv, mem::MemKv};
+use kv::{Kv as _, embedded::SyncPolicy, faulty::FaultyKv, mem::MemKv};
 use meta::{KvKind, MetaConfig, Running};
 use net::Gone;
 
 use crate::{context::Context, keys::FIRST_META_ID};
+
+/// The interval of syncs with the mistake `sync-later`.
+const SYNC_INTERVAL_MS: u64 = 10;
+/// How many such intervals a loss of power waits for a commit.
+const INTERVALS_MAX: u32 = 100;
 
 pub(crate) struct Metadata {
     context: Context,
@@ -92,6 +98,36 @@ impl Metadata {
             .map_err(|error| format!("{name} does not start: {error}"))?;
         self.running = Some((name, running, store, shutdown));
         Ok(())
+    }
+
+    /// Ends the process shortly after a commit, and loses what a server with the default settings has not synced then (DU7).
+    pub(crate) async fn lose_power(&mut self, gone: Gone) {
+        // FoundationDB runs on other machines.
+        if self.is_shared || !self.is_running() {
+            return self.end(gone);
+        }
+        let env = self.context.env.clone();
+        let policy = match env.makes_mistake("sync-later") {
+            true => SyncPolicy::Interval(SYNC_INTERVAL_MS),
+            false => MetaConfig::default().embedded.sync,
+        };
+        for _ in 0..INTERVALS_MAX {
+            self.sync().await;
+            env.sleep(Duration::from_millis(SYNC_INTERVAL_MS)).await;
+            if self.store.has_unsynced() {
+                break;
+            }
+        }
+        if policy == SyncPolicy::Always {
+            self.sync().await;
+        }
+        self.end(gone);
+        self.store.lose_unsynced();
+    }
+
+    async fn sync(&self) {
+        let synced = self.store.sync().await;
+        synced.expect("a store in memory does not fail");
     }
 
     /// Ends the process. What it has committed stays.

@@ -50,6 +50,7 @@ const MAPS_MAX: u32 = 2000;
 /// - `return-early`: a client gives a write lease, or the right to manage locks, back before others can see what it has written (LE9, LE10).
 /// - `forget-terms`: a new metadata server does not wait for the terms of its predecessor (LE7).
 /// - `unlock-early`: a client releases a lock before others can see what it has written (N9).
+/// - `sync-later`: the metadata server answers before it has synced a commit (DU7).
 /// - `skip-capability`: a storage node serves reads without checking their capabilities (AU14).
 /// - `skip-confirmation`: the removal of a key returns before the servers have confirmed it (AU4).
 ///
@@ -68,11 +69,12 @@ pub const MISTAKES: [&str; 10] = [
 ];
 
 /// The same for clients that use files.
-pub const FILE_MISTAKES: [&str; 6] = [
+pub const FILE_MISTAKES: [&str; 7] = [
     "skip-recall",
     "return-early",
     "forget-terms",
     "unlock-early",
+    "sync-later",
     "skip-capability",
     "skip-confirmation",
 ];
