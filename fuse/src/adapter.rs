@@ -10,12 +10,13 @@
 
 mod capabilities;
 mod content;
+mod deferred;
 mod handler;
 mod interrupts;
 mod names;
 mod replies;
 
-pub(crate) use self::capabilities::{REQUEST_BYTES, unknown};
+pub(crate) use self::capabilities::{REQUEST_BYTES, checker, unknown};
 
 use std::{
     future::Future,
@@ -37,16 +38,17 @@ use types::{
     id::InodeId,
     inode::Inode,
     status::{Status, StatusCode},
-    user::Identity,
+    user::{Groups, Identity},
 };
 
+use self::deferred::DeferredErrors;
 use crate::{
     attr,
     core::Core,
     errno,
     groups::GroupCache,
     metrics,
-    options::{LockScope, MountOptions},
+    options::{Checker, LockScope, MountOptions},
 };
 
 /// What a reply with attributes answers.
@@ -60,6 +62,8 @@ enum Answers {
     Change,
     /// The creation of a file that a program has opened for writing.
     Creation,
+    /// A lookup that has failed, of a name that the kernel must keep. It may use neither the name nor the attributes again.
+    Failure,
 }
 
 /// The kernel checks the rights of a file that it has just created. If it may not use the attributes in the reply for this, it asks for
@@ -70,7 +74,7 @@ impl Answers {
     fn validity(self, core: &Core, inode: InodeId, since: Since) -> Duration {
         match self {
             Self::Question => core.validity(inode, since),
-            Self::Change => Duration::ZERO,
+            Self::Change | Self::Failure => Duration::ZERO,
             Self::Creation => core.cache.inodes.validity(inode, since).min(CREATED),
         }
     }
@@ -94,7 +98,10 @@ fn reply_entry(
     let entry = Entry {
         attributes,
         valid: answers.validity(core, inode.id, since),
-        named: core.name_validity((directory, name), inode, since),
+        named: match answers {
+            Answers::Failure => Duration::ZERO,
+            _ => core.name_validity((directory, name), inode, since),
+        },
     };
     if !send(&entry) {
         core.cache.forget(inode.id, 1);
@@ -115,6 +122,7 @@ pub(crate) struct Adapter {
     core: Arc<Core>,
     runtime: Handle,
     groups: GroupCache,
+    deferred: Arc<DeferredErrors>,
     background_max: u16,
     locks: LockScope,
 }
@@ -124,6 +132,7 @@ impl Adapter {
     pub(crate) fn new(core: Arc<Core>, options: &MountOptions) -> Arc<Self> {
         Arc::new_cyclic(|own| Self {
             own: own.clone(),
+            deferred: Arc::new(DeferredErrors::new(core.env())),
             core,
             runtime: Handle::current(),
             groups: GroupCache::default(),
@@ -165,12 +174,17 @@ impl Adapter {
 
     /// Decides what the kernel may do by itself.
     pub(crate) fn negotiate(&self, offer: Offer) -> Limits {
-        capabilities::negotiate(offer, self.background_max, self.locks)
+        capabilities::negotiate(offer, self.background_max, self.locks, self.core.checker)
     }
 
     fn identity(&self, header: Header) -> Identity {
         let (uid, gid, thread) = (header.uid, header.gid, header.thread);
-        self.groups.identity(self.core.env(), uid, gid, thread)
+        let mut identity = self.groups.identity(self.core.env(), uid, gid, thread);
+        if self.core.checker == Checker::Mount && identity.has_unknown_groups() {
+            // The kernel has not checked them.
+            identity.groups = Groups::default();
+        }
+        identity
     }
 
     /// The inode that the kernel knows by this number.

@@ -5,6 +5,8 @@
 //! the removed directory before, as its current directory or through an open descriptor, the directory still exists and
 //! is empty.
 
+pub(crate) mod access;
+mod failed_lookups;
 mod last_known;
 mod names;
 mod virtual_files;
@@ -29,6 +31,7 @@ use types::{
     user::Identity,
 };
 
+pub(crate) use self::failed_lookups::FailedLookup;
 use self::{
     last_known::{Known, LastKnown},
     virtual_files::is_virtual,
@@ -36,7 +39,7 @@ use self::{
 use crate::{
     flags,
     kernel_cache::{self, KernelCache},
-    options::{CloseWait, MountOptions, Synchronous},
+    options::{Checker, CloseWait, MountOptions, Synchronous},
     top::Top,
 };
 
@@ -55,6 +58,7 @@ pub(crate) struct Core {
     /// `None` if its socket cannot be made.
     pub(crate) rings: Option<RingServer>,
     pub(crate) top: Top,
+    pub(crate) checker: Checker,
     /// The attributes of the top directory.
     top_attributes: LastKnown<Inode>,
     space: LastKnown<StatFsReply>,
@@ -65,7 +69,12 @@ pub(crate) struct Core {
 
 impl Core {
     /// The state of the mount at `point`. Must be called on the runtime.
-    pub(crate) fn new(client: Client, point: &Path, options: &MountOptions) -> Self {
+    pub(crate) fn new(
+        client: Client,
+        point: &Path,
+        options: &MountOptions,
+        checker: Checker,
+    ) -> Self {
         let top = Top(client.meta.granted().top());
         let cache = Arc::new(KernelCache::new(&client.env, &client.leases, top));
         let files = FileSystem::new(client, options.requests_max, Some(cache.clone()));
@@ -85,6 +94,7 @@ impl Core {
             files,
             cache,
             top,
+            checker,
             top_attributes: LastKnown::default(),
             space: LastKnown::default(),
             cache_time: options.cache,
@@ -224,6 +234,7 @@ impl Core {
         since: Since,
     ) -> Duration {
         match inode.kind() {
+            _ if self.checker == Checker::Mount => Duration::ZERO,
             FileKind::Directory if self.files.leases().are_granted() => {
                 self.cache.names.lend((directory, name), inode.id)
             }
@@ -233,6 +244,10 @@ impl Core {
 
     /// The same for a name in a listing.
     pub(crate) fn listed_name_validity(&self, inode: InodeId, since: Since) -> Duration {
+        if self.checker == Checker::Mount {
+            // The kernel would let all users use the name.
+            return Duration::ZERO;
+        }
         let age = self.env().now().saturating_duration_since(since.asked);
         let usual = self.files.leases().name_validity().saturating_sub(age);
         self.cache.inodes.name_validity(inode, usual)
@@ -298,20 +313,21 @@ impl Core {
         Ok((opened.handle, answer))
     }
 
-    /// Opens a file for reading without asking a server, if this client has a lease on it. The kernel has checked the rights.
+    /// Opens a file for reading without asking a server, if this client has a lease on it.
     fn open_known(
         &self,
         identity: &Identity,
         inode: InodeId,
         flags: i32,
     ) -> Option<(Result<Opened, Status>, Since)> {
-        let can_be_known = flags::access(flags) == Access::Read && self.files.leases().are_granted()
-            // The kernel does not know that the grant replaces this user.
-            && !self.files.is_replaced(identity);
+        let can_be_known =
+            flags::access(flags) == Access::Read && self.files.leases().are_granted();
         let known = can_be_known.then(|| self.known_since(inode))?;
         // The metadata server knows whether a file with extended attributes has lost chunks.
         let known = known.filter(|(known, _)| known.layout().is_some() && !known.has_extras);
-        let (known, since) = known?;
+        // The kernel does not know the grant, and may not have checked anything.
+        let may_read = |known: &Inode| self.acting(identity).may(known, access::READ);
+        let (known, since) = known.filter(|(known, _)| may_read(known))?;
         Some((self.files.open_known(identity, (known, since)), since))
     }
 

@@ -245,6 +245,30 @@ impl InodeTable {
         }
     }
 
+    /// Notes that a name of an inode was removed.
+    pub(crate) fn unnamed(&self, inode: InodeId, removed: (InodeId, &[u8])) {
+        if let Some(remembered) = self.inodes.lock().get_mut(&inode) {
+            let is_removed = |name: &mut (InodeId, Box<[u8]>)| (name.0, &*name.1) == removed;
+            remembered.name.take_if(is_removed);
+        }
+    }
+
+    /// The last known attributes of the inode that the kernel has last found under a name. This searches the whole table, because only
+    /// lookups that have failed need it.
+    pub(crate) fn last_named(&self, parent: InodeId, name: &[u8]) -> Option<Box<(Inode, Since)>> {
+        let table = self.inodes.lock();
+        let named = table.values().filter(|remembered| {
+            let last = remembered.name.as_ref();
+            last.is_some_and(|last| last.0 == parent && *last.1 == *name)
+        });
+        named.max_by_key(|it| it.found)?.known.clone()
+    }
+
+    /// Whether the kernel may have inodes and names that are not in this table.
+    pub(crate) fn is_resumed(&self) -> bool {
+        self.is_resumed.load(Ordering::Relaxed)
+    }
+
     /// Whether the kernel may have attributes or pages of an inode.
     pub(crate) fn is_remembered(&self, inode: InodeId) -> bool {
         self.is_resumed.load(Ordering::Relaxed) || self.inodes.lock().contains_key(&inode)

@@ -33,6 +33,6 @@ pub use files::Unwritten;
 pub use crate::{
     mount::Mount,
     mount_error::MountError,
-    options::{LockScope, MountOptions, OptionError, Synchronous},
+    options::{Checker, LockScope, MountOptions, OptionError, Synchronous},
     unmount::{unmount, unmount_lazy},
 };

@@ -27,13 +27,14 @@ use futures::future::BoxFuture;
 use handover::Kind;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
+use types::grant::Grant;
 
 use crate::{
-    adapter::{Adapter, REQUEST_BYTES, unknown},
+    adapter::{Adapter, REQUEST_BYTES, checker, unknown},
     core::Core,
     mount_error::MountError,
     mount_point,
-    options::{MountOptions, Synchronous},
+    options::{Checker, MountOptions, Synchronous},
     unmount::{unmount, unmount_lazy},
 };
 
@@ -95,11 +96,13 @@ impl Mount {
             let point = env.blocking(move || mount_point::check(&given)).await?;
             let handover = client.handover.clone();
             let memory = handover.clone();
-            let core = Arc::new(Core::new(client, &point, &options));
+            let grant = client.meta.granted().grant();
+            let checker = options.checker(grant.as_deref());
+            let core = Arc::new(Core::new(client, &point, &options, checker));
             let adapter = Adapter::new(core.clone(), &options);
             let threads = threads(&options);
             let (at, negotiator) = (point.clone(), adapter.clone());
-            let how = session_options(&options);
+            let how = session_options(&options, grant.as_deref());
             let capabilities = Arc::new(AtomicU64::new(0));
             let agreed = capabilities.clone();
             let mounted = env.blocking(move || {
@@ -151,8 +154,6 @@ impl Mount {
     ) -> BoxFuture<'a, Result<Self, MountError>> {
         Box::pin(async move {
             let (env, handover) = (client.env.clone(), client.handover.clone());
-            let core = Arc::new(Core::new(client, point, &options));
-            let adapter = Adapter::new(core.clone(), &options);
             let kept = handover.found::<KeptMount>(Kind::Mount).pop();
             let kept = kept.ok_or(MountError::NotKept)?;
             let KeptMount {
@@ -165,6 +166,9 @@ impl Mount {
                 return Err(MountError::OtherFeatures { unknown });
             }
             kept.kept.leave();
+            // As the kernel was told, also if the grant has changed since.
+            let core = Arc::new(Core::new(client, point, &options, checker(capabilities)));
+            let adapter = Adapter::new(core.clone(), &options);
             let session = Arc::new(Session::resume(devices, request_bytes, &handover));
             let asked = session.clone();
             let unanswered = env.blocking(move || asked.unanswered()).await;
@@ -357,10 +361,11 @@ fn threads(options: &MountOptions) -> usize {
     }
 }
 
-fn session_options(options: &MountOptions) -> fuse_session::MountOptions {
+fn session_options(options: &MountOptions, grant: Option<&Grant>) -> fuse_session::MountOptions {
     fuse_session::MountOptions {
         name: mount_point::NAME.to_owned(),
-        is_read_only: options.read_only,
+        is_read_only: options.is_read_only(grant),
+        checks_permissions: options.checker(grant) == Checker::Mount,
         is_synchronous: options.synchronous == Synchronous::Everything,
         allows_suid: options.suid,
         allows_exec: options.exec,
@@ -399,7 +404,7 @@ mod tests {
             is_read_only: true,
             ..fuse_session::MountOptions::default()
         };
-        assert_eq!(session_options(&options), expected);
+        assert_eq!(session_options(&options, None), expected);
         assert_eq!(threads(&options), 3);
     }
 }

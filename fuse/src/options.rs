@@ -2,11 +2,15 @@
 
 use std::{fmt::Write as _, str::FromStr, time::Duration};
 
+use types::grant::Grant;
+
 /// How to mount.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MountOptions {
-    /// Nothing can be changed through this mount.
-    pub read_only: bool,
+    /// Nothing can be changed through this mount; by default if its key is read-only.
+    pub read_only: Option<bool>,
+    /// What checks permissions on this machine; by default this depends on the grant.
+    pub checker: Option<Checker>,
     /// Whether other users may use it; by default when root mounts.
     pub allow_other: Option<bool>,
     /// Whether setuid programs run with the rights of their owner.
@@ -31,6 +35,15 @@ pub struct MountOptions {
     pub readahead_kib: u32,
     /// The most memory for data that the mount reads ahead of the kernel; 0 reads nothing ahead.
     pub prefetch_mib: u32,
+}
+
+/// What checks the permissions of programs before the metadata server does (protocol F5).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Checker {
+    /// The kernel. It knows the groups and capabilities of each process, but neither grants nor data sets.
+    Kernel,
+    /// The process of the mount, with the rules of the metadata server.
+    Mount,
 }
 
 /// Which programs a lock applies to.
@@ -65,7 +78,8 @@ pub enum Synchronous {
 impl Default for MountOptions {
     fn default() -> Self {
         Self {
-            read_only: false,
+            read_only: None,
+            checker: None,
             allow_other: None,
             suid: false,
             exec: true,
@@ -109,9 +123,19 @@ pub enum OptionError {
 }
 
 /// Every option: name, what it takes after `=`, what it does.
-const OPTIONS: [(&str, Option<&str>, &str); 23] = [
-    ("ro", None, "read-only"),
-    ("rw", None, "files can be changed (default)"),
+const OPTIONS: [(&str, Option<&str>, &str); 25] = [
+    ("ro", None, "read-only (default with a read-only key)"),
+    ("rw", None, "files can be changed, if the key allows it"),
+    (
+        "default_permissions",
+        None,
+        "the kernel checks permissions (default, unless the grant replaces other users than root)",
+    ),
+    (
+        "nodefault_permissions",
+        None,
+        "the mount checks permissions, so that access(2) knows the grant and data sets",
+    ),
     (
         "allow_other",
         None,
@@ -222,6 +246,21 @@ impl MountOptions {
         self.allow_other.unwrap_or_else(by_default)
     }
 
+    /// Whether the mount is read-only with this grant.
+    pub(crate) fn is_read_only(&self, grant: Option<&Grant>) -> bool {
+        let by_default = grant.is_some_and(|grant| grant.read_only);
+        self.read_only.unwrap_or(by_default)
+    }
+
+    /// What checks permissions with this grant. The kernel would refuse what a replaced user may do.
+    pub(crate) fn checker(&self, grant: Option<&Grant>) -> Checker {
+        self.checker
+            .unwrap_or(match grant.is_some_and(Grant::replaces_users) {
+                true => Checker::Mount,
+                false => Checker::Kernel,
+            })
+    }
+
     fn set(&mut self, name: &str, value: Option<&str>) -> Result<(), OptionError> {
         if name == "help" {
             return Err(OptionError::Help);
@@ -248,8 +287,10 @@ impl MountOptions {
 
     fn set_flag(&mut self, name: &str) {
         match name {
-            "ro" => self.read_only = true,
-            "rw" => self.read_only = false,
+            "ro" => self.read_only = Some(true),
+            "rw" => self.read_only = Some(false),
+            "default_permissions" => self.checker = Some(Checker::Kernel),
+            "nodefault_permissions" => self.checker = Some(Checker::Mount),
             "allow_other" => self.allow_other = Some(true),
             "noallow_other" => self.allow_other = Some(false),
             "suid" => self.suid = true,
@@ -323,6 +364,7 @@ mod tests {
         assert_eq!(
             options,
             MountOptions {
+                read_only: Some(false),
                 exec: false,
                 close: CloseWait::Always,
                 cache: Duration::ZERO,

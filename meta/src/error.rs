@@ -68,6 +68,11 @@ pub enum MetaError {
     /// EROFS
     #[error("the grant of this client is read-only")]
     ReadOnly,
+    /// EROFS
+    #[error(
+        "the file belongs to a data set and cannot be changed; copy it to another directory first"
+    )]
+    OfDataSet,
     /// EXDEV
     #[error("a name cannot be moved or linked into another tree; copy the file instead")]
     OtherTree,
@@ -259,7 +264,7 @@ impl From<MetaError> for Status {
             MetaError::NotEmpty { .. } => StatusCode::NotEmpty,
             MetaError::AccessDenied { .. } => StatusCode::AccessDenied,
             MetaError::NotPermitted { .. } => StatusCode::NotPermitted,
-            MetaError::ReadOnly => StatusCode::ReadOnly,
+            MetaError::ReadOnly | MetaError::OfDataSet => StatusCode::ReadOnly,
             MetaError::OtherTree | MetaError::OtherLimits => StatusCode::OtherTree,
             MetaError::QuotaExceeded { .. } => StatusCode::QuotaExceeded,
             MetaError::TooLong { .. } => StatusCode::NameTooLong,

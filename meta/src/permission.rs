@@ -49,65 +49,28 @@ impl Access {
 /// # Errors
 /// AccessDenied.
 pub fn check(who: &Identity, inode: &Inode, access: Access) -> Result<(), MetaError> {
-    if who.uid == 0 || allows(who, inode, access) {
+    if who.may(inode, access.0) {
         return Ok(());
     }
     Err(MetaError::AccessDenied { inode: inode.id })
-}
-
-/// The algorithm of acl(5). Without an ACL only the bits of the mode count.
-fn allows(who: &Identity, inode: &Inode, access: Access) -> bool {
-    let grants = |rights: u32| rights & access.0 == access.0;
-    let [owner, group, others] = [6, 3, 0].map(|shift| inode.mode >> shift);
-    if who.uid == inode.uid {
-        return grants(owner);
-    }
-    // The group bits are the mask of all entries of the ACL. Linux ignores the ACL when the mask is empty.
-    let acl = inode.acls.access.as_ref();
-    let unknown = who.has_unknown_groups();
-    let Some(acl) = acl.filter(|_| group & 0o7 != 0) else {
-        let granted = grants(if who.may_be_member(inode.gid) {
-            group
-        } else {
-            others
-        });
-        return granted || unknown && grants(others);
-    };
-    if let Some(user) = acl.users.iter().find(|user| user.id == who.uid) {
-        return grants(group & u32::from(user.rights));
-    }
-    let owning = who.may_be_member(inode.gid).then_some(acl.group);
-    let named = acl.groups.iter();
-    let named = named.filter(|named| who.may_be_member(named.id));
-    let mut mine = owning.into_iter().chain(named.map(|named| named.rights));
-    let Some(first) = mine.next() else {
-        return grants(others);
-    };
-    // One entry alone has to grant all requested permissions.
-    let granted = std::iter::once(first)
-        .chain(mine)
-        .any(|rights| grants(rights.into()));
-    granted && grants(group) || unknown && grants(others)
 }
 
 /// Refuses changes of a file that belongs to a data set, also by the superuser: it stands for an object in a bucket (protocol DS1). Its
 /// directories can get other attributes and own files of users.
 ///
 /// # Errors
-/// NotPermitted.
+/// OfDataSet.
 pub fn check_mutable(inode: &Inode) -> Result<(), MetaError> {
     if inode.data_set.is_none() || inode.kind() == FileKind::Directory {
         return Ok(());
     }
-    Err(MetaError::NotPermitted {
-        reason: "the file belongs to a data set and cannot be changed; copy it to another directory first",
-    })
+    Err(MetaError::OfDataSet)
 }
 
 /// Checks whether `who` may remove the name of `victim` from `directory`.
 ///
 /// # Errors
-/// AccessDenied; NotPermitted because of the sticky bit, or because `victim` belongs to a data set.
+/// AccessDenied; NotPermitted because of the sticky bit, or because `victim` is a directory of a data set; OfDataSet.
 pub fn check_remove(who: &Identity, directory: &Inode, victim: &Inode) -> Result<(), MetaError> {
     if victim.kind() == FileKind::Directory && victim.data_set.is_some() {
         return Err(BOUND);

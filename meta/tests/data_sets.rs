@@ -401,7 +401,7 @@ async fn nobody_can_change_a_file_of_a_data_set() {
     let set = world.add(&bucket(&[("d/a", "1", 5), ("b", "1", 5)])).await;
     let directory = set.directory;
     let file = world.lookup(directory, "b").await.unwrap();
-    let refused = Err(StatusCode::NotPermitted);
+    let refused = Err(StatusCode::ReadOnly);
     assert_eq!(world.open(file.id).await.map(drop), refused);
     let mut opened = create(directory, "b");
     opened.session = Some(world.session());
@@ -437,6 +437,7 @@ async fn nobody_can_change_a_file_of_a_data_set() {
         }
         world.unlink(directory, "own").await.unwrap();
     }
+    let refused = Err(StatusCode::NotPermitted);
     assert_eq!(
         world.run::<Rmdir>(named(ROOT, "data")).await.map(drop),
         refused

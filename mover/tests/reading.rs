@@ -132,7 +132,7 @@ fn files_are_immutable_for_root_and_have_no_holes() {
     assert_eq!(fs::read(world.path("d/empty")).unwrap(), b"");
     let refused = |result: std::io::Result<()>| {
         let kind = result.map_err(|error| error.kind());
-        assert_eq!(kind, Err(ErrorKind::PermissionDenied));
+        assert_eq!(kind, Err(ErrorKind::ReadOnlyFilesystem));
     };
     refused(fs::OpenOptions::new().write(true).open(&path).map(drop));
     refused(fs::write(&path, "x"));

@@ -31,6 +31,7 @@ mod many_requests;
 mod mounts;
 mod new_keys;
 mod outage;
+mod permissions;
 mod protecting;
 mod requests;
 mod rings;

@@ -92,6 +92,7 @@ use futures::future::BoxFuture;
 use handover::Handover;
 use tokio::sync::{MutexGuard, Semaphore};
 use types::{
+    grant::Grant,
     id::{InodeId, SessionId},
     inode::Inode,
     lease::Fact,
@@ -397,11 +398,9 @@ impl FileSystem {
         self.shared.client.meta.granted().top()
     }
 
-    /// Whether the servers check other permissions than those of this user, because the grant of this client does not include the user or
-    /// one of the groups.
-    pub fn is_replaced(&self, identity: &Identity) -> bool {
-        let grant = self.shared.client.meta.granted().grant();
-        grant.is_some_and(|grant| grant.apply(identity.clone()) != *identity)
+    /// The limits of the key of this client, as far as it knows them.
+    pub fn grant(&self) -> Option<Arc<Grant>> {
+        self.shared.client.meta.granted().grant()
     }
 
     /// What this process leaves to a successor.

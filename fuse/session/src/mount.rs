@@ -43,6 +43,8 @@ pub struct MountOptions {
     pub allows_exec: bool,
     /// All users may use it, and not only the one that mounts it.
     pub allows_others: bool,
+    /// The file system checks all permissions. Otherwise the kernel checks them first, with the attributes that it has.
+    pub checks_permissions: bool,
 }
 
 impl MountOptions {
@@ -70,11 +72,10 @@ impl MountOptions {
 
     /// The options that the kernel's FUSE client reads.
     fn words(&self) -> Vec<String> {
-        let mut words = vec![
-            format!("subtype={}", self.name),
-            // The kernel checks permissions with the attributes that it has.
-            String::from("default_permissions"),
-        ];
+        let mut words = vec![format!("subtype={}", self.name)];
+        if !self.checks_permissions {
+            words.push(String::from("default_permissions"));
+        }
         if self.allows_others {
             words.push(String::from("allow_other"));
         }
@@ -210,5 +211,7 @@ mod tests {
         (options.allows_suid, options.allows_exec) = (true, true);
         assert_eq!(names(&options), ["nodev", "noatime", "ro"]);
         assert_eq!(options.words()[2..], ["allow_other"]);
+        options.checks_permissions = true;
+        assert_eq!(options.words(), ["subtype=name", "allow_other"]);
     }
 }

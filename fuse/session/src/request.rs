@@ -40,6 +40,10 @@ pub enum Operation<'a> {
     GetAttr,
     /// The same with the time at which the inode was created.
     Statx,
+    /// access(2) or chdir(2), if the kernel does not check permissions.
+    Access {
+        mask: u32,
+    },
     SetAttr(abi::fuse_setattr_in),
     ReadLink,
     SymLink {
@@ -156,6 +160,7 @@ impl Operation<'_> {
             Self::Lookup { .. }
                 | Self::GetAttr
                 | Self::Statx
+                | Self::Access { .. }
                 | Self::ReadLink
                 | Self::Open { .. }
                 | Self::Read(_)
@@ -328,6 +333,10 @@ impl<'a> Body<'a> {
             Code::FUSE_LOOKUP => Operation::Lookup { name: self.name()? },
             Code::FUSE_GETATTR => Operation::GetAttr,
             Code::FUSE_STATX => Operation::Statx,
+            Code::FUSE_ACCESS => {
+                let access: abi::fuse_access_in = self.take()?;
+                Operation::Access { mask: access.mask }
+            }
             Code::FUSE_SETATTR => Operation::SetAttr(self.take()?),
             Code::FUSE_READLINK => Operation::ReadLink,
             Code::FUSE_SYMLINK => Operation::SymLink {

@@ -66,9 +66,11 @@ impl Interrupted {
         self.device.interrupt(self.number).is_some()
     }
 
-    /// Answers the request with EINTR, unless it has an answer. Its operation may go on.
+    /// Answers the request of a program that is being killed, unless it has an answer. Its operation may go on.
+    ///
+    /// The error is ENOMEM, which the program never sees. If a lookup gets EINTR, older kernels drop the name for all programs.
     pub fn end(self) {
-        let errno = Errno::INTR.raw_os_error();
+        let errno = Errno::NOMEM.raw_os_error();
         self.device.answer(self.number, errno, &[]);
     }
 }

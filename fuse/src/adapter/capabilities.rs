@@ -2,7 +2,7 @@
 
 use fuse_session::{Limits, Offer, abi};
 
-use crate::options::LockScope;
+use crate::options::{Checker, LockScope};
 
 /// The largest read or write that the kernel sends: one chunk of the default size.
 pub(crate) const REQUEST_BYTES: u32 = 1 << 20;
@@ -47,7 +47,20 @@ pub(crate) fn unknown(capabilities: u64) -> u64 {
     capabilities & !known
 }
 
-pub(super) fn negotiate(offer: Offer, background_max: u16, locks: LockScope) -> Limits {
+/// What checks permissions on a mount with these capabilities. A kernel that knows ACLs always checks.
+pub(crate) fn checker(capabilities: u64) -> Checker {
+    match capabilities & u64::from(abi::FUSE_POSIX_ACL) {
+        0 => Checker::Mount,
+        _ => Checker::Kernel,
+    }
+}
+
+pub(super) fn negotiate(
+    offer: Offer,
+    background_max: u16,
+    locks: LockScope,
+    checker: Checker,
+) -> Limits {
     let offers = |flags| offer.capabilities & flags == flags;
     let mut capabilities = 0;
     for (name, flag) in WANTED {
@@ -56,9 +69,10 @@ pub(super) fn negotiate(offer: Offer, background_max: u16, locks: LockScope) -> 
             tracing::debug!(name, "not offered by this kernel");
         }
     }
-    match offers(ACLS) {
-        true => capabilities |= ACLS,
-        false => tracing::warn!(
+    match (checker, offers(ACLS)) {
+        (Checker::Mount, _) => capabilities |= u64::from(abi::FUSE_DONT_MASK),
+        (Checker::Kernel, true) => capabilities |= ACLS,
+        (Checker::Kernel, false) => tracing::warn!(
             "this kernel does not support ACLs here: only the metadata server checks them"
         ),
     }
@@ -86,7 +100,10 @@ mod tests {
             capabilities: u64::MAX,
             readahead: REQUEST_BYTES,
         };
-        let limits = negotiate(offer, 64, LockScope::Cluster);
+        let limits = negotiate(offer, 64, LockScope::Cluster, Checker::Mount);
+        assert_eq!(checker(limits.capabilities), Checker::Mount);
+        let limits = negotiate(offer, 64, LockScope::Cluster, Checker::Kernel);
+        assert_eq!(checker(limits.capabilities), Checker::Kernel);
         assert_eq!(unknown(limits.capabilities), 0);
         assert_ne!(limits.capabilities & FUSE_HAS_SYNCFS, 0);
         let cuts = u64::from(abi::FUSE_ATOMIC_O_TRUNC);

@@ -22,6 +22,18 @@ impl Handler for Adapter {
         if !is_end && !is_forgotten {
             self.core.cache.inodes.asked_about(inode);
         }
+        // What the kernel sends first when a program uses the result of a lookup.
+        let follows_lookup = matches!(
+            request.operation,
+            Operation::GetAttr
+                | Operation::Statx
+                | Operation::SetAttr(_)
+                | Operation::Open { .. }
+                | Operation::OpenDir
+        );
+        if follows_lookup && let Some(status) = self.deferred.take(request.header, inode) {
+            return reply.error(files::errno(status.code));
+        }
         match self.core.files.until_resumed(inode) {
             Some(resumed) => {
                 let is_write_back = matches!(
@@ -60,6 +72,7 @@ impl Adapter {
             Operation::Statx => self.getattr(header, reply, |reply, inode, valid| {
                 reply.statx(attr::statx(inode), valid);
             }),
+            Operation::Access { mask } => self.access(header, mask, reply),
             Operation::SetAttr(change) => self.setattr(header, &change, reply),
             Operation::ReadLink => self.readlink(header, reply),
             Operation::SymLink { name, target } => self.symlink(header, name, target, reply),
@@ -136,6 +149,12 @@ impl Adapter {
             }
         };
         self.run(header, Needs::Metadata, "getattr", work);
+    }
+
+    fn access(&self, header: Header, mask: u32, reply: Reply) {
+        let (identity, inode) = (self.identity(header), self.inode(header.inode));
+        let work = move |core: Arc<Core>| async move { core.access(&identity, inode, mask).await };
+        self.run_empty((header, Needs::Metadata), "access", reply, work);
     }
 
     fn setattr(&self, header: Header, arguments: &abi::fuse_setattr_in, reply: Reply) {

@@ -5,9 +5,14 @@ use std::sync::Arc;
 use files::{HandleId, ListContent, Needs, NewMode};
 use fuse_session::{Entry, Header, Reply, abi};
 use rustix::io::Errno;
+use types::user::Identity;
 
 use super::{Adapter, Answers, replies, reply_entry};
-use crate::{core::Core, errno, flags};
+use crate::{
+    core::{Core, FailedLookup, access},
+    errno, flags,
+    options::Checker,
+};
 
 /// The mode of a new inode, from the mode and the umask of its program.
 fn new_mode((mode, umask): (u32, u32)) -> NewMode {
@@ -17,8 +22,14 @@ fn new_mode((mode, umask): (u32, u32)) -> NewMode {
 impl Adapter {
     pub(super) fn lookup(&self, header: Header, name: &[u8], reply: Reply) {
         let parent = self.inode(header.inode);
-        match self.core.known_name(parent, name) {
+        let earlier = self.deferred.take(header, parent);
+        let is_checked = earlier.is_none() && self.core.checker == Checker::Kernel;
+        match is_checked
+            .then(|| self.core.known_name(parent, name))
+            .flatten()
+        {
             Some(Some((inode, since))) => {
+                self.deferred.found(header, inode.id);
                 let (found, place) = ((&inode, since), (parent, name));
                 let send = |entry: &Entry| reply.entry(entry);
                 return reply_entry(&self.core, found, place, Answers::Question, send);
@@ -27,10 +38,33 @@ impl Adapter {
             None => {}
         }
         let (identity, parent, name) = self.named(header, name);
-        let entry = (parent, name.clone());
-        let work =
-            move |core: Arc<Core>| async move { core.lookup(&identity, (parent, &name)).await };
-        self.run_entry(header, "lookup", entry, (reply, Answers::Question), work);
+        let deferred = self.deferred.clone();
+        let work = move |core: Arc<Core>| async move {
+            let place = (parent, &*name);
+            let found = match earlier {
+                Some(status) => Err(status),
+                None => core.lookup(&identity, place).await,
+            };
+            let ((inode, since), answers) = match found {
+                Ok(found) => {
+                    deferred.found(header, found.0.id);
+                    (found, Answers::Question)
+                }
+                Err(status) => {
+                    let errno = errno::of("lookup", &status);
+                    // In a box, because it is rare and large.
+                    let last = match Box::pin(core.failed_lookup(place, &status)).await {
+                        FailedLookup::Error => return reply.error(errno),
+                        FailedLookup::NoMemory => return reply.error(Errno::NOMEM.raw_os_error()),
+                        FailedLookup::Deferred(last) => *last,
+                    };
+                    deferred.add(header, last.0.id, status);
+                    (last, Answers::Failure)
+                }
+            };
+            reply_entry(&core, (&inode, since), place, answers, |it| reply.entry(it));
+        };
+        self.run(header, Needs::Metadata, "lookup", work);
     }
 
     pub(super) fn readlink(&self, header: Header, reply: Reply) {
@@ -155,12 +189,23 @@ impl Adapter {
     }
 
     pub(super) fn opendir(&self, header: Header, reply: Reply) {
-        let handle = self
-            .core
-            .open_dir(&self.identity(header), self.inode(header.inode));
-        if !reply.opened(handle.0, 0) {
-            self.core.close_dir(handle);
+        let (identity, inode) = (self.identity(header), self.inode(header.inode));
+        let open = move |core: &Core, identity: &Identity, reply: Reply| {
+            let handle = core.open_dir(identity, inode);
+            if !reply.opened(handle.0, 0) {
+                core.close_dir(handle);
+            }
+        };
+        if self.core.checker == Checker::Kernel {
+            return open(&self.core, &identity, reply);
         }
+        let work = move |core: Arc<Core>| async move {
+            match core.access(&identity, inode, access::READ).await {
+                Ok(()) => open(&core, &identity, reply),
+                Err(status) => reply.error(errno::of("opendir", &status)),
+            }
+        };
+        self.run(header, Needs::Metadata, "opendir", work);
     }
 
     pub(super) fn readdir(&self, header: Header, arguments: &abi::fuse_read_in, reply: Reply) {

@@ -12,8 +12,13 @@ use types::{
     user::Identity,
 };
 
-use super::{Core, virtual_files::read_only};
-use crate::{flags, inode_table::Change, known_names::LISTED_MAX, options::Synchronous};
+use super::{Core, access::EXECUTE, virtual_files::read_only};
+use crate::{
+    flags,
+    inode_table::Change,
+    known_names::LISTED_MAX,
+    options::{Checker, Synchronous},
+};
 
 /// How many files the mount asks for before programs do.
 const AHEAD: u32 = 512;
@@ -125,6 +130,25 @@ impl Core {
 
     /// See `FileSystem::lookup`. Also returns since when this is known.
     pub(crate) async fn lookup(
+        &self,
+        identity: &Identity,
+        (parent, name): (InodeId, &[u8]),
+    ) -> Result<(Inode, Since), Status> {
+        if self.checker == Checker::Kernel || matches!(name, b"." | b"..") {
+            return self.ask_for_name(identity, (parent, name)).await;
+        }
+        self.access(identity, parent, EXECUTE).await?;
+        let found = match self.known_name(parent, name) {
+            Some(known) => {
+                known.ok_or_else(|| Status::new(StatusCode::NotFound, "no such name"))?
+            }
+            None => self.ask_for_name(identity, (parent, name)).await?,
+        };
+        self.check_found(identity, &found.0)?;
+        Ok(found)
+    }
+
+    async fn ask_for_name(
         &self,
         identity: &Identity,
         (parent, name): (InodeId, &[u8]),
@@ -248,6 +272,7 @@ impl Core {
         inode: InodeId,
         (parent, name): (InodeId, &[u8]),
     ) -> Result<(Inode, Since), Status> {
+        self.check_link(identity, inode).await?;
         let _link_count = self.cache.inodes.change(inode);
         let made = self.files.link(identity, inode, parent, name);
         self.add_name(identity, (parent, name), made).await
@@ -285,7 +310,11 @@ impl Core {
         let change = self.cache.inodes.change(parent);
         let removed = FileSystem::noting(&change.answers, operation).await;
         self.ended(&change, (parent, name), &removed, |_| None);
-        self.changed_names(&removed?, [change]);
+        let removed = removed?;
+        for inode in &removed.inodes {
+            self.cache.inodes.unnamed(*inode, (parent, name));
+        }
+        self.changed_names(&removed, [change]);
         self.sync_if(Synchronous::Names).await
     }
 

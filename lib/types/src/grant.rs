@@ -102,6 +102,12 @@ impl Grant {
         uid == self.others.uid || self.users.contains(uid)
     }
 
+    /// Whether other users or groups than root are replaced.
+    pub fn replaces_users(&self) -> bool {
+        let has_all = |ids: &IdSet| *ids == IdSet::all() || *ids == Self::default().users;
+        !has_all(&self.users) || !has_all(&self.groups)
+    }
+
     fn has_group(&self, gid: u32) -> bool {
         gid == self.others.gid || self.groups.contains(gid)
     }
@@ -182,6 +188,7 @@ mod tests {
             identity(5, 65534, &[7])
         );
         assert_eq!(grant.to_string(), "root acts as 65534:65534");
+        assert!(!grant.replaces_users());
     }
 
     #[test]
@@ -190,6 +197,7 @@ mod tests {
             groups: "100-199".parse().unwrap(),
             ..Grant::default()
         };
+        assert!(grant.replaces_users());
         let applied = grant.apply(Identity {
             groups: Groups::CheckedByKernel,
             ..identity(5, 100, &[])

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::id_set::IdSet;
+use crate::{id_set::IdSet, inode::Inode};
 
 /// The user and groups whose permissions apply to a request (POSIX credentials(7)).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,6 +49,45 @@ impl Identity {
             groups: Groups::OfClient,
             ..Self::root()
         }
+    }
+
+    /// Whether the mode and the ACL of an inode give the user all of the `wanted` rights: 4 to read, 2 to write, 1 to execute or search. This is
+    /// the algorithm of acl(5). The superuser has all rights.
+    pub fn may(&self, inode: &Inode, wanted: u32) -> bool {
+        if self.uid == 0 {
+            return true;
+        }
+        let grants = |rights: u32| rights & wanted == wanted;
+        let [owner, group, others] = [6, 3, 0].map(|shift| inode.mode >> shift);
+        if self.uid == inode.uid {
+            return grants(owner);
+        }
+        // The group bits are the mask of all entries of the ACL. Linux ignores the ACL when the mask is empty.
+        let acl = inode.acls.access.as_ref();
+        let unknown = self.has_unknown_groups();
+        let Some(acl) = acl.filter(|_| group & 0o7 != 0) else {
+            let granted = grants(if self.may_be_member(inode.gid) {
+                group
+            } else {
+                others
+            });
+            return granted || unknown && grants(others);
+        };
+        if let Some(user) = acl.users.iter().find(|user| user.id == self.uid) {
+            return grants(group & u32::from(user.rights));
+        }
+        let owning = self.may_be_member(inode.gid).then_some(acl.group);
+        let named = acl.groups.iter();
+        let named = named.filter(|named| self.may_be_member(named.id));
+        let mut mine = owning.into_iter().chain(named.map(|named| named.rights));
+        let Some(first) = mine.next() else {
+            return grants(others);
+        };
+        // One entry alone has to grant all requested permissions.
+        let granted = std::iter::once(first)
+            .chain(mine)
+            .any(|rights| grants(rights.into()));
+        granted && grants(group) || unknown && grants(others)
     }
 
     /// Whether only the client's kernel knows the supplementary groups.

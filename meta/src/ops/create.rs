@@ -157,8 +157,8 @@ async fn existing(
     open::check_whole(txn, &inode).await?;
     match request.session {
         Some(session) => {
-            permission::check(ctx.identity(), &inode, Access::WRITE)?;
             permission::check_mutable(&inode)?;
+            permission::check(ctx.identity(), &inode, Access::WRITE)?;
             open::check_not_running(txn, ctx, &inode).await?;
             open::begin_session(txn, ctx, &inode, session).await?;
         }

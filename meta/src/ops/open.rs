@@ -64,8 +64,8 @@ impl Operation for Open {
                     });
                 }
             }
-            permission::check(ctx.identity(), &inode, Access::WRITE)?;
             permission::check_mutable(&inode)?;
+            permission::check(ctx.identity(), &inode, Access::WRITE)?;
             check_not_running(txn, ctx, &inode).await?;
             begin_session(txn, ctx, &inode, session).await?;
         }

@@ -31,7 +31,7 @@ pub(super) fn is_root() -> bool {
 }
 
 /// Runs a script in a directory, as a user whose group has the same number.
-fn as_user(uid: u32, dir: &Path, script: &str) -> Ended {
+pub(super) fn as_user(uid: u32, dir: &Path, script: &str) -> Ended {
     let ids = [format!("--reuid={uid}"), format!("--regid={uid}")];
     let mut command = Command::new("setpriv");
     command
@@ -45,7 +45,7 @@ pub(super) fn admin(cluster: &Cluster, line: &str) -> Ended {
     cluster.command(&words)
 }
 
-fn write(path: &Path, text: &str, mode: u32) {
+pub(super) fn write(path: &Path, text: &str, mode: u32) {
     fs::write(path, text).expect("a file can be written");
     fs::set_permissions(path, Permissions::from_mode(mode)).expect("it is our own file");
 }
@@ -55,7 +55,7 @@ fn error<T>(result: std::io::Result<T>) -> Option<ErrorKind> {
 }
 
 /// What a mount does for itself must work for files that their owner cannot open.
-const WORK: &str = "
+pub(super) const WORK: &str = "
     mkdir work; cd work
     head -c 3000000 /dev/urandom > big; cp big copy; cat copy >> big; tail -c 3000000 big | cmp - copy
     (umask 777; exec 3> closed; echo one >&3; sh -c 'true'; echo two >&3); chmod 400 closed; test $(wc -l < closed) = 2

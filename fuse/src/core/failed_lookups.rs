@@ -1,0 +1,120 @@
+//! What the kernel is told if a lookup fails although the name is not gone (protocol F6).
+//!
+//! The kernel looks up the names that it has again and again. Older kernels take each error except ENOMEM as the end of the name, for
+//! all programs: getcwd(3) fails below it, and what is mounted there is detached.
+
+use std::sync::LazyLock;
+
+use client::Since;
+use files::FileSystem;
+use types::{
+    id::InodeId,
+    inode::{FileKind, Inode},
+    status::{Status, StatusCode},
+    user::Identity,
+};
+
+use super::Core;
+use crate::options::Checker;
+
+/// The oldest version of Linux that is known to keep a name after an error.
+const KEEPS_NAMES: (u32, u32) = (7, 3);
+
+static DROPS_NAMES: LazyLock<bool> = LazyLock::new(|| {
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease");
+    drops_names(&release.unwrap_or_default())
+});
+
+fn drops_names(release: &str) -> bool {
+    let mut numbers = release.split(|it: char| !it.is_ascii_digit());
+    let mut next = || numbers.next()?.parse::<u32>().ok();
+    next().zip(next()).is_none_or(|found| found < KEEPS_NAMES)
+}
+
+/// The answer to a lookup that has failed.
+#[derive(Debug)]
+pub(crate) enum FailedLookup {
+    /// The error.
+    Error,
+    /// This inode. The next request of the program gets the error.
+    Deferred(Box<(Inode, Since)>),
+    /// ENOMEM instead of the error.
+    NoMemory,
+}
+
+/// Whether the kernel has a name.
+enum Has {
+    No,
+    Perhaps,
+    With(Box<(Inode, Since)>),
+}
+
+fn is_gone(status: &Status) -> bool {
+    use StatusCode::{InvalidArgument, NameTooLong, NotDirectory, NotFound, Stale};
+    matches!(
+        status.code,
+        NotFound | Stale | NotDirectory | NameTooLong | InvalidArgument
+    )
+}
+
+impl Core {
+    /// Chooses the answer to a lookup that has failed with this status.
+    pub(crate) async fn failed_lookup(
+        &self,
+        (parent, name): (InodeId, &[u8]),
+        status: &Status,
+    ) -> FailedLookup {
+        // If only the mount checks permissions, a program could keep the inode with O_PATH, and use it after the deferred error.
+        let can_defer = self.checker == Checker::Kernel;
+        if is_gone(status) || matches!(name, b"." | b"..") || !can_defer && !*DROPS_NAMES {
+            return FailedLookup::Error;
+        }
+        match self.kernel_has((parent, name), status).await {
+            Has::No => FailedLookup::Error,
+            Has::With(found) => match found.0.kind() {
+                // The kernel would follow a link without another request. Nothing depends on its name.
+                FileKind::Symlink => FailedLookup::Error,
+                _ if can_defer => FailedLookup::Deferred(found),
+                _ => FailedLookup::NoMemory,
+            },
+            Has::Perhaps if *DROPS_NAMES => FailedLookup::NoMemory,
+            Has::Perhaps => FailedLookup::Error,
+        }
+    }
+
+    async fn kernel_has(&self, (parent, name): (InodeId, &[u8]), status: &Status) -> Has {
+        let inodes = &self.cache.inodes;
+        if status.code == StatusCode::AccessDenied {
+            let (own, answers) = (Identity::of_client(), self.files.leases().asks());
+            match FileSystem::noting(&answers, self.files.lookup(&own, parent, name)).await {
+                Ok(inode) if inodes.is_remembered(inode.id) => {
+                    return Has::With(Box::new((inode, answers.since())));
+                }
+                Err(status) if !is_gone(&status) => {}
+                _ => return Has::No,
+            }
+        }
+        match inodes.last_named(parent, name) {
+            // With an old length, the kernel would drop pages that programs have changed.
+            Some(last) if self.files.is_written(last.0.id) => Has::Perhaps,
+            Some(last) => Has::With(last),
+            None if inodes.is_resumed() => Has::Perhaps,
+            None => Has::No,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_kernel_counts_as_old_unless_it_is_known_to_be_new() {
+        for old in ["5.15.0-91-generic", "6.1.0-18-amd64\n", "6.18", "7", ""] {
+            assert!(drops_names(old), "{old}");
+        }
+        for new in ["7.3.0", "7.10-rc1", "8.0.1\n"] {
+            assert!(!drops_names(new), "{new}");
+        }
+    }
+}
