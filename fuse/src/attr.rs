@@ -164,6 +164,7 @@ pub(crate) fn change(asked: &abi::fuse_setattr_in) -> AttrChange {
             asked.mtime,
             asked.mtimensec,
         ),
+        flags: None,
     }
 }
 

@@ -303,6 +303,10 @@ impl Core {
                 (opened, answers.since())
             }
         };
+        if let Err(status) = access::check_flags(&opened.inode, flags) {
+            self.files.close(opened.handle);
+            return Err(status);
+        }
         if flags::access(flags) == Access::Read
             && let Err(status) = self.protect(&opened.inode, since).await
         {

@@ -57,6 +57,10 @@ pub(crate) fn rename(flags: u32) -> Result<RenameMode, Status> {
         none if none.is_empty() => Ok(RenameMode::Replace),
         RenameFlags::NOREPLACE => Ok(RenameMode::NoReplace),
         RenameFlags::EXCHANGE => Ok(RenameMode::Exchange),
+        RenameFlags::WHITEOUT => Ok(RenameMode::ReplaceAndWhiteout),
+        both if both == RenameFlags::WHITEOUT | RenameFlags::NOREPLACE => {
+            Ok(RenameMode::NoReplaceAndWhiteout)
+        }
         _ => Err(refuse(format!("rename with flags {flags:#x}"))),
     }
 }
@@ -146,7 +150,10 @@ mod tests {
         assert_eq!(rename(0), Ok(RenameMode::Replace));
         assert_eq!(rename(no_replace), Ok(RenameMode::NoReplace));
         assert_eq!(rename(exchange), Ok(RenameMode::Exchange));
-        for flags in [exchange | no_replace, RenameFlags::WHITEOUT.bits()] {
+        for flags in [
+            exchange | no_replace,
+            exchange | RenameFlags::WHITEOUT.bits(),
+        ] {
             assert_eq!(rename(flags).unwrap_err().code, StatusCode::InvalidArgument);
         }
     }

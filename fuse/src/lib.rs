@@ -13,6 +13,7 @@ mod attr;
 mod core;
 mod directories;
 mod errno;
+mod file_flags;
 mod flags;
 mod groups;
 mod inode_table;

@@ -150,7 +150,7 @@ pub enum MetaError {
         inode: InodeId,
     },
     /// ETXTBSY
-    #[error("another client has the program with inode {inode} open for writing")]
+    #[error("another client has the file with inode {inode} open for writing")]
     ProgramWritten {
         /// The file.
         inode: InodeId,

@@ -80,7 +80,9 @@ pub fn rights(grant: &Grant, inode: &Inode) -> Rights {
     let may = |used| inode.kind() == FileKind::File && check(grant, inode, used).is_ok();
     Rights {
         read: may(Use::Read),
-        write: may(Use::Write) && permission::check_mutable(inode).is_ok(),
+        write: may(Use::Write)
+            && permission::check_mutable(inode).is_ok()
+            && inode.flags.allow_write(true),
     }
 }
 

@@ -11,7 +11,7 @@ use types::{
     acl::Acls,
     dentry::NAME_LENGTH_MAX,
     id::InodeId,
-    inode::{FileKind, Inode},
+    inode::{FileKind, Inode, InodeFlags},
     user::Identity,
 };
 
@@ -47,8 +47,11 @@ impl Access {
 /// Checks whether `who` may access `inode` in this way.
 ///
 /// # Errors
-/// AccessDenied.
+/// AccessDenied; NotPermitted for a write to an immutable inode, also by the superuser.
 pub fn check(who: &Identity, inode: &Inode, access: Access) -> Result<(), MetaError> {
+    if access == Access::WRITE && inode.flags.contains(InodeFlags::IMMUTABLE) {
+        return Err(PROTECTED);
+    }
     if who.may(inode, access.0) {
         return Ok(());
     }
@@ -67,10 +70,25 @@ pub fn check_mutable(inode: &Inode) -> Result<(), MetaError> {
     Err(MetaError::OfDataSet)
 }
 
+const PROTECTED: MetaError = MetaError::NotPermitted {
+    reason: "a file or directory is immutable or append-only; `lsattr` shows this, and root can change it with `chattr`",
+};
+
+/// Refuses a change of the attributes or the names of an inode that is immutable or append-only, also by the superuser (protocol N10).
+///
+/// # Errors
+/// NotPermitted.
+pub fn check_unprotected(inode: &Inode) -> Result<(), MetaError> {
+    match inode.is_protected() {
+        true => Err(PROTECTED),
+        false => Ok(()),
+    }
+}
+
 /// Checks whether `who` may remove the name of `victim` from `directory`.
 ///
 /// # Errors
-/// AccessDenied; NotPermitted because of the sticky bit, or because `victim` is a directory of a data set; OfDataSet.
+/// AccessDenied; NotPermitted because of the sticky bit or of flags, or because `victim` is a directory of a data set; OfDataSet.
 pub fn check_remove(who: &Identity, directory: &Inode, victim: &Inode) -> Result<(), MetaError> {
     if victim.kind() == FileKind::Directory && victim.data_set.is_some() {
         return Err(BOUND);
@@ -97,6 +115,8 @@ pub fn check_remove_empty(
         return Err(BOUND);
     }
     check_mutable(victim)?;
+    check_unprotected(directory)?;
+    check_unprotected(victim)?;
     let owner = who.uid == 0 || who.uid == directory.uid || who.uid == victim.uid;
     if directory.mode & STICKY != 0 && !owner {
         return Err(MetaError::NotPermitted {

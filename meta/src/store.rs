@@ -17,6 +17,7 @@ pub mod leased;
 pub mod limit;
 pub mod lock;
 pub mod object;
+pub mod protected;
 pub mod record;
 pub mod serving;
 pub mod session;
@@ -103,6 +104,10 @@ pub async fn forget(txn: &mut dyn Transaction, inode: &Inode) -> Result<(), Meta
     inode::clear(txn, inode.id);
     counters::count(txn, inode.id, -1);
     limit::forget(txn, inode).await?;
+    if inode.is_protected() {
+        // It has got its flags after its tree was removed.
+        protected::mark(txn, inode.id, false);
+    }
     if inode.has_extras {
         clear_if_any(txn, xattr::range(inode.id)).await?;
         clear_if_any(txn, lock::range(inode.id)).await?;

@@ -157,6 +157,7 @@ fn file_cases(subject: &Subject) -> Vec<Case> {
                 length: Some(100_000),
                 atime: Some(SetTime::At(5)),
                 mtime: Some(SetTime::Now),
+                flags: None,
             },
             session: Some(subject.session),
         }),

@@ -10,6 +10,7 @@ mod commuting;
 mod concurrency;
 mod conflicts;
 mod data_sets;
+mod flags;
 mod garbage;
 mod grants;
 mod hostile;

@@ -12,6 +12,7 @@ mod crash;
 mod databases;
 mod disks;
 mod encryption;
+mod file_flags;
 mod garbage;
 mod grants;
 mod holes;

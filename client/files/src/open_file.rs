@@ -274,6 +274,17 @@ impl OpenFile {
         view.attributes.as_ref().is_some_and(Inode::is_counted)
     }
 
+    /// Refuses a write that the flags of the file do not allow (protocol N10). The metadata server does not see writes.
+    pub(crate) fn check_flags(&self, appends: bool) -> Result<(), Status> {
+        let view = self.view.lock();
+        let known = view.attributes.as_ref();
+        if known.is_none_or(|inode| inode.flags.allow_write(appends)) {
+            return Ok(());
+        }
+        let message = format!("inode {} is immutable or append-only", self.inode);
+        Err(Status::new(StatusCode::NotPermitted, message).refused())
+    }
+
     /// Whether a program has the file open. Otherwise it is being closed at the servers.
     pub(crate) fn is_open(&self) -> bool {
         self.handles.load(Ordering::SeqCst) > 0

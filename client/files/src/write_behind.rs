@@ -132,6 +132,7 @@ impl FileSystem {
             return None;
         }
         let write = handle.try_begin_write()?;
+        handle.file.check_flags(appends).ok()?;
         let extent = Extent::new(offset, data.len(), appends);
         if self.unreserved((&handle, &write), extent).is_some() {
             return None;
@@ -208,6 +209,7 @@ impl FileSystem {
             let losses = self.losses();
             self.writable(handle)?;
             let write = self.begin_write(&open).await?;
+            file.check_flags(appends)?;
             self.reserve((&open, &write), Extent::new(offset, length, appends))
                 .await?;
             let mut progress = pin!(file.progress.notified());

@@ -8,7 +8,7 @@ use rustix::io::Errno;
 use types::id::LockOwner;
 
 use super::{Adapter, replies};
-use crate::{core::Core, errno, flags};
+use crate::{core::Core, errno, file_flags::Command, flags};
 
 impl Adapter {
     pub(super) fn open(&self, header: Header, flags: i32, reply: Reply) {
@@ -164,7 +164,40 @@ impl Adapter {
         });
     }
 
-    pub(super) fn ioctl(&self, arguments: &abi::fuse_ioctl_in, data: &[u8], reply: Reply) {
+    /// Reads or changes the flags of an inode. `size` is that of the result.
+    fn file_flags(&self, header: Header, command: Command, data: &[u8], size: u32, reply: Reply) {
+        let (identity, inode) = (self.identity(header), self.inode(header.inode));
+        let data = data.to_vec();
+        let work = move |core: Arc<Core>| async move {
+            let result = async {
+                let flags = core.stat(&identity, inode).await?.0.flags.protecting();
+                let wanted = match command {
+                    Command::Get(encoding) => return Ok(encoding.encode(flags, size)),
+                    Command::Set(encoding) => encoding.decode(&data)?,
+                };
+                if wanted != flags {
+                    core.set_flags(&identity, inode, wanted).await?;
+                }
+                Ok(Vec::new())
+            };
+            match result.await {
+                Ok(result) => reply.ioctl(0, &result),
+                Err(status) => reply.error(errno::of("ioctl", &status)),
+            }
+        };
+        self.run(header, Needs::Metadata, "ioctl", work);
+    }
+
+    pub(super) fn ioctl(
+        &self,
+        header: Header,
+        arguments: &abi::fuse_ioctl_in,
+        data: &[u8],
+        reply: Reply,
+    ) {
+        if let Some(command) = Command::of(arguments.cmd) {
+            return self.file_flags(header, command, data, arguments.out_size, reply);
+        }
         let _context = self.runtime.enter();
         let (handle, command) = (HandleId(arguments.fh), arguments.cmd);
         let rings = self.core.rings.as_ref();

@@ -128,7 +128,7 @@ impl Adapter {
             Operation::TmpFile { flags, mode, umask } => {
                 self.create(header, b"", (mode, umask), flags, reply);
             }
-            Operation::Ioctl { arguments, data } => self.ioctl(&arguments, data, reply),
+            Operation::Ioctl { arguments, data } => self.ioctl(header, &arguments, data, reply),
             Operation::FAllocate(range) => self.fallocate(header, &range, reply),
             Operation::Seek(seek) => self.lseek(header, &seek, reply),
             Operation::Init(_) => reply.error(Errno::IO.raw_os_error()),

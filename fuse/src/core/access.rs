@@ -11,7 +11,7 @@ use types::{
 };
 
 use super::{Core, virtual_files::is_virtual};
-use crate::options::Checker;
+use crate::{flags, options::Checker};
 
 /// The rights, as access(2) and the bits of a mode have them.
 pub(crate) const READ: u32 = 4;
@@ -21,6 +21,15 @@ pub(super) const EXECUTE: u32 = 1;
 fn denied(inode: &Inode) -> Status {
     let message = format!("permission denied for inode {}", inode.id);
     Status::new(StatusCode::AccessDenied, message)
+}
+
+/// Checks whether the flags of a file allow an open with these flags of open(2). Only the mount knows whether the program will append.
+pub(super) fn check_flags(inode: &Inode, flags: i32) -> Result<(), Status> {
+    if !flags::access(flags).writes() || inode.flags.allow_write(flags & libc::O_APPEND != 0) {
+        return Ok(());
+    }
+    let message = format!("inode {} is immutable or append-only", inode.id);
+    Err(Status::new(StatusCode::NotPermitted, message))
 }
 
 impl Core {
@@ -51,6 +60,9 @@ impl Core {
         if wanted & WRITE != 0 && is_read_only {
             let message = format!("inode {} cannot be changed", inode.id);
             return Err(Status::new(StatusCode::ReadOnly, message));
+        }
+        if wanted & WRITE != 0 {
+            check_flags(&inode, libc::O_WRONLY | libc::O_APPEND)?;
         }
         // This also applies to the superuser.
         let is_no_program = wanted & EXECUTE != 0 && is_file && inode.mode & 0o111 == 0;

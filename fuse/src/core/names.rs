@@ -1,18 +1,24 @@
 //! Operations on the names in a directory, and on attributes. The mount keeps what the replies say (`known_names`, `inode_table`).
 
+use std::time::Duration;
+
 use client::Since;
-use files::{Access, Created, FileSystem, HandleId, Names, NewMode};
+use files::{Access, Created, FileSystem, HandleId, Names, NewMode, PageCache as _};
 use ring_server::Program;
 use types::{
     id::InodeId,
-    inode::{Inode, InodeData},
+    inode::{Inode, InodeData, InodeFlags},
     lease::Fact,
     rpc::meta::{AttrChange, ChangedNames, NewName, RenameMode},
     status::{Status, StatusCode},
     user::Identity,
 };
 
-use super::{Core, access::EXECUTE, virtual_files::read_only};
+use super::{
+    Core,
+    access::{self, EXECUTE},
+    virtual_files::read_only,
+};
 use crate::{
     flags,
     inode_table::Change,
@@ -22,6 +28,8 @@ use crate::{
 
 /// How many files the mount asks for before programs do.
 const AHEAD: u32 = 512;
+/// The pauses between attempts to protect a file that another mount has open for writing.
+const CLOSE_PAUSES_MS: [u64; 4] = [10, 50, 200, 700];
 
 impl Core {
     /// Runs an operation that adds a name to a directory. Also returns since when the new inode is known.
@@ -79,6 +87,7 @@ impl Core {
             change.done(directory);
         }
         let ready = async {
+            access::check_flags(&created.inode, flags)?;
             if options.access == Access::Read {
                 self.protect(&created.inode, since).await?;
             }
@@ -384,5 +393,33 @@ impl Core {
         }
         self.sync_if(Synchronous::Everything).await?;
         Ok(changed)
+    }
+
+    /// Makes an inode immutable or append-only, or ends that.
+    pub(crate) async fn set_flags(
+        &self,
+        identity: &Identity,
+        inode: InodeId,
+        flags: InodeFlags,
+    ) -> Result<(), Status> {
+        // Afterwards, what programs have changed in mapped pages would be refused.
+        self.cache.write_back(identity.uid, inode).await;
+        let change = AttrChange {
+            flags: Some(flags),
+            ..AttrChange::default()
+        };
+        let set = || self.set_attributes(identity, inode, change.clone(), None);
+        let mut result = set().await;
+        // Another mount ends its session a moment after the program has closed the file.
+        for pause in CLOSE_PAUSES_MS {
+            if result
+                .as_ref()
+                .is_err_and(|it| it.code == StatusCode::ProgramRuns)
+            {
+                self.env().sleep(Duration::from_millis(pause)).await;
+                result = set().await;
+            }
+        }
+        result.map(drop)
     }
 }

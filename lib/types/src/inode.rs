@@ -213,10 +213,27 @@ impl InodeFlags {
     pub const NONE: Self = Self(0);
     /// The inode counts for a quota or a cache directory (protocol QU1).
     pub const COUNTED: Self = Self(1);
+    /// Nothing of the inode can change, and neither can its names (`chattr +i`, protocol N10).
+    pub const IMMUTABLE: Self = Self(2);
+    /// The same, but data can be appended to a file, and names added to a directory (`chattr +a`).
+    pub const APPEND_ONLY: Self = Self(4);
+    /// The flags that the superuser can change.
+    pub const PROTECTING: Self = Self(Self::IMMUTABLE.0 | Self::APPEND_ONLY.0);
 
     /// Whether all of `flags` are set.
     pub fn contains(self, flags: Self) -> bool {
         self.0 & flags.0 == flags.0
+    }
+
+    /// Those of the flags that are `PROTECTING`.
+    #[must_use]
+    pub fn protecting(self) -> Self {
+        Self(self.0 & Self::PROTECTING.0)
+    }
+
+    /// Whether the flags allow a write to a file, which `appends` or not.
+    pub fn allow_write(self, appends: bool) -> bool {
+        !self.contains(Self::IMMUTABLE) && (appends || !self.contains(Self::APPEND_ONLY))
     }
 
     /// Sets or clears `flags`.
@@ -330,6 +347,11 @@ impl Inode {
     /// Whether the inode counts for a quota or a cache directory.
     pub fn is_counted(&self) -> bool {
         self.flags.contains(InodeFlags::COUNTED)
+    }
+
+    /// Whether the inode is immutable or append-only.
+    pub fn is_protected(&self) -> bool {
+        self.flags.protecting() != InodeFlags::NONE
     }
 
     /// Changes `is_counted`.

@@ -51,6 +51,7 @@ impl Operation for Link {
             });
         }
         permission::check_mutable(&inode)?;
+        permission::check_unprotected(&inode)?;
         let directory = resolve::free_name(txn, ctx.identity(), *parent, name).await?;
         if inode.tree != directory.tree {
             return Err(MetaError::OtherTree);

@@ -72,7 +72,7 @@ impl Operation for CreateUnnamed {
 }
 
 /// The context in which a create makes the inode `fresh`, with a layout of its own.
-fn creating<'a>(ctx: &Context<'a>, fresh: InodeId) -> Context<'a> {
+pub(super) fn creating<'a>(ctx: &Context<'a>, fresh: InodeId) -> Context<'a> {
     Context {
         fresh,
         seed: ctx.seed.wrapping_add(fresh.0),

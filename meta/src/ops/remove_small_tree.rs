@@ -11,18 +11,16 @@ use types::{
     rpc::meta::{NameRequest, RemoveSmallTree},
 };
 
-use super::{Context, Operation, remove_tree};
+use super::{
+    Context, Operation,
+    remove_tree::{self, DIRECTORIES_MAX, NAMES_MAX, list},
+};
 use crate::{
     error::MetaError,
     permission::{self, Access, STICKY},
     resolve,
     store::{self, dentry::Named},
 };
-
-/// The most names that one transaction checks. A checkpoint of a thousand ranks with four files each has fewer.
-pub const NAMES_MAX: usize = 4096;
-/// The most directories below the top. Each needs round trips of its own to a remote store.
-pub const DIRECTORIES_MAX: usize = 256;
 
 #[async_trait]
 impl Operation for RemoveSmallTree {
@@ -74,28 +72,6 @@ async fn check_tree(
         }
     }
     Ok(Some(below))
-}
-
-/// All names of a directory, or `None` if there are more than `limit`. Conflicts when a name changes meanwhile.
-async fn list(
-    txn: &mut dyn Transaction,
-    directory: &Inode,
-    limit: usize,
-) -> Result<Option<Vec<Named>>, MetaError> {
-    let mut names: Vec<Named> = Vec::new();
-    loop {
-        let after = names.last().map_or(&[][..], |(name, _)| name);
-        let wanted = limit + 1 - names.len();
-        let (page, more) = store::dentry::list(txn, directory.id, after, wanted).await?;
-        names.extend(page);
-        if names.len() > limit {
-            return Ok(None);
-        }
-        if !more {
-            txn.add_read_conflict(store::dentry::range(directory.id));
-            return Ok(Some(names));
-        }
-    }
 }
 
 /// Checks that the caller may list a directory and remove these names from it. Returns the directories among them.

@@ -16,11 +16,15 @@ use super::{Context, Operation, rmdir, unlink};
 use crate::{
     error::MetaError,
     permission, resolve,
-    store::{self, garbage::Garbage},
+    store::{self, dentry::Named, garbage::Garbage},
 };
 
 /// How many names one transaction removes.
 const NAMES: usize = 128;
+/// The most names that one transaction checks. A checkpoint of a thousand ranks with four files each has fewer.
+pub const NAMES_MAX: usize = 4096;
+/// The most directories below the top. Each needs round trips of its own to a remote store.
+pub const DIRECTORIES_MAX: usize = 256;
 
 #[async_trait]
 impl Operation for RemoveTree {
@@ -41,6 +45,9 @@ impl Operation for RemoveTree {
             });
         }
         let top = find(txn, ctx, request).await?;
+        if store::protected::any(txn).await? {
+            check_unprotected(txn, &top).await?;
+        }
         remove(txn, ctx, request, top);
         Ok(())
     }
@@ -59,6 +66,55 @@ pub(super) async fn find(
     }
     permission::check_remove(ctx.identity(), &found.directory, &found.inode)?;
     Ok(found.inode)
+}
+
+/// Checks that nothing below `top` is immutable or append-only (protocol N10). A tree that is too large for this is refused.
+async fn check_unprotected(txn: &mut dyn Transaction, top: &Inode) -> Result<(), MetaError> {
+    let (mut unchecked, mut names_left) = (vec![top.clone()], NAMES_MAX);
+    for _ in 0..=DIRECTORIES_MAX {
+        let Some(directory) = unchecked.last() else {
+            break;
+        };
+        let Some(names) = list(txn, directory, names_left).await? else {
+            break;
+        };
+        unchecked.pop();
+        names_left -= names.len();
+        store::inode::prefetch(txn, names.iter().map(|(_, dentry)| dentry.inode)).await?;
+        for (_, dentry) in names {
+            let inode = store::inode::require(txn, dentry.inode, ReadMode::Snapshot).await?;
+            permission::check_unprotected(&inode)?;
+            unchecked.extend((dentry.kind == FileKind::Directory).then_some(inode));
+        }
+    }
+    match unchecked.is_empty() {
+        true => Ok(()),
+        false => Err(MetaError::NotPermitted {
+            reason: "the file system has immutable or append-only files, and this tree is too large to be searched for them; remove it with `rm -r`",
+        }),
+    }
+}
+
+/// All names of a directory, or `None` if there are more than `limit`. Conflicts when a name changes meanwhile.
+pub(super) async fn list(
+    txn: &mut dyn Transaction,
+    directory: &Inode,
+    limit: usize,
+) -> Result<Option<Vec<Named>>, MetaError> {
+    let mut names: Vec<Named> = Vec::new();
+    loop {
+        let after = names.last().map_or(&[][..], |(name, _)| name);
+        let wanted = limit + 1 - names.len();
+        let (page, more) = store::dentry::list(txn, directory.id, after, wanted).await?;
+        names.extend(page);
+        if names.len() > limit {
+            return Ok(None);
+        }
+        if !more {
+            txn.add_read_conflict(store::dentry::range(directory.id));
+            return Ok(Some(names));
+        }
+    }
 }
 
 /// Removes the name of a directory, and leaves its content to the collector.

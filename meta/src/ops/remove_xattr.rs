@@ -27,6 +27,7 @@ impl Operation for RemoveXattr {
     ) -> Result<(), MetaError> {
         let mut inode = store::inode::require(txn, request.inode, ReadMode::Serializable).await?;
         permission::check_mutable(&inode)?;
+        permission::check_unprotected(&inode)?;
         if let Some(kind) = acl::Kind::of(&request.name) {
             // Removing a missing ACL is not an error (posix_acl(5) of Linux).
             acl::set(ctx.identity(), &mut inode, kind, None)?;

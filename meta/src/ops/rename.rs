@@ -1,4 +1,4 @@
-//! rename, with NOREPLACE and EXCHANGE (protocol N5).
+//! rename, with NOREPLACE, EXCHANGE and WHITEOUT (protocol N5).
 //!
 //! A directory cannot be moved below itself. A transaction that moves a directory to another parent reads all inodes
 //! from the new parent up to the root for conflict, and writes the inode of the moved directory. When two moves
@@ -9,15 +9,15 @@ use kv::{ReadMode, Transaction};
 use types::{
     dentry::Dentry,
     id::{InodeId, ROOT_INODE},
-    inode::{FileKind, Inode, InodeData},
+    inode::{FileKind, Inode, InodeData, SpecialKind},
     lease::Fact,
-    rpc::meta::{ChangedNames, Rename, RenameMode, RenameRequest},
+    rpc::meta::{ChangedNames, MakeNode, MakeNodeRequest, Rename, RenameMode, RenameRequest},
     user::Identity,
 };
 
-use super::{Context, Operation, counting, rmdir, seen_change, unlink};
+use super::{Context, Operation, counting, publish::creating, rmdir, seen_change, unlink};
 use crate::{
-    error::MetaError,
+    error::{MetaError, Need},
     permission::{self, Access},
     resolve::{self, Found, NameLookup},
     store,
@@ -75,6 +75,10 @@ impl Operation for Rename {
         {
             count(txn, ctx, request, (from, to), &inodes).await?;
         }
+        // If both names belong to one file, the old one is still there.
+        if request.mode.leaves_whiteout() && inodes.first() != inodes.get(1) {
+            make_whiteout(txn, ctx, request).await?;
+        }
         directories.dedup_by_key(|directory| directory.id);
         for directory in &mut directories {
             *directory = store::merge_content(txn, directory.clone()).await?;
@@ -85,6 +89,26 @@ impl Operation for Rename {
             held,
         })
     }
+}
+
+/// Creates a whiteout under the old name, which is free by now.
+async fn make_whiteout(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    request: &RenameRequest,
+) -> Result<(), MetaError> {
+    let fresh = ctx.more_inodes.first();
+    let fresh = *fresh.ok_or(MetaError::Needs(Need::Inodes(1)))?;
+    let whiteout = MakeNodeRequest {
+        parent: request.parent,
+        name: request.name.clone(),
+        mode: 0,
+        umask: 0,
+        kind: SpecialKind::CharacterDevice,
+        device: 0,
+    };
+    MakeNode::run(txn, &creating(ctx, fresh), &whiteout).await?;
+    Ok(())
 }
 
 /// Counts what has moved for the quota and the cache of its new directory. `inodes` are those that had the old and the new name.
@@ -122,13 +146,15 @@ async fn change(
         (RenameMode::Exchange, NameLookup::Free(_)) => Err(MetaError::NotFound {
             parent: request.new_parent,
         }),
-        (RenameMode::NoReplace, NameLookup::Taken(_)) => Err(MetaError::Exists {
-            parent: request.new_parent,
-        }),
-        (RenameMode::Replace, NameLookup::Taken(new)) => {
+        (RenameMode::NoReplace | RenameMode::NoReplaceAndWhiteout, NameLookup::Taken(_)) => {
+            Err(MetaError::Exists {
+                parent: request.new_parent,
+            })
+        }
+        (RenameMode::Replace | RenameMode::ReplaceAndWhiteout, NameLookup::Taken(new)) => {
             replace(txn, ctx, request, old, *new).await
         }
-        (RenameMode::Replace | RenameMode::NoReplace, NameLookup::Free(directory)) => {
+        (_, NameLookup::Free(directory)) => {
             check_move(who, request, &old)?;
             permission::check(who, &directory, Access::WRITE)?;
             check_circle(txn, request.parent, request.new_parent, &old.inode).await?;

@@ -1,4 +1,4 @@
-//! setattr: chmod, chown, utimensat and truncate, also several of them in one request.
+//! setattr: chmod, chown, utimensat and truncate, also several of them in one request, and chattr.
 //!
 //! A truncate that has to cut chunks (`length::plan`) only stores an intent here, in the inode and in the garbage
 //! queue. `truncate` does the rest. The reply contains the intent, so the service finishes the truncate before it
@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
     id::InodeId,
-    inode::{FileKind, Inode, InodeData, TruncateIntent, signed},
+    inode::{FileKind, Inode, InodeData, InodeFlags, TruncateIntent, signed},
     layout::FILE_LENGTH_MAX,
     lease::Fact,
     rpc::meta::{AttrChange, SetAttr, SetAttrRequest, SetTime},
@@ -52,6 +52,7 @@ impl Operation for SetAttr {
         let mut inode = store::inode::require(txn, request.inode, ReadMode::Serializable).await?;
         if *change != AttrChange::default() {
             permission::check_mutable(&inode)?;
+            check_flags(&inode, change)?;
             // First, because the entry of a truncate in the garbage queue has this time.
             inode.times.changed(ctx.now_ns);
         }
@@ -76,6 +77,9 @@ impl Operation for SetAttr {
         if change.length.is_some() || change.uid.is_some() || change.gid.is_some() {
             store::xattr::drop_capability(txn, &inode).await?;
         }
+        if let Some(flags) = change.flags {
+            set_flags(txn, ctx, &mut inode, flags).await?;
+        }
         set_owner_and_mode(ctx.identity(), &mut inode, change)?;
         set_times(&mut inode, change, ctx.now_ns);
         if change.mtime.is_some() && inode.kind() == FileKind::Directory {
@@ -84,6 +88,54 @@ impl Operation for SetAttr {
         store::inode::store(txn, &inode);
         store::with_content(txn, inode).await
     }
+}
+
+/// Refuses what the flags of the inode do not allow. As in Linux, `touch` works on an inode that is append-only.
+fn check_flags(inode: &Inode, change: &AttrChange) -> Result<(), MetaError> {
+    let touch = AttrChange {
+        atime: Some(SetTime::Now),
+        mtime: Some(SetTime::Now),
+        ..AttrChange::default()
+    };
+    let only_flags = AttrChange {
+        flags: change.flags,
+        ..AttrChange::default()
+    };
+    match change.flags {
+        Some(flags) if *change == only_flags && flags == flags.protecting() => Ok(()),
+        Some(_) => Err(MetaError::InvalidArgument {
+            reason: "only the flags immutable and append-only can be set, and nothing else with them",
+        }),
+        None if *change == touch && inode.flags.allow_write(true) => Ok(()),
+        None => permission::check_unprotected(inode),
+    }
+}
+
+/// Makes an inode immutable or append-only, or ends that (protocol N10).
+async fn set_flags(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    inode: &mut Inode,
+    flags: InodeFlags,
+) -> Result<(), MetaError> {
+    let is_suitable = matches!(inode.kind(), FileKind::File | FileKind::Directory);
+    if ctx.identity().uid != 0 || !is_suitable || inode.data_set.is_some() || inode.nlink == 0 {
+        return Err(MetaError::NotPermitted {
+            reason: "only the superuser can change flags, and only of files and directories that have a name and belong to no data set",
+        });
+    }
+    if !inode.flags.contains(flags) {
+        // Their writes go to the chains, where nothing would stop them.
+        let (writers, mode) = ((ctx.caller.client, false), ReadMode::Serializable);
+        let writers = store::session::elsewhere(txn, inode.id, writers, mode).await?;
+        if !writers.is_empty() {
+            return Err(MetaError::ProgramWritten { inode: inode.id });
+        }
+    }
+    inode.flags.set(InodeFlags::PROTECTING, false);
+    inode.flags.set(flags, true);
+    store::protected::mark(txn, inode.id, inode.is_protected());
+    Ok(())
 }
 
 /// Setting a given time requires ownership. Setting the current time requires only write permission.

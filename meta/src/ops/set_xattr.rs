@@ -39,6 +39,7 @@ impl Operation for SetXattr {
         } = request;
         let mut inode = store::inode::require(txn, *inode, ReadMode::Serializable).await?;
         permission::check_mutable(&inode)?;
+        permission::check_unprotected(&inode)?;
         if let Some(kind) = acl::Kind::of(name) {
             check_mode(*mode, inode.id, acl::get(&inode, kind).is_some())?;
             acl::set(ctx.identity(), &mut inode, kind, Some(value))?;

@@ -15,8 +15,8 @@ use super::{
     garbage::{self, Entry},
     id_block, idempotency, inode, lacking, last_backup, leased,
     limit::{self, Member},
-    lock, object, printable, serving, session, split_inode_key, subdirectories, unreported, upload,
-    xattr,
+    lock, object, printable, protected, serving, session, split_inode_key, subdirectories,
+    unreported, upload, xattr,
 };
 use crate::error::MetaError;
 
@@ -118,6 +118,7 @@ pub fn read(key: &[u8], value: &[u8]) -> Result<Record, MetaError> {
         | object::GONE
         | upload::PREFIX
         | upload::FILE
+        | protected::PREFIX
         | serving::PROCESS
         | serving::RENEWALS
         | idempotency::PREFIX => Record::Other,

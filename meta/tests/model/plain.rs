@@ -251,6 +251,9 @@ impl Plain {
                 }
                 self.names(from.0).remove(from.1);
             }
+            (RenameMode::ReplaceAndWhiteout | RenameMode::NoReplaceAndWhiteout, _) => {
+                unreachable!("the model has no special files")
+            }
             (RenameMode::Replace | RenameMode::NoReplace, None) => {
                 check_cycle(self, to.0, old)?;
                 self.names(from.0).remove(from.1);

@@ -77,6 +77,7 @@ impl FileSystem {
             }
             let file = &handle.file;
             let write = self.begin_write(&handle).await?;
+            file.check_flags(!allocation.zeroes)?;
             let file_length = self.settled(identity, file).await?.length();
             let new = range.end.saturating_sub(range.start.max(file_length));
             let reserves = !allocation.zeroes || allocation.extends;

@@ -136,7 +136,9 @@ impl FileSystem {
         let is_truncate = request.change.length.is_some();
         // A later report would remove these bits.
         let has_privileges = request.change.mode.is_some_and(|mode| mode & 0o6000 != 0);
-        if !is_truncate && !has_privileges && file.is_alone(self.leases()) {
+        // What was written before must be stored before the file is protected.
+        let must_wait = is_truncate || has_privileges || request.change.flags.is_some();
+        if !must_wait && file.is_alone(self.leases()) {
             let exchange = self.lock_exchange(file).await?;
             let changed = self.change_inode::<SetAttr>(identity, file.inode, request);
             file.learn(&changed.await?);

@@ -346,6 +346,7 @@ impl FileSystem {
     ) -> Result<usize, Status> {
         let (file, length) = (&handle.file, data.len());
         let write = self.begin_write(handle).await?;
+        file.check_flags(false)?;
         self.reserve((handle, &write), Extent::new(offset, length, false))
             .await?;
         let began = file.truncate_version();
@@ -373,6 +374,7 @@ impl FileSystem {
     ) -> Result<usize, Status> {
         let (length, expected_end) = (data.len(), offset + data.len() as u64);
         let write = self.begin_write(handle).await?;
+        handle.file.check_flags(true)?;
         let before = handle.file.length();
         let (origin, none) = (time_limit::origin(), Kept::default());
         let earlier = origin.as_ref().map(|origin| origin.appended());

@@ -172,10 +172,10 @@ impl FileSystem {
                     let other = other.await?;
                     lost.or(other)
                 }
-                RenameMode::Replace | RenameMode::NoReplace => lost,
+                _ => lost,
             };
             if let Some(status) = lost
-                && mode != RenameMode::NoReplace
+                && (mode.replaces() || mode == RenameMode::Exchange)
                 && self.find(identity, new_parent, new_name).await.is_some()
             {
                 let message = format!(
@@ -184,9 +184,9 @@ impl FileSystem {
                 );
                 return Err(Status { message, ..status });
             }
-            let hold = match mode {
-                RenameMode::Replace => self.hold(identity, new_parent, new_name).await,
-                RenameMode::NoReplace | RenameMode::Exchange => None,
+            let hold = match mode.replaces() {
+                true => self.hold(identity, new_parent, new_name).await,
+                false => None,
             };
             let request = RenameRequest {
                 parent,

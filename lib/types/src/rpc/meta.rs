@@ -22,7 +22,7 @@ use crate::{
     data_set::{DataSet, DataSetUse},
     dentry::Dentry,
     id::{ChainId, ChainTableId, InodeId, LockOwner, SessionId},
-    inode::{Inode, Modified, SpecialKind},
+    inode::{Inode, InodeFlags, Modified, SpecialKind},
     layout::Layout,
     lease::Fact,
     limit::{LimitId, LimitedDirectory},
@@ -360,6 +360,8 @@ pub struct AttrChange {
     pub atime: Option<SetTime>,
     /// Modification time.
     pub mtime: Option<SetTime>,
+    /// The flags among `InodeFlags::PROTECTING`. A request with them changes nothing else.
+    pub flags: Option<InodeFlags>,
 }
 
 /// Changes attributes.
@@ -576,6 +578,22 @@ pub enum RenameMode {
     NoReplace,
     /// RENAME_EXCHANGE: exchanges the two names, which must both exist.
     Exchange,
+    /// RENAME_WHITEOUT: like `Replace`, but the old name gets a whiteout, with which an overlay marks a removed file.
+    ReplaceAndWhiteout,
+    /// The same with RENAME_NOREPLACE.
+    NoReplaceAndWhiteout,
+}
+
+impl RenameMode {
+    /// Whether what has the new name is removed.
+    pub fn replaces(self) -> bool {
+        matches!(self, Self::Replace | Self::ReplaceAndWhiteout)
+    }
+
+    /// Whether the old name gets a whiteout.
+    pub fn leaves_whiteout(self) -> bool {
+        matches!(self, Self::ReplaceAndWhiteout | Self::NoReplaceAndWhiteout)
+    }
 }
 
 /// Renames a file or directory.
