@@ -83,6 +83,38 @@ groups:
         annotations:
           summary: A disk is more than 95 % full. Writes fail when it is full.
           remedy: Run `penstock status`.
+      - alert: PenstockDiskRefusing
+        expr: max without (instance) (penstock_cluster_check{check="disk-refusing"}) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: A disk has refused data for lack of space. Writes fail.
+          remedy: Run `penstock status`.
+      - alert: PenstockMetaUnavailable
+        expr: max without (instance) (penstock_cluster_check{check="meta-unavailable"}) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: No metadata server is alive.
+          remedy: Run `penstock status`.
+      - alert: PenstockMapBehind
+        expr: max without (instance) (penstock_cluster_check{check="map-behind"}) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: The managers run with an old copy of their data, and have stopped the cluster.
+          remedy: Run `penstock status`.
+      - alert: PenstockMapNotStored
+        expr: max without (instance) (penstock_cluster_check{check="map-not-stored"}) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: A storage node cannot write the map into its data directory.
+          remedy: Run `penstock status`.
       - alert: PenstockServerDiskFull
         expr: max without (instance) (penstock_cluster_check{check="server-disk-full"}) > 0
         for: 1m

@@ -4,7 +4,7 @@
 //! | action | allowed if | result |
 //! | --- | --- | --- |
 //! | append a table version | its chains exist, and each is named once | new files use it |
-//! | add a target | the chain has no target on that node | the target is Offline, at the end of the chain; heartbeats bring it into service |
+//! | add a target | the chain has no target on that node | the target is Offline, at the end of the chain; heartbeats bring it into service. The chain should have one more replica, unless it lacks one |
 //! | remove a target | it is Offline, another target serves, and enough replicas serve or fewer are allowed | the target is removed |
 //! | set the preferred order | the order names each target once | nothing else changes until the chain is rotated |
 //! | rotate | as many targets serve as the chain should have, and at least two | a node is asked to take one target out of service |
@@ -73,6 +73,7 @@ pub(crate) fn act(cluster: &mut Cluster, action: &Action) -> Result<(Change, Act
             Change::Made,
             Acted::Added(add_target(cluster, *chain, *location)?),
         )),
+        Action::AddReplica { chain, location } => add_replica(cluster, *chain, *location),
         Action::RemoveTarget { target, replicas } => remove_target(cluster, *target, *replicas),
         Action::SetPreferred { chain, order } => set_preferred(cluster, *chain, order),
         Action::Rotate { chain } => rotate(cluster, *chain),
@@ -166,6 +167,26 @@ fn append(
     }
     let version = cluster.append_table(table, chains.to_vec());
     Ok((Change::Made, Acted::Appended(version)))
+}
+
+/// Adds the target of an operator. If the chain has lost a target, the new one replaces it, and the number of replicas stays.
+fn add_replica(
+    cluster: &mut Cluster,
+    id: ChainId,
+    location: Location,
+) -> Result<(Change, Acted), Outcome> {
+    let reply = add_target(cluster, id, location)?;
+    let chain = find_chain(cluster, id)?;
+    let leaving = cluster.jobs.moves.get(&id).and_then(|moving| moving.old);
+    let counts = |member: &&ChainTarget| {
+        let target = cluster.routing.targets.get(&member.id);
+        let is_new = target.is_some_and(|target| target.opened_on.is_none());
+        (is_new || member.state != PublicState::Offline) && Some(member.id) != leaving
+    };
+    let count = u32::try_from(chain.targets.iter().filter(counts).count()).unwrap_or(u32::MAX);
+    let wanted = cluster.replicas_of(chain).max(count);
+    cluster.replicas.insert(id, wanted);
+    Ok((Change::Made, Acted::Added(reply)))
 }
 
 fn add_target(

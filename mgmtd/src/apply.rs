@@ -25,6 +25,15 @@ const ANSWERED_MAX: usize = 64;
 
 /// Applies `command`. The routing version rises by one if anything changed (protocol M1).
 pub(crate) fn apply(cluster: &mut Cluster, command: &Command) -> Outcome {
+    let before = cluster.routing.version;
+    let outcome = carry_out(cluster, command);
+    if cluster.routing.version != before {
+        cluster.lineage.note(&cluster.routing);
+    }
+    outcome
+}
+
+fn carry_out(cluster: &mut Cluster, command: &Command) -> Outcome {
     let next = RoutingVersion(cluster.routing.version.0 + 1);
     let changed = match command {
         Command::RegisterNode(registration) => register(cluster, registration),
@@ -474,7 +483,8 @@ mod tests {
         let mut cluster = three_nodes();
         run(&mut cluster, &create(5, &[&[1, 2]]));
         let dead = |_| types::target::LocalState::Offline;
-        let chain = transition::evaluate(&cluster.routing.chains[&ChainId(1)], &dead).unwrap();
+        let chain =
+            transition::evaluate(&cluster.routing.chains[&ChainId(1)], &dead, &|_| 0).unwrap();
         let decision = Command::Observe(Observation {
             chains: vec![chain],
             ..Observation::default()

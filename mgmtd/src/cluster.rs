@@ -26,6 +26,7 @@ use crate::{
     access::Access,
     command::{Asked, Outcome},
     jobs::Jobs,
+    lineage::Lineage,
     transition,
 };
 
@@ -61,26 +62,26 @@ pub(crate) struct Cluster {
     pub(crate) level: u16,
     /// The settings of servers, as TOML.
     pub(crate) settings: BTreeMap<SettingKey, String>,
+    /// The maps from which the present one descends.
+    pub(crate) lineage: Lineage,
 }
 
 /// See `Cluster::left_at`. The versions of chains begin at 1.
 pub(crate) const NEVER_SERVED: ChainVersion = ChainVersion(0);
 
-/// The length of `level` and `settings` at level 0.
-const LEVEL_BYTES: usize = 2;
-
 impl Versioned for Cluster {
-    const VERSION: u16 = 8;
+    const VERSION: u16 = 9;
 
     fn from_older(version: u16, body: &[u8]) -> Option<Result<Self, DecodeError>> {
-        // Version 4 ends before `access`, version 5 after its first three fields, version 6 before its last one, and version 7 before `level`.
-        // Default values are encoded as zeros.
-        let empty = codec::encode_body(&(Access::default(), Jobs::default(), [0_u8; LEVEL_BYTES]));
+        // Version 4 ends before `access`, version 5 after its first three fields, version 6 before its last one, version 7 before `level`,
+        // and version 8 before `lineage`. Default values are encoded as zeros.
+        let empty = codec::encode_body(&(Access::default(), Jobs::default(), [0_u8; 3]));
         let missing = match version {
             4 => &empty[..],
             5 => &empty[3..],
             6 => &empty[7..],
-            7 => &empty[empty.len() - LEVEL_BYTES..],
+            7 => &empty[empty.len() - 3..],
+            8 => &empty[empty.len() - 1..],
             _ => return None,
         };
         Some(codec::decode_body(&[body, missing].concat()))
@@ -103,21 +104,12 @@ impl Default for Cluster {
             jobs: Jobs::default(),
             level: 0,
             settings: BTreeMap::new(),
+            lineage: Lineage::default(),
         }
     }
 }
 
 impl Cluster {
-    /// Encodes the state so that all releases with its level can read it (protocol OP21).
-    pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut bytes = codec::encode(self);
-        if self.level == 0 && self.settings.is_empty() {
-            bytes.truncate(bytes.len() - LEVEL_BYTES);
-            bytes[..2].copy_from_slice(&7_u16.to_le_bytes());
-        }
-        bytes
-    }
-
     /// Returns whether the map must be told that a target was opened on this disk. It must not while the chain relies
     /// on the target's data on another disk.
     pub(crate) fn may_open_on(routing: &RoutingInfo, target: &Target, disk: DiskId) -> bool {
@@ -400,18 +392,17 @@ mod tests {
         for command in &commands {
             apply(&mut cluster, command).accepted().unwrap();
         }
-        // OP21: at level 0, these are the bytes of release 0.1.0.
-        let bytes = cluster.encode();
+        let bytes = codec::encode(&cluster);
         assert_eq!(codec::decode::<Cluster>(&bytes).unwrap(), cluster);
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        let pinned = "0700030000010707000103613a310101720101010107020101090101010101010001010103010301010102020107030104050101010101010100000000000000000000000000000000000000";
+        let pinned = "0900030000010707000103613a310101720101010107020101090101010101010001010103010301010102020107030104050101010101010100000000000000000000000000000000000000000002010002ae88fabb0a";
         assert_eq!(hex, pinned);
         // Older versions lack fields at the end.
-        for (version, missing) in [(4, 16), (5, 13), (6, 9)] {
+        cluster.lineage = Lineage::default();
+        let bytes = codec::encode(&cluster);
+        for (version, missing) in [(4, 19), (5, 16), (6, 12), (7, 3), (8, 1)] {
             let older = [&[version, 0], &bytes[2..bytes.len() - missing]].concat();
             assert_eq!(codec::decode::<Cluster>(&older).unwrap(), cluster);
         }
-        cluster.level = 1;
-        assert_eq!(cluster.encode(), [&[8, 0], &bytes[2..], &[1, 0]].concat());
     }
 }

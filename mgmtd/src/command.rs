@@ -122,6 +122,7 @@ pub(crate) enum Action {
         table: ChainTableId,
         chains: Vec<ChainId>,
     },
+    /// Like `AddReplica`, but the chain keeps its number of replicas. Only existing logs have it, and they must give the same state as before.
     AddTarget {
         chain: ChainId,
         location: Location,
@@ -191,6 +192,11 @@ pub(crate) enum Action {
     Configure(SettingKey, Option<String>),
     /// Ends an upgrade. All managers must know this level.
     RaiseLevel(u16),
+    /// Adds a target, and raises the number of replicas that its chain should have.
+    AddReplica {
+        chain: ChainId,
+        location: Location,
+    },
 }
 
 impl Action {

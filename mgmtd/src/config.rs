@@ -45,6 +45,8 @@ pub struct MgmtdConfig {
     pub lease_ms: u64,
     /// How long after the end of the lease a node is declared failed.
     pub margin_ms: u64,
+    /// How long a chain waits for the rest of its last serving set after the first target has returned.
+    pub last_serving_wait_ms: u64,
     /// The session of a client expires after this long without renewal.
     pub client_session_ms: u64,
     /// Timing of the manager group.
@@ -130,6 +132,7 @@ impl Default for MgmtdConfig {
             log_format: LogFormat::Text,
             lease_ms: 2000,
             margin_ms: 500,
+            last_serving_wait_ms: 30_000,
             client_session_ms: 60_000,
             raft: RaftTimes::default(),
             jobs: JobSettings::default(),
@@ -250,6 +253,7 @@ impl MgmtdConfig {
         LeaseTimes {
             lease: Duration::from_millis(self.lease_ms),
             margin: Duration::from_millis(self.margin_ms),
+            last_serving_wait: Duration::from_millis(self.last_serving_wait_ms),
         }
     }
 }
@@ -292,6 +296,10 @@ const DOCS: &[(&str, &str)] = &[
     (
         "margin_ms",
         "a node is declared failed when lease and margin have passed since its last heartbeat; the same on all members",
+    ),
+    (
+        "last_serving_wait_ms",
+        "after all replicas of a chain have failed together, how long the first one that returns waits for the others, in case its disk has lost writes",
     ),
     (
         "client_session_ms",

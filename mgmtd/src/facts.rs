@@ -24,6 +24,7 @@ use crate::{
     command::Location,
     config::JobSettings,
     lease::LeaseTable,
+    lineage::Behind,
     placement::Space,
     reports::{Reports, ServerReports},
 };
@@ -76,6 +77,8 @@ pub(crate) struct Facts {
     pub(crate) unreachable: Vec<(String, NodeId)>,
     /// For how long some server has not reported the release of this manager, or the cluster has had a lower level.
     pub(crate) upgrading: Option<Duration>,
+    /// A node has a map that this leader does not know.
+    pub(crate) behind: Option<Behind>,
     /// One of the `MISTAKES`.
     pub(crate) mistake: Option<&'static str>,
 }

@@ -22,6 +22,7 @@ use types::{
 use crate::{
     cluster::Cluster,
     facts::{FULL_PERCENT, Facts, used_percent},
+    lineage,
     placement::{Layout, rack_of},
     schedule::{ROOM_PERCENT, is_outage, patience},
 };
@@ -50,7 +51,10 @@ macro_rules! kinds {
 }
 
 kinds! {
+    MapBehind = "map-behind", Error;
     ChainUnavailable = "chain-unavailable", Error;
+    MetaUnavailable = "meta-unavailable", Error;
+    DiskRefusing = "disk-refusing", Error;
     DataDamaged = "data-damaged", Warning;
     ChainsNone = "chains-none", Warning;
     ChainIncomplete = "chain-incomplete", Warning;
@@ -61,6 +65,7 @@ kinds! {
     DiskNearlyFull = "disk-nearly-full", Warning;
     DiskFull = "disk-full", Warning;
     ServerDiskFull = "server-disk-full", Warning;
+    MapNotStored = "map-not-stored", Warning;
     LinkCut = "link-cut", Warning;
     LinkSlow = "link-slow", Warning;
     SettingRefused = "setting-refused", Warning;
@@ -89,12 +94,22 @@ pub(crate) fn overview(cluster: &Cluster, facts: &Facts, jobs: Vec<JobProgress>)
         checks,
     };
     let chains = judge.chains();
+    judge.metadata_servers();
     judge.nodes();
     judge.disks();
     judge.fill_levels();
     judge.placement();
     judge.jobs(&jobs);
     judge.reported();
+    if let Some(behind) = facts.behind {
+        // The other checks describe an old map, and their remedies could do harm.
+        judge.checks.clear();
+        let text = format!(
+            "{}. They change nothing and grant no lease, so no file can be read or written",
+            behind.text()
+        );
+        judge.add(Kind::MapBehind, "managers", text, lineage::REMEDY);
+    }
     let mut checks = judge.checks;
     checks.sort_by_key(|check| check.severity);
     Overview {
@@ -257,6 +272,21 @@ impl Judge<'_> {
             && !targets.any(|target| scope.has(target.node, target.disk))
     }
 
+    /// Whether the cluster has had a metadata server, and none is alive.
+    fn lacks_metadata_server(&self) -> bool {
+        let routing = &self.cluster.routing;
+        routing.namespace.is_some() && routing.metadata_server_for(0).is_none()
+    }
+
+    fn metadata_servers(&mut self) {
+        if self.lacks_metadata_server() {
+            let text = "no metadata server is alive, so no file can be opened".to_owned();
+            let remedy =
+                "start one. If its data directory is lost, see \"Restoring\" in docs/operations.md";
+            self.add(Kind::MetaUnavailable, "meta", text, remedy);
+        }
+    }
+
     fn nodes(&mut self) {
         let (facts, nodes) = (self.facts, &self.cluster.routing.nodes);
         for (id, away) in &facts.away {
@@ -274,7 +304,10 @@ impl Judge<'_> {
             } else {
                 "node"
             };
-            let remedy = format!("start it, or if it is gone: penstock admin {noun} remove {id}");
+            let remedy = match node.kind == NodeKind::Meta && self.lacks_metadata_server() {
+                true => "start it".to_owned(),
+                false => format!("start it, or if it is gone: penstock admin {noun} remove {id}"),
+            };
             self.add(Kind::NodeAway, format!("node {id}"), text, remedy);
         }
         for late in &facts.space.late {

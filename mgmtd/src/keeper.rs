@@ -39,14 +39,14 @@ pub(crate) async fn keep(
             env.sleep(RETRY_AFTER).await;
             continue;
         }
-        let plan = manager.lead(|memory, cluster, now| memory.leases.plan(now, cluster));
+        let plan = manager.lead_if_current(|memory, cluster, now| memory.leases.plan(now, cluster));
         let wake = match plan {
             Ok(plan) if plan.observation.is_empty() => plan.next,
             Ok(plan) => match decide(&env, &manager, plan.observation).await {
                 true => continue,
                 false => Some(env.now() + RETRY_AFTER),
             },
-            Err(_not_leader) => None,
+            Err(_may_not_decide) => None,
         };
         tokio::select! {
             () = manager.wait_for_news() => {}

@@ -11,7 +11,8 @@
 //!   reported with.
 //! - A serving target that its node reports as Offline is taken out only when another serving target has been heard from
 //!   since. Until then it holds all acknowledged writes, and if all others turn out to be dead, it belongs to the last
-//!   serving set.
+//!   serving set. The same holds for a target whose node has failed while the others are late: nodes that die together
+//!   have sent their last heartbeats at different times (protocol DU5).
 //! - A target that does not serve counts as Offline if the last serving target reports that it cannot reach it: it
 //!   would block the writes of its chain, and nothing depends on it. A serving target that cannot be reached is asked
 //!   to step down (`out_of_reach`).
@@ -24,7 +25,7 @@ use std::{
 use common::env::Instant;
 use types::{
     chain::{Chain, ChainTarget},
-    id::{BootId, DiskId, NodeId, TargetId},
+    id::{BootId, ChainId, DiskId, NodeId, TargetId},
     node::{Node, NodeStatus},
     routing::RoutingInfo,
     rpc::mgmtd::{DiskReport, Heartbeat, LateNode, ResyncReport, StepDown, TargetReport},
@@ -35,6 +36,7 @@ use types::{
 
 use crate::{cluster::Cluster, command::Observation, transition};
 
+mod last_serving;
 mod reports;
 #[cfg(test)]
 mod tests;
@@ -45,6 +47,9 @@ const CHAINS_PER_ENTRY: usize = 1000;
 /// network.
 const BOOTS_REMEMBERED: usize = 8;
 
+/// The mistakes that the simulation can plant here.
+pub(crate) const MISTAKES: [&str; 2] = ["skip-heartbeat", "trust-first-disk"];
+
 /// The duration of leases.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LeaseTimes {
@@ -52,6 +57,8 @@ pub(crate) struct LeaseTimes {
     pub(crate) lease: Duration,
     /// How long after the end of the lease the node is declared failed.
     pub(crate) margin: Duration,
+    /// How long the first target of a last serving set that returns waits for the others.
+    pub(crate) last_serving_wait: Duration,
 }
 
 impl LeaseTimes {
@@ -72,8 +79,10 @@ pub(crate) struct LeaseTable {
     deciding: BTreeSet<NodeId>,
     /// In the last plan, a chain has waited for a heartbeat. So each one is news.
     awaits_heartbeat: bool,
-    /// The planted mistake `skip-heartbeat` of the simulation.
-    skips_heartbeat: bool,
+    /// The chains of whose last serving set only a part has returned, and since when.
+    returning: BTreeMap<ChainId, Instant>,
+    /// One of the `MISTAKES`.
+    mistake: Option<&'static str>,
 }
 
 /// The result of a heartbeat.
@@ -102,6 +111,8 @@ struct NodeLease {
     down: BTreeMap<TargetId, Instant>,
     /// The space that each target uses.
     bytes: Vec<(TargetId, u64)>,
+    /// The sum of versions that each target has reported.
+    sums: BTreeMap<TargetId, u64>,
     /// The removed targets that it has deleted.
     deleted: Vec<TargetId>,
     resyncs: Vec<ResyncReport>,
@@ -135,13 +146,14 @@ impl LeaseTable {
             nodes: BTreeMap::new(),
             deciding: BTreeSet::new(),
             awaits_heartbeat: false,
-            skips_heartbeat: false,
+            returning: BTreeMap::new(),
+            mistake: None,
         }
     }
 
-    /// Plants the mistake `skip-heartbeat`, or not.
-    pub(crate) fn with_mistake(mut self, skips_heartbeat: bool) -> Self {
-        self.skips_heartbeat = skips_heartbeat;
+    /// Plants one of the `MISTAKES`, or none.
+    pub(crate) fn with_mistake(mut self, mistake: Option<&'static str>) -> Self {
+        self.mistake = mistake;
         self
     }
 
@@ -231,6 +243,7 @@ impl LeaseTable {
         observation.opened = self.newly_opened(&cluster.routing);
         if self.has_settled(now, cluster) {
             observation.chains = self.changed_chains(now, cluster, &mut timers);
+            self.renew_fences(now, &cluster.routing, &mut observation);
         }
         Plan {
             observation,
@@ -389,7 +402,8 @@ impl LeaseTable {
         let routing = &*cluster.routing;
         self.awaits_heartbeat = false;
         for chain in routing.chains.values() {
-            if self.waits_for_others(now, routing, chain) && !self.skips_heartbeat {
+            if self.waits_for_others(now, routing, chain) && self.mistake != Some("skip-heartbeat")
+            {
                 self.awaits_heartbeat = true;
                 continue;
             }
@@ -410,39 +424,17 @@ impl LeaseTable {
                 continue;
             }
             let local = |target| states.get(&target).copied().unwrap_or(LocalState::Offline);
-            changed.extend(transition::evaluate(chain, &local));
+            if let Some(until) = self.waits_for_set(now, chain, &local) {
+                timers.insert(until);
+                continue;
+            }
+            let sum = |target| self.version_sum(routing, target);
+            changed.extend(transition::evaluate(chain, &local, &sum));
             if changed.len() == CHAINS_PER_ENTRY {
                 break;
             }
         }
         changed
-    }
-
-    /// Returns whether a serving target was closed, and none of the targets that would continue without it has been heard
-    /// from since. These may have just died. That is known when their leases are over.
-    fn waits_for_others(&self, now: Instant, routing: &RoutingInfo, chain: &Chain) -> bool {
-        let lease_of = |target| {
-            let target = routing.targets.get(&target)?;
-            self.live_lease(now, target.node)
-        };
-        let closed = chain.serving().filter_map(|id| {
-            let lease = lease_of(id)?;
-            // The first heartbeat after a restart may not have the target yet.
-            let is_lacking =
-                !lease.targets.contains_key(&id) && routing.targets[&id].opened_on.is_some();
-            lease.down.get(&id).or(is_lacking.then_some(&lease.since))
-        });
-        let Some(since) = closed.max() else {
-            return false;
-        };
-        let others = chain.targets.iter().filter(|member| {
-            let alive = self.local_state(now, routing, (chain, member));
-            member.state == PublicState::Serving && alive.is_ok_and(LocalState::is_alive)
-        });
-        let heard: Vec<Instant> = others
-            .filter_map(|member| Some(lease_of(member.id)?.renewed))
-            .collect();
-        !heard.is_empty() && heard.iter().all(|renewed| renewed <= since)
     }
 
     /// Returns whether `target` does not serve, and the last serving target of its chain, which would resync it, cannot
@@ -518,6 +510,7 @@ impl NodeLease {
             targets: BTreeMap::new(),
             down: BTreeMap::new(),
             bytes: Vec::new(),
+            sums: BTreeMap::new(),
             deleted: Vec::new(),
             resyncs: Vec::new(),
             cut_off: BTreeSet::new(),
@@ -569,6 +562,11 @@ impl NodeLease {
             .iter()
             .map(|report| (report.target, report.used_bytes))
             .collect();
+        let sums = heartbeat
+            .targets
+            .iter()
+            .map(|it| (it.target, it.version_sum));
+        self.sums = sums.collect();
         let cut_off = heartbeat.cut_off.iter().copied().collect();
         let cut_off_before = std::mem::replace(&mut self.cut_off, cut_off);
         let old = std::mem::take(&mut self.targets);

@@ -30,6 +30,7 @@ mod jobs;
 mod keeper;
 mod leadership;
 mod lease;
+mod lineage;
 mod manager;
 mod membership;
 mod metrics;

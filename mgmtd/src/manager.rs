@@ -4,7 +4,7 @@
 //! memory belongs to one term: in a new term it starts empty.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fmt,
     sync::{Arc, atomic::AtomicBool},
     time::Duration,
@@ -36,11 +36,12 @@ use crate::{
     bootstrap::Obstacle,
     client_sessions::ClientSessions,
     cluster::{Cluster, id_conflict, removed_conflict},
-    command::{Asked, Command, Outcome, Registration},
+    command::{Action, Asked, Command, Outcome, Registration},
     config::JobSettings,
     facts::Timers,
     leadership::Leadership,
-    lease::{LeaseTable, LeaseTimes},
+    lease::{self, LeaseTable, LeaseTimes},
+    lineage::Behind,
     membership::Membership,
     placement::Layout,
     raft::{Member, Peers, Term, not_leader},
@@ -49,6 +50,7 @@ use crate::{
 
 mod access;
 mod distrust;
+mod follow;
 mod group;
 mod jobs;
 mod operate;
@@ -127,6 +129,10 @@ pub(crate) struct Memory {
     invitations: BTreeMap<PublicKey, Instant>,
     /// The secret for capabilities, and when it was made.
     secret: Option<(Secret, Instant)>,
+    /// The storage nodes from whose maps the present one is known to descend.
+    compared: BTreeSet<NodeId>,
+    /// Set for the rest of the term if a node has a map from which it does not.
+    behind: Option<Behind>,
     timers: Timers,
     view: Arc<View>,
 }
@@ -226,13 +232,18 @@ impl Manager {
         let memory = memory.insert(current.unwrap_or_else(|| {
             Memory {
                 term,
-                leases: LeaseTable::new(self.times.leases, now)
-                    .with_mistake(self.env.makes_mistake("skip-heartbeat")),
+                leases: LeaseTable::new(self.times.leases, now).with_mistake(
+                    lease::MISTAKES
+                        .into_iter()
+                        .find(|name| self.env.makes_mistake(name)),
+                ),
                 sessions: ClientSessions::new(self.times.client_session, now),
                 paces: distrust::Paces::default(),
                 confirmed: BTreeMap::new(),
                 invitations: BTreeMap::new(),
                 secret: None,
+                compared: BTreeSet::new(),
+                behind: None,
                 timers: Timers::default(),
                 view: Arc::default(),
             }
@@ -246,12 +257,23 @@ impl Manager {
     /// Puts a command into the log.
     ///
     /// # Errors
-    /// As `Member::propose`.
+    /// As `Member::propose`, and Conflict if this leader is behind (RM2).
     pub(crate) async fn propose(
         &self,
         command: Command,
         deadline: Instant,
     ) -> Result<Outcome, Status> {
+        // A stolen key may have claimed that this leader is behind, so keys can still be removed.
+        let expels = matches!(
+            command,
+            Command::Act {
+                action: Action::Expel { .. },
+                ..
+            }
+        );
+        if let (Ok(Some(behind)), false) = (self.lead(|memory, _, _| memory.behind), expels) {
+            return Err(behind.refusal());
+        }
         self.member.propose(command, deadline).await
     }
 
@@ -289,6 +311,7 @@ impl Manager {
             let conflict = conflict.or_else(|| removed_conflict(cluster, heartbeat.node));
             conflict.map_or(Ok(()), Err)?;
             check_node_limit(&cluster.routing, heartbeat.node)?;
+            memory.compare_first(cluster, heartbeat);
             Ok::<_, Status>(is_registered(heartbeat, &cluster.routing))
         })??;
         if !known {
@@ -304,7 +327,9 @@ impl Manager {
         self.note_key(heartbeat, deadline).await;
         let (accepted, routing_version, step_down, delete) =
             self.lead(|memory, cluster, now| {
-                let accepted = access::check_confirmed(memory, cluster, heartbeat)
+                let accepted = memory
+                    .check_current(heartbeat.kind)
+                    .and_then(|()| access::check_confirmed(memory, cluster, heartbeat))
                     .and_then(|()| memory.leases.heartbeat(now, heartbeat, cluster));
                 let mut step_down = stepping_down(heartbeat.node, cluster);
                 let leases = &memory.leases;

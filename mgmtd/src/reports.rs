@@ -69,6 +69,8 @@ impl Reports {
         cut(&mut report.measured.round_trips, ENTRIES_MAX);
         cut(&mut report.measured.damaged, ENTRIES_MAX);
         cut(&mut report.measured.traffic, ENTRIES_MAX);
+        cut(&mut report.measured.refusing, ENTRIES_MAX);
+        report.measured.map_failure.iter_mut().for_each(clean);
         for state in &mut report.settings {
             clean(&mut state.name);
             state.value.iter_mut().for_each(clean);

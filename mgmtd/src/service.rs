@@ -15,12 +15,13 @@ use types::{
         mgmtd::{
             AddManager, AddPrincipal, AddTarget, AnnounceKey, AppendTable, ChangeJobs,
             ChangeSetting, CreateChains, EndClientSession, EnlistManager, EnlistManagerRequest,
-            ExtendClientSession, FinishUpgrade, ForceLastServing, GetManagers, GetOverview,
-            GetSpace, Heartbeat, HeartbeatReply, Join, ListClientSessions, ListKeyless, ListLosses,
-            ListSettings, ManagersReply, PlanRebalance, RecordNamespace, RecoverAdmin,
-            RemoveManager, RemovePrincipal, RemoveTarget, RenewKey, ReportUnreachable, RotateChain,
-            SendHeartbeat, SendReport, SetAdmission, SetEncryption, SetGrant, SetPreferred,
-            StartJob, StartList, TakeVersion, WatchPrincipals, WatchRouting,
+            ExtendClientSession, FinishUpgrade, FollowRouting, ForceLastServing, GetManagers,
+            GetOverview, GetSpace, Heartbeat, HeartbeatReply, Join, ListClientSessions,
+            ListKeyless, ListLosses, ListSettings, ManagersReply, PlanRebalance, RecordNamespace,
+            RecoverAdmin, RemoveManager, RemovePrincipal, RemoveTarget, RenewKey,
+            ReportUnreachable, RotateChain, SendHeartbeat, SendReport, SetAdmission, SetEncryption,
+            SetGrant, SetPreferred, StartJob, StartList, TakeVersion, WatchPrincipals,
+            WatchRouting,
         },
     },
     status::Status,
@@ -94,6 +95,7 @@ fn state_routes(manager: &Arc<Manager>) -> Router {
     let (beats, watches, creates) = (manager.clone(), manager.clone(), manager.clone());
     let (spaces, members, losses) = (manager.clone(), manager.clone(), manager.clone());
     let (versions, plans, overviews) = (manager.clone(), manager.clone(), manager.clone());
+    let follows = manager.clone();
     Router::new()
         .on::<PlanRebalance, _, _>(move |(), _| std::future::ready(plans.plan_rebalance()))
         .on::<GetOverview, _, _>(move |(), _| std::future::ready(overviews.overview()))
@@ -121,6 +123,17 @@ fn state_routes(manager: &Arc<Manager>) -> Router {
         .on::<WatchRouting, _, _>(move |request, incoming| {
             let manager = watches.clone();
             async move { manager.watch_routing(&request, incoming.deadline).await }
+        })
+        .on::<FollowRouting, _, _>(move |request, incoming| {
+            let manager = follows.clone();
+            async move {
+                check_node(
+                    incoming.identified.as_deref(),
+                    request.node,
+                    NodeKind::Storage,
+                )?;
+                manager.follow_routing(&request, incoming.deadline).await
+            }
         })
         .on::<CreateChains, _, _>(move |request, incoming| {
             let manager = creates.clone();

@@ -5,6 +5,8 @@
 //! chain of up to four targets. `check_transition` checks the rules that every change must obey. `evaluate` applies it
 //! to its own result, so a wrong rule stops the manager before the change reaches the log.
 
+use std::cmp::Reverse;
+
 use types::{
     chain::{Chain, ChainTarget},
     id::TargetId,
@@ -51,13 +53,18 @@ pub enum TransitionError {
     },
 }
 
-/// Returns the next version of a chain for these local states of its targets, or `None` if nothing changes.
+/// Returns the next version of a chain for these local states of its targets, or `None` if nothing changes. `sum` is the sum of
+/// versions that a target has reported (protocol DU4).
 ///
 /// # Panics
 /// When the result breaks an invariant: because of a bug here, or because the chain was invalid before.
-pub fn evaluate(chain: &Chain, local: &dyn Fn(TargetId) -> LocalState) -> Option<Chain> {
+pub fn evaluate(
+    chain: &Chain,
+    local: &dyn Fn(TargetId) -> LocalState,
+    sum: &dyn Fn(TargetId) -> u64,
+) -> Option<Chain> {
     let old = in_order(&chain.targets);
-    let serving = serving_after(&old, local);
+    let serving = serving_after(&old, local, sum);
     let mut syncing = None;
     let mut targets: Vec<ChainTarget> = old
         .iter()
@@ -103,9 +110,13 @@ fn rank(state: PublicState) -> usize {
         .expect("ALL names every state")
 }
 
-/// Returns the targets that serve in the new chain: those that served and are alive, or else the first target of the
-/// last serving set that is alive; and a target whose resync is complete.
-fn serving_after(old: &[ChainTarget], local: &dyn Fn(TargetId) -> LocalState) -> Vec<TargetId> {
+/// Returns the targets that serve in the new chain: those that served and are alive, or else the alive target of the
+/// last serving set with the highest sum, the first of equal ones; and a target whose resync is complete.
+fn serving_after(
+    old: &[ChainTarget],
+    local: &dyn Fn(TargetId) -> LocalState,
+    sum: &dyn Fn(TargetId) -> u64,
+) -> Vec<TargetId> {
     let alive = |state: PublicState| {
         old.iter()
             .filter(move |target| target.state == state && local(target.id).is_alive())
@@ -113,7 +124,7 @@ fn serving_after(old: &[ChainTarget], local: &dyn Fn(TargetId) -> LocalState) ->
     };
     let mut serving: Vec<TargetId> = alive(PublicState::Serving).collect();
     if serving.is_empty() {
-        serving.extend(alive(PublicState::LastServing).next());
+        serving.extend(alive(PublicState::LastServing).min_by_key(|target| Reverse(sum(*target))));
     }
     serving.extend(
         alive(PublicState::Syncing).filter(|target| local(*target) == LocalState::UpToDate),

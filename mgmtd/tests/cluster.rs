@@ -480,6 +480,7 @@ impl Heart {
                     chain_version: chain.version,
                     state: self.local(target.id, state, target.opened_on.is_some()),
                     used_bytes: 1,
+                    version_sum: 0,
                 }
             })
             .collect()

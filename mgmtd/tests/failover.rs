@@ -81,12 +81,12 @@ async fn a_quick_restart_is_noticed_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn when_all_nodes_die_at_once_all_targets_are_last_serving_and_the_first_back_serves() {
+async fn when_all_nodes_die_at_once_all_targets_are_last_serving_and_one_serves_alone_after_the_wait()
+ {
     let group = Group::start(1).await;
     let nodes = three_nodes(&group).await;
     group.create_chains(1, 3).await.unwrap();
     group.caller.routing_when(all_serve).await;
-    // The leases of the nodes end at different times. So the nodes are stopped in step.
     for node in nodes {
         node.kill();
     }
@@ -103,6 +103,9 @@ async fn when_all_nodes_die_at_once_all_targets_are_last_serving_and_the_first_b
     );
     // Each of them holds all acknowledged writes.
     let _back = FakeNode::start(&group, 2);
+    // DU5.
+    group.env.sleep(Duration::from_secs(29)).await;
+    assert!(all_last(&group.caller.routing().await));
     let back = group
         .caller
         .routing_when(|routing| chain(routing, 1).head().is_some())

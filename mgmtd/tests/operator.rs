@@ -60,9 +60,8 @@ async fn a_target_is_added_filled_and_then_an_old_one_removed() {
         .await;
     assert!(routing.targets[&added.target].opened_on.is_some());
     assert_eq!(chain(&routing, 1).serving().count(), 4);
-    // The reported space does not shrink while the chain has one more replica during a replacement.
     let space = group.caller.ask::<GetSpace>(&()).await.unwrap();
-    assert_eq!(space.replicas, 3);
+    assert_eq!(space.replicas, 4);
     let old = chain(&routing, 1).head().unwrap();
     let node = routing.targets[&old].node;
     nodes.remove(node.0 as usize - 1).kill();
@@ -73,6 +72,13 @@ async fn a_target_is_added_filled_and_then_an_old_one_removed() {
         target: old,
         replicas: ReplicasPolicy::Keep,
     };
+    let refused = group.caller.ask::<RemoveTarget>(&remove).await.unwrap_err();
+    assert!(
+        refused.message.contains("should have 4 replicas"),
+        "{refused}"
+    );
+    let replicas = ReplicasPolicy::AllowFewer;
+    let remove = RemoveTargetRequest { replicas, ..remove };
     group.caller.ask::<RemoveTarget>(&remove).await.unwrap();
     let routing = group.caller.routing().await;
     assert!(!routing.targets.contains_key(&old));

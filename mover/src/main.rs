@@ -31,7 +31,11 @@ fn main() -> ExitCode {
         Err(error) => {
             eprintln!("penstock: {error:#}");
             match error.downcast_ref::<ConfigError>() {
-                Some(ConfigError::UnknownKey { .. } | ConfigError::Invalid(_)) => ExitCode::from(2),
+                Some(
+                    ConfigError::UnknownKey { .. }
+                    | ConfigError::Removed { .. }
+                    | ConfigError::Invalid(_),
+                ) => ExitCode::from(2),
                 Some(ConfigError::Read { .. }) | None => ExitCode::FAILURE,
             }
         }

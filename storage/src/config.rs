@@ -2,8 +2,11 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use common::{config::Config, logging::LogFormat};
-use engine::{DeviceKind, EngineConfig, SyncPolicy};
+use common::{
+    config::{Config, RemovedKey},
+    logging::LogFormat,
+};
+use engine::{DeviceKind, EngineConfig};
 use serde::{Deserialize, Serialize};
 
 use crate::pace::ResyncLimits;
@@ -34,8 +37,6 @@ pub struct StorageConfig {
     pub capacity_bytes: u64,
     /// Bytes of each disk's file system that chunks never take.
     pub reserve_bytes: u64,
-    /// When an update counts as durable.
-    pub sync: SyncPolicy,
     /// How disks are read and written.
     pub device: DeviceKind,
     /// Each chunk is read and verified within this many days.
@@ -69,7 +70,6 @@ impl Default for StorageConfig {
             tags: Vec::new(),
             capacity_bytes: engine.capacity_bytes,
             reserve_bytes: engine.reserve_bytes,
-            sync: engine.sync,
             device: engine.device,
             scrub_days: 14,
             resync_parallel: 8,
@@ -114,7 +114,6 @@ impl StorageConfig {
         EngineConfig {
             capacity_bytes: self.capacity_bytes,
             reserve_bytes: self.reserve_bytes,
-            sync: self.sync,
             device: self.device,
             ..EngineConfig::default()
         }
@@ -122,6 +121,12 @@ impl StorageConfig {
 }
 
 impl Config for StorageConfig {
+    const REMOVED: &'static [RemovedKey] = &[RemovedKey {
+        name: "sync",
+        harmless: "always",
+        reason: "\"on_fsync\" lost data that programs had synced, and every write is now durable before it is acknowledged",
+    }];
+
     fn docs() -> &'static [(&'static str, &'static str)] {
         &[
             (
@@ -155,10 +160,6 @@ impl Config for StorageConfig {
             (
                 "reserve_bytes",
                 "bytes of each disk's file system that chunks never take",
-            ),
-            (
-                "sync",
-                "\"always\": an acknowledged write survives loss of power; \"on_fsync\": only after a sync",
             ),
             (
                 "device",

@@ -164,6 +164,12 @@ impl Disk {
         Some(reason.chars().take(FAILURE_CHARS_MAX).collect())
     }
 
+    /// Whether the disk has refused data for lack of space, and still has none for it.
+    pub(crate) fn is_refusing(&self) -> bool {
+        let engine = self.engine.as_ref();
+        engine.is_ok_and(|engine| engine.failure().is_none() && engine.space().is_refusing)
+    }
+
     /// Counts an update that can take this many bytes.
     pub(crate) fn claim(&self, bytes: u64) -> Claim<'_> {
         self.claimed.fetch_add(bytes, Ordering::Relaxed);

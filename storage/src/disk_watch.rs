@@ -3,6 +3,7 @@
 //! | disk in the directory | what is seen | what happens |
 //! | --- | --- | --- |
 //! | works | its mark is gone, or another directory has taken its place | it is taken out of service: what it writes would not be found again |
+//! | works | how much space its file system has left | its capacity follows (E8) |
 //! | is out of service | | its engine is closed and dropped, so that it can be unmounted |
 //! | none | the mark of `penstock admin disk init` | `admission` decides as at the start |
 //!
@@ -119,6 +120,7 @@ impl DiskWatch {
             .filter(|disk| disk.dir == dir)
             .find_map(|disk| disk.engine().ok().cloned());
         let (env, path) = (self.node.env.clone(), dir.to_owned());
+        let working = engine.clone().filter(|engine| engine.failure().is_none());
         let look = move || {
             let Some(engine) = engine else {
                 return Mark::of_new_disk(&path);
@@ -130,10 +132,13 @@ impl DiskWatch {
             }
             None
         };
-        let next = self
-            .node
-            .env
-            .spawn("look-at-disk", async move { env.blocking(look).await });
+        let next = self.node.env.spawn("look-at-disk", async move {
+            let mark = env.blocking(look).await;
+            if let Some(engine) = working {
+                engine.measure_space().await;
+            }
+            mark
+        });
         self.looks.insert(dir.to_owned(), next)?.join().await
     }
 

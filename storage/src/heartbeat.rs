@@ -1,6 +1,10 @@
 //! The heartbeat of a storage node (protocol M3, M4): reports disks and targets, and renews the lease.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use common::env::Instant;
 use discovery::MgmtdClient;
@@ -59,6 +63,7 @@ impl Reporter for Heartbeats {
                     view.local
                 },
                 used_bytes: target.disk.engine().map_or(0, used),
+                version_sum: target.version_sum.load(Ordering::SeqCst),
             });
         }
         let disks = node.all_disks();

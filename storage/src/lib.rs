@@ -35,6 +35,7 @@ mod lease;
 mod leaving;
 mod lifecycle;
 mod links;
+mod map_file;
 mod metrics;
 mod neighbours;
 mod node;

@@ -3,7 +3,10 @@
 //!
 //! Each target has a task of its own, so that one with many pending versions does not delay the others.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use common::shutdown::ShutdownSignal;
 use engine::Engine;
@@ -20,7 +23,7 @@ use crate::{
     node::Node,
     replica::{
         dedup::DedupTable,
-        sync::{FIRST_CHUNK, next_page},
+        sync::{FIRST_CHUNK, next_page, version_sum},
         update,
     },
     target::{
@@ -66,6 +69,7 @@ async fn apply(node: &Node, target: &Target, map: &RoutingInfo) -> Result<(), St
         // The target was removed; the node ends its tasks soon.
         return Ok(());
     };
+    node.map_file.until_usable(map.version).await;
     let chain = Arc::new(chain.clone());
     let public = chain.state_of(target.id).unwrap_or(PublicState::Offline);
     loop {
@@ -144,7 +148,7 @@ fn publish(node: &Node, target: &Target, expected: LocalState, next: View) -> bo
     published.is_some()
 }
 
-/// Waits for updates under way to end, and reads the table of channels from the records again.
+/// Waits for updates under way to end, and reads the table of channels and the sum of versions (DU4) from the records again.
 ///
 /// A target that served last keeps its table, because the chain continues with its data. Any other target is
 /// resynced, which may undo updates that are in its table. So its table is cleared, and that is durable before a
@@ -166,13 +170,15 @@ async fn reopen(
         engine.clear_channels(target.id).await?;
         *target.dedup.lock() = DedupTable::default();
     }
-    let mut from = Some(FIRST_CHUNK);
+    let (mut from, mut sum) = (Some(FIRST_CHUNK), 0_u64);
     while let Some(start) = from {
         let page = engine.list(target.id, start, PAGE)?;
         remember(node, target, &page);
+        sum = sum.saturating_add(version_sum(&page));
         from = next_page(&page, PAGE);
         tokio::task::yield_now().await;
     }
+    target.version_sum.store(sum, Ordering::SeqCst);
     Ok(())
 }
 

@@ -42,7 +42,7 @@ use types::{
     target::PublicState,
 };
 
-pub(crate) use self::receive::{adopt_channels, finish_sync, list_chunks};
+pub(crate) use self::receive::{adopt_channels, finish_sync, list_chunks, note_undone};
 use self::walk::{Walk, is_about_one_chunk};
 use crate::{
     change, confirm, metrics,

@@ -17,6 +17,7 @@ use crate::{
         role::Standing,
         update::VERSION_MAX,
     },
+    resync,
     serve_write::check_payload,
     target::Target,
 };
@@ -70,12 +71,14 @@ pub(crate) async fn forward(
             return Err(Status::new(StatusCode::InvalidArgument, why).refused());
         }
         Follow::Drop => {
+            resync::note_undone(&target, meta.as_ref(), &request);
             engine.drop_chunk(key).await?;
             target.unconfirmed.forget(request.chunk);
             target.mark_repaired(request.chunk);
             return Ok(reply(None, version));
         }
         Follow::ReplaceEarlierLife => {
+            resync::note_undone(&target, meta.as_ref(), &request);
             engine.drop_chunk(key).await?;
             had_pending = false;
         }

@@ -4,7 +4,7 @@
 //! yet; the map arrives, which says what should be on the disks; the disks are opened, which checks and repairs them;
 //! then heartbeats begin, which tell the manager where this node listens. At the end the disks are closed last.
 
-use std::{collections::BTreeSet, fs, io, path::Path, sync::Arc};
+use std::{collections::BTreeSet, fs, io, path::Path, sync::Arc, time::Duration};
 
 use common::{
     buf::BufPool,
@@ -24,6 +24,8 @@ use types::{
     id::{ClientId, NodeId},
     node::NodeKind,
     report::Measurements,
+    routing::RoutingInfo,
+    rpc::access::PrincipalList,
     version::RoutingVersion,
 };
 
@@ -36,6 +38,7 @@ use crate::{
     heartbeat::Heartbeats,
     leaving,
     links::Links,
+    map_file::{self, StoredMap},
     node::{Node, Parts},
     scrub::Scrubber,
     service,
@@ -68,7 +71,6 @@ impl Role for StorageConfig {
         "tags",
         "capacity_bytes",
         "reserve_bytes",
-        "sync",
         "device",
         "scrub_days",
         "resync_parallel",
@@ -115,7 +117,9 @@ impl Role for StorageConfig {
                 config.tags.push(TAG_RDMA.to_owned());
             }
             let endpoint = Endpoint::new(&env, transports, buffers.clone(), net);
-            let mut diskless = Diskless::listen(&config, &env, endpoint, &shutdown).await?;
+            let dir = config.data.clone();
+            let StoredMap { map, keys } = env.blocking(move || StoredMap::load(&dir)).await;
+            let mut diskless = Diskless::listen(&config, &env, endpoint, &map, &shutdown).await?;
             let membership = diskless.membership().await?;
             let found = disk::open::look(&env, dirs).await;
             let has_disk = found.iter().any(|disk| matches!(disk.mark, Ok(Some(_))));
@@ -126,6 +130,7 @@ impl Role for StorageConfig {
             let disks = disk::open::open(&env, &config, &buffers, (&membership, found)).await;
             diskless.set_disks(&config, disks);
             diskless.watch(&config);
+            diskless.store_maps(&config, keys);
             Ok(diskless.serve(config, data))
         })
     }
@@ -144,7 +149,8 @@ pub fn serve_on(
 ) -> BoxFuture<'static, Result<Running, ServeError>> {
     Box::pin(async move {
         check(&config)?;
-        let diskless = Diskless::listen(&config, &env, endpoint, &shutdown).await?;
+        let no_map = RoutingInfo::default();
+        let diskless = Diskless::listen(&config, &env, endpoint, &no_map, &shutdown).await?;
         diskless.set_disks(&config, disks);
         Ok(diskless.serve(config, None))
     })
@@ -183,15 +189,17 @@ impl Diskless {
         config: &StorageConfig,
         env: &Env,
         endpoint: Endpoint,
+        stored: &RoutingInfo,
         shutdown: &Shutdown,
     ) -> Result<Self, StartError> {
         let client = ClientId(env.random_u128());
         let keys = KeyStore::new(&config.key, &config.data);
         let mgmtd = MgmtdClient::new(env, endpoint.clone(), keys.managers(&config.mgmtd)?, client);
-        let routing = RoutingCache::new(env, mgmtd.clone());
+        let id = NodeId(config.node_id);
+        let routing = RoutingCache::of_storage_node(env, mgmtd.clone(), id, stored);
         let node = Arc::new(Node::new(Parts {
             env: env.clone(),
-            id: NodeId(config.node_id),
+            id,
             endpoint: endpoint.clone(),
             routing: routing.clone(),
         }));
@@ -220,8 +228,8 @@ impl Diskless {
 
     /// Waits for the map, which says what should be on the disks of this node.
     async fn membership(&self) -> Result<Membership, ServeError> {
-        let reason = "the disks are opened when the manager has answered";
-        self.node.readiness.not_ready("targets", reason);
+        /// How often the reason for the wait is updated.
+        const INTERVAL: Duration = Duration::from_millis(500);
         let mut maps = self.node.routing.subscribe();
         let mut end = self.starting.shutdown().signal();
         loop {
@@ -229,7 +237,13 @@ impl Diskless {
             if let Some(membership) = known {
                 return Ok(membership);
             }
+            let waits = "the disks are opened when the manager has answered";
+            let refusal = self.node.routing.refusal();
+            self.node
+                .readiness
+                .not_ready("targets", refusal.as_deref().unwrap_or(waits));
             tokio::select! {
+                () = self.node.env.sleep(INTERVAL) => {}
                 changed = maps.changed() => changed.map_err(|_| ServeError::Ended)?,
                 () = end.wait() => return Err(ServeError::Ended),
             }
@@ -270,6 +284,13 @@ impl Diskless {
                     .map(|disk| disk.take_traffic(elapsed))
                     .collect(),
                 backup_age_seconds: None,
+                refusing: own
+                    .disks()
+                    .iter()
+                    .filter(|disk| disk.is_refusing())
+                    .map(|disk| disk.index)
+                    .collect(),
+                map_failure: own.map_file.failure(),
             }
         });
         let own = node.clone();
@@ -278,6 +299,18 @@ impl Diskless {
             present.send_replace(config);
             own.disks().iter().for_each(|disk| disk.pace.change(limits));
         }));
+    }
+
+    /// Keeps the file `MAP` current. `keys` is the list that it has now.
+    fn store_maps(&mut self, config: &StorageConfig, keys: PrincipalList) {
+        let (lists, end) = (
+            self.mgmtd.principal_lists(),
+            self.starting.shutdown().signal(),
+        );
+        let (node, dir) = (&self.node, config.data.clone());
+        let (file, maps) = (node.map_file.clone(), node.routing.subscribe());
+        let storing = map_file::keep(node.env.clone(), (file, dir), maps, (keys, lists), end);
+        self.starting.spawn("map-file", storing);
     }
 
     /// Serves the disks. `data` is the lock of the node's directory.

@@ -13,7 +13,7 @@ use std::{
     collections::BTreeSet,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -82,6 +82,10 @@ pub(crate) struct Target {
     /// afterwards.
     pub(crate) open_lock: RwLock<()>,
     pub(crate) unconfirmed: Unconfirmed,
+    /// The sum of the versions of its chunks when it was last opened (DU4). It is set before the view says Online.
+    pub(crate) version_sum: AtomicU64,
+    /// The committed versions that resyncs have undone since the last one ended (DU5).
+    pub(crate) undone: AtomicU64,
     /// Chunks whose stored bytes do not match their checksum. They are not listed in a resync of this target, so that
     /// the predecessor sends them.
     damaged: Mutex<BTreeSet<ChunkId>>,
@@ -117,6 +121,8 @@ impl Target {
             locks: ChunkLocks::default(),
             open_lock: RwLock::new(()),
             unconfirmed: Unconfirmed::default(),
+            version_sum: AtomicU64::new(0),
+            undone: AtomicU64::new(0),
             damaged: Mutex::default(),
             resync: Mutex::default(),
             reach: Mutex::default(),

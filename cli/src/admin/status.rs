@@ -167,12 +167,13 @@ fn check_namespace(
     }
     if let Err(status) = backup {
         let text = format!("no metadata server answers: {}", status.message);
-        warn(
-            "meta-unreachable",
-            "meta",
+        checks.push(Check {
+            id: "meta-unreachable".to_owned(),
+            severity: Severity::Error,
+            subject: "meta".to_owned(),
             text,
-            "start a metadata server, or read its log",
-        );
+            remedy: "start a metadata server, or read its log".to_owned(),
+        });
     }
     checks
 }

@@ -15,9 +15,23 @@ use serde::{Serialize, de::DeserializeOwned};
 
 /// The settings of a role.
 pub trait Config: Serialize + DeserializeOwned + Default {
+    /// The keys that earlier releases had.
+    const REMOVED: &'static [RemovedKey] = &[];
+
     /// One line of documentation for each key, given by its path with dots: `("device.queue_depth", "I/Os in flight per
     /// disk")`.
     fn docs() -> &'static [(&'static str, &'static str)];
+}
+
+/// A key that does not exist any more.
+#[derive(Debug)]
+pub struct RemovedKey {
+    /// Its name.
+    pub name: &'static str,
+    /// The value that describes what happens now. It is ignored, so that existing files still work.
+    pub harmless: &'static str,
+    /// Why it was removed.
+    pub reason: &'static str,
 }
 
 /// Why a configuration was refused.
@@ -38,6 +52,14 @@ pub enum ConfigError {
         key: String,
         /// The most similar existing key.
         nearest: Option<String>,
+    },
+    /// A key of an earlier release asks for something that does not exist any more.
+    #[error("`{key}`: this setting was removed, because {reason}; delete it")]
+    Removed {
+        /// The key.
+        key: &'static str,
+        /// Why it was removed.
+        reason: &'static str,
     },
     /// The text is not TOML, or a value has the wrong type.
     #[error("the configuration is not valid: {0}")]
@@ -81,7 +103,16 @@ pub fn parse<C: Config>(text: &str) -> Result<C, ConfigError> {
 ///
 /// # Errors
 /// See `ConfigError`.
-pub fn from_table<C: Config>(given: toml::Table) -> Result<C, ConfigError> {
+pub fn from_table<C: Config>(mut given: toml::Table) -> Result<C, ConfigError> {
+    for removed in C::REMOVED {
+        let (key, reason) = (removed.name, removed.reason);
+        if given
+            .remove(key)
+            .is_some_and(|value| value.as_str() != Some(removed.harmless))
+        {
+            return Err(ConfigError::Removed { key, reason });
+        }
+    }
     check_keys(&given, C::docs(), "")?;
     Ok(given.try_into()?)
 }

@@ -269,9 +269,9 @@ impl DataDir {
 ///
 /// # Errors
 /// When `dir` is no data directory, for example because its disk is not mounted, or the operating system returns an error.
-pub fn write_into(dir: &Path, name: &str, text: &str) -> io::Result<()> {
+pub fn write_into(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     fs::metadata(dir.join("VERSION"))?;
-    write_durably(dir, &dir.join(name), text)
+    replace_durably(dir, &dir.join(name), bytes)
 }
 
 /// The space of a file system.
@@ -372,10 +372,13 @@ fn hold(path: &Path, lock_path: &Path, lock: File) -> Result<File, DataDirError>
 
 /// Writes a small file. After a crash, it has either the old or the new content.
 fn write_durably(dir: &Path, path: &Path, text: &str) -> io::Result<()> {
+    replace_durably(dir, path, format!("{text}\n").as_bytes())
+}
+
+fn replace_durably(dir: &Path, path: &Path, bytes: &[u8]) -> io::Result<()> {
     let temporary = path.with_extension("new");
     let mut file = private::create_file(&temporary)?;
-    file.write_all(text.as_bytes())?;
-    file.write_all(b"\n")?;
+    file.write_all(bytes)?;
     file.sync_all()?;
     fs::rename(&temporary, path)?;
     File::open(dir)?.sync_all()

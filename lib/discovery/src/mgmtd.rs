@@ -22,12 +22,13 @@ use common::{
 };
 use futures::future::BoxFuture;
 use net::{Bulk, EncodedRequest, Endpoint};
+use tokio::sync::watch;
 use types::{
     access::{PublicKey, has_key, split_address},
     id::{ClientId, ClusterId, RequestId},
     node::{Node, NodeStatus},
     routing::RoutingInfo,
-    rpc::{Caller, Rpc, mgmtd::HeartbeatReply},
+    rpc::{Caller, Rpc, access::PrincipalList, mgmtd::HeartbeatReply},
     status::{Detail, Status, StatusCode},
     user::Identity,
 };
@@ -51,6 +52,8 @@ struct ManagerChoice {
     next_request: AtomicU64,
     choice: Mutex<Choice>,
     session: SessionClock,
+    /// The last list that `follow_principals` has received.
+    list: watch::Sender<Arc<PrincipalList>>,
 }
 
 /// Which member to ask.
@@ -82,12 +85,22 @@ impl MgmtdClient {
             client,
             next_request: AtomicU64::new(1),
             session: SessionClock::default(),
+            list: watch::Sender::default(),
         }))
     }
 
     /// The session of this client with the managers.
     pub fn session(&self) -> &SessionClock {
         &self.0.session
+    }
+
+    /// A receiver of each list of those who may connect that this server gets. The first one is empty.
+    pub fn principal_lists(&self) -> watch::Receiver<Arc<PrincipalList>> {
+        self.0.list.subscribe()
+    }
+
+    pub(crate) fn learn_principals(&self, list: PrincipalList) {
+        self.0.list.send_replace(Arc::new(list));
     }
 
     /// Notes which cluster this process belongs to. It does not connect to servers of other clusters from now on.

@@ -77,7 +77,8 @@ async fn watch(env: &Env, mgmtd: &MgmtdClient, protection: &Protection) {
                 protection.set_policy(Some(list.policy));
                 // The next request confirms that removed keys are not accepted any more.
                 known = list.version;
-                protection.set_list(list);
+                protection.set_list(list.clone());
+                mgmtd.learn_principals(list);
                 backoff = first();
             }
             Ok(None) => backoff = first(),

@@ -10,13 +10,17 @@ use common::{
     backoff::Backoff,
     env::{Env, Instant, Task},
     shutdown::ShutdownSignal,
+    sync::Mutex,
     trace,
 };
 use tokio::sync::watch;
 use types::{
+    id::{ClusterId, NodeId},
     node::{Node, NodeKind, NodeStatus},
-    routing::RoutingInfo,
-    rpc::mgmtd::{RoutingNews, WatchRouting, WatchRoutingRequest},
+    routing::{MapDigest, RoutingInfo},
+    rpc::mgmtd::{
+        FollowRouting, FollowRoutingRequest, RoutingNews, WatchRouting, WatchRoutingRequest,
+    },
     status::{Status, StatusCode},
     version::RoutingVersion,
 };
@@ -47,25 +51,53 @@ struct MapWatch {
     map: watch::Sender<Arc<RoutingInfo>>,
     /// When the last answered request was sent. Locked during a request, so that many callers send only one.
     asking: tokio::sync::Mutex<Option<Instant>>,
+    follower: Option<Follower>,
+    /// Why the managers have refused the last poll.
+    refusal: Mutex<Option<String>>,
+}
+
+/// A storage node, and the map that it had stored when it started.
+#[derive(Debug)]
+struct Follower {
+    node: NodeId,
+    cluster: Option<ClusterId>,
+    stored: MapDigest,
 }
 
 impl RoutingCache {
     /// An empty cache that can ask `mgmtd`. `start` begins the watch.
     pub fn new(env: &Env, mgmtd: MgmtdClient) -> Self {
-        Self::build(env, Some(mgmtd))
+        Self::build(env, Some(mgmtd), None)
+    }
+
+    /// Like `new`, for a storage node. It gets only maps that descend from `stored`, and later from its newest one (protocol RM2).
+    pub fn of_storage_node(
+        env: &Env,
+        mgmtd: MgmtdClient,
+        node: NodeId,
+        stored: &RoutingInfo,
+    ) -> Self {
+        let follower = Follower {
+            node,
+            cluster: stored.cluster,
+            stored: stored.digest(),
+        };
+        Self::build(env, Some(mgmtd), Some(follower))
     }
 
     /// A cache without a manager, which only has maps that are offered. For tests and tools.
     pub fn detached(env: &Env) -> Self {
-        Self::build(env, None)
+        Self::build(env, None, None)
     }
 
-    fn build(env: &Env, mgmtd: Option<MgmtdClient>) -> Self {
+    fn build(env: &Env, mgmtd: Option<MgmtdClient>, follower: Option<Follower>) -> Self {
         Self(Arc::new(MapWatch {
             env: env.clone(),
             mgmtd,
             map: watch::Sender::new(Arc::default()),
             asking: tokio::sync::Mutex::new(None),
+            follower,
+            refusal: Mutex::default(),
         }))
     }
 
@@ -81,6 +113,11 @@ impl RoutingCache {
     /// The newest map. Its version is 0 until the first one has arrived.
     pub fn current(&self) -> Arc<RoutingInfo> {
         self.0.map.borrow().clone()
+    }
+
+    /// Why the managers do not give this process their map, if they answer.
+    pub fn refusal(&self) -> Option<String> {
+        self.0.refusal.lock().clone()
     }
 
     /// A receiver of every newer map.
@@ -181,16 +218,45 @@ impl RoutingCache {
         deadline: Instant,
     ) -> Result<(), Status> {
         let current = self.current();
-        let request = WatchRoutingRequest {
+        let mut watch = WatchRoutingRequest {
             known: current.version,
             wait_ms: u64::try_from(wait.as_millis()).unwrap_or(u64::MAX),
             cluster: current.cluster,
         };
         let attempt = wait + POLL_MARGIN;
-        let asked = mgmtd.call_within::<WatchRouting>(&request, deadline, attempt);
+        let asked = async {
+            let Some(follower) = &self.0.follower else {
+                return mgmtd
+                    .call_within::<WatchRouting>(&watch, deadline, attempt)
+                    .await;
+            };
+            watch.cluster = watch.cluster.or(follower.cluster);
+            let newest = match current.version < follower.stored.version {
+                true => follower.stored,
+                false => current.digest(),
+            };
+            let node = follower.node;
+            let request = FollowRoutingRequest {
+                node,
+                newest,
+                watch,
+            };
+            mgmtd
+                .call_within::<FollowRouting>(&request, deadline, attempt)
+                .await
+        };
         // If a newer map has arrived meanwhile, the answer may not apply to it. Then the next request gets the changes.
         self.learn(trace::untraced(pin!(asked)).await?);
         Ok(())
+    }
+
+    fn note_refusal(&self, failure: Option<&Status>) {
+        let refused = failure.filter(|status| status.code == StatusCode::Conflict);
+        let reason = refused.map(|status| status.message.clone());
+        let before = std::mem::replace(&mut *self.0.refusal.lock(), reason);
+        if let (Some(status), None) = (refused, before) {
+            tracing::error!(%status, "the managers do not give this process their map");
+        }
     }
 
     async fn watch(&self, mgmtd: &MgmtdClient, mut shutdown: ShutdownSignal) {
@@ -203,6 +269,7 @@ impl RoutingCache {
                 polled = self.ask(mgmtd, POLL, deadline) => polled,
                 () = shutdown.wait() => return,
             };
+            self.note_refusal(polled.as_ref().err());
             let Err(status) = polled else {
                 backoff = first();
                 continue;

@@ -223,5 +223,5 @@ impl<R: Role> Settings<R> {
 /// Stores accepted values in a data directory. Blocks.
 pub(crate) fn keep(data: &Path, accepted: &SettingValues) -> io::Result<()> {
     let text = toml::to_string(accepted).map_err(io::Error::other)?;
-    data_dir::write_into(data, KEPT_FILE, &text)
+    data_dir::write_into(data, KEPT_FILE, text.as_bytes())
 }

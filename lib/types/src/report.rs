@@ -37,6 +37,10 @@ pub struct Measurements {
     pub traffic: Vec<Traffic>,
     /// The age of the newest backup of the namespace.
     pub backup_age_seconds: Option<u64>,
+    /// The disks that have refused data for lack of space, and still have none for it.
+    pub refusing: Vec<DiskIndex>,
+    /// Why a storage node cannot store the map (protocol RM1).
+    pub map_failure: Option<String>,
 }
 
 /// The bytes per second that clients ask of a disk.

@@ -6,8 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     chain::{Chain, ChainTable},
+    checksum::Checksum,
     chunk::ChunkId,
-    codec::Versioned,
+    codec::{self, Versioned},
     id::{ChainId, ChainTableId, ClusterId, NamespaceId, NodeId, TargetId},
     node::{Node, NodeKind, NodeStatus},
     target::Target,
@@ -38,7 +39,30 @@ impl Versioned for RoutingInfo {
     const VERSION: u16 = 3;
 }
 
+/// Identifies a map. The version alone does not: managers that start from an old copy of their state use its successors again.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MapDigest {
+    /// The version of the map.
+    pub version: RoutingVersion,
+    /// Of its chains and tables, which decide where data is.
+    pub checksum: Checksum,
+}
+
 impl RoutingInfo {
+    /// The digest of this map. Managers store digests, so the fields are named here: a new field of the map must not change them.
+    pub fn digest(&self) -> MapDigest {
+        let mut checksum = Checksum::default();
+        for chain in self.chains.values() {
+            let targets: Vec<_> = chain.targets.iter().map(|it| (it.id, it.state)).collect();
+            checksum = checksum.append(&codec::encode_body(&(chain.id, chain.version, targets)));
+        }
+        for (key, table) in &self.tables {
+            checksum = checksum.append(&codec::encode_body(&(key, &table.chains)));
+        }
+        let version = self.version;
+        MapDigest { version, checksum }
+    }
+
     /// Whether this is a newer map of the same cluster.
     pub fn replaces(&self, known: &Self) -> bool {
         let same = known.cluster.is_none() || known.cluster == self.cluster;

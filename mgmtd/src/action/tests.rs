@@ -113,7 +113,7 @@ impl Fixture {
             let named = states.iter().find(|(id, _)| TargetId(*id) == target);
             named.map_or(LocalState::UpToDate, |(_, state)| *state)
         };
-        let chain = transition::evaluate(self.chain(), &local).expect("nothing changes");
+        let chain = transition::evaluate(self.chain(), &local, &|_| 0).expect("nothing changes");
         self.apply(&Command::Observe(Observation {
             chains: vec![chain],
             ..Observation::default()
@@ -134,7 +134,7 @@ impl Fixture {
     }
 
     fn add(&mut self, node: u32) -> Result<Acted, String> {
-        self.act(Action::AddTarget {
+        self.act(Action::AddReplica {
             chain: CHAIN,
             location: location(node),
         })
@@ -216,6 +216,19 @@ fn a_target_is_removed_only_while_it_is_offline_and_another_serves() {
 }
 
 #[test]
+fn an_added_target_raises_the_replicas_unless_it_replaces_a_lost_one() {
+    let mut fixture = Fixture::new(2);
+    fixture.add(3).unwrap();
+    fixture.add(4).unwrap();
+    assert_eq!(fixture.cluster.replicas[&CHAIN], 4);
+
+    let mut fixture = Fixture::new(2);
+    fixture.see(&[(2, Dead)]);
+    fixture.add(3).unwrap();
+    assert_eq!(fixture.cluster.replicas[&CHAIN], 2);
+}
+
+#[test]
 fn a_target_is_added_only_where_the_chain_has_none() {
     let mut fixture = Fixture::new(2);
     let on_same_node = fixture.add(2).unwrap_err();
@@ -229,7 +242,7 @@ fn a_target_is_added_only_where_the_chain_has_none() {
         "{no_storage}"
     );
     assert!(fixture.add(88).is_err());
-    let no_chain = fixture.act(Action::AddTarget {
+    let no_chain = fixture.act(Action::AddReplica {
         chain: ChainId(6),
         location: location(3),
     });
@@ -242,7 +255,7 @@ fn a_target_is_added_only_where_the_chain_has_none() {
 fn a_retried_action_is_carried_out_once() {
     let mut fixture = Fixture::new(2);
     let asked = fixture.asked();
-    let action = Action::AddTarget {
+    let action = Action::AddReplica {
         chain: CHAIN,
         location: location(3),
     };
@@ -561,7 +574,7 @@ fn observe_at_random(env: &Env, fixture: &mut Fixture) {
         })
         .collect();
     let seen = |id| local[&id];
-    let chain = transition::evaluate(fixture.chain(), &seen);
+    let chain = transition::evaluate(fixture.chain(), &seen, &|_| 0);
     let status = match env.random_below(4) {
         0 => NodeStatus::Failed,
         _ => NodeStatus::Alive,

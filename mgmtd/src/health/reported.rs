@@ -17,6 +17,7 @@ impl Judge<'_> {
     pub(super) fn reported(&mut self) {
         self.links();
         self.damage();
+        self.refusals();
         self.settings();
         self.releases();
     }
@@ -76,6 +77,30 @@ impl Judge<'_> {
                 );
                 let remedy = "start the nodes of the other replicas. If there are none, `find MOUNT -inum INODE` names the file: write it again, or remove it";
                 self.add(Kind::DataDamaged, format!("node {node}"), text, remedy);
+            }
+        }
+    }
+
+    fn refusals(&mut self) {
+        for report in self.facts.reports.values() {
+            let (node, refusing) = (report.node, &report.measured.refusing);
+            if !refusing.is_empty() {
+                let named = some_of(
+                    refusing
+                        .iter()
+                        .map(|disk| format!("disk {disk} of node {node}")),
+                );
+                let text =
+                    format!("writes fail, because data was refused for lack of space: {named}");
+                let remedy = "remove files, or what other programs keep on its file system; or add disks and run: penstock admin rebalance";
+                self.add(Kind::DiskRefusing, format!("node {node}"), text, remedy);
+            }
+            if let Some(reason) = &report.measured.map_failure {
+                let text = format!(
+                    "node {node} cannot store the map, so it may not notice managers with an old one: {reason}"
+                );
+                let remedy = "make space in its data directory, or repair or mount that disk";
+                self.add(Kind::MapNotStored, format!("node {node}"), text, remedy);
             }
         }
     }

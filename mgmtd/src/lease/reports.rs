@@ -45,8 +45,14 @@ impl LeaseTable {
     pub(crate) fn space(&self, now: Instant, cluster: &Cluster) -> SpaceReply {
         let mut reply = SpaceReply::default();
         // The number of targets is not used: a chain has one more while one of them is replaced.
-        let replicas = cluster.replicas.values().max();
-        reply.replicas = replicas.copied().unwrap_or(1).max(1);
+        // The typical chain counts, so that a replica that an operator adds to one chain does not shrink the whole cluster.
+        let mut replicas: Vec<u32> = cluster.replicas.values().copied().collect();
+        replicas.sort_unstable();
+        reply.replicas = replicas
+            .get(replicas.len() / 2)
+            .copied()
+            .unwrap_or(1)
+            .max(1);
         let nodes = cluster.routing.nodes.values();
         for node in nodes.filter(|node| node.status == NodeStatus::Alive) {
             for disk in self.disks_of(node.id) {

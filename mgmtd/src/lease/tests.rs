@@ -20,6 +20,7 @@ use crate::{
 const TIMES: LeaseTimes = LeaseTimes {
     lease: Duration::from_millis(2000),
     margin: Duration::from_millis(500),
+    last_serving_wait: Duration::from_secs(30),
 };
 const CHAIN: ChainId = ChainId(1);
 
@@ -71,6 +72,58 @@ async fn when_all_nodes_go_silent_at_once_all_targets_are_last_serving() {
     let mut world = World::settled();
     assert_eq!(world.at(2500).decide(), 1);
     assert_eq!(world.states(), [LastServing; 3]);
+}
+
+/// DU5.
+#[tokio::test(start_paused = true)]
+async fn nodes_that_die_together_are_all_last_serving_although_their_leases_end_apart() {
+    let mut world = World::settled();
+    world.at(200).report(2, LocalState::UpToDate).unwrap();
+    world.at(450).report(3, LocalState::UpToDate).unwrap();
+    for ms in [2500, 2700] {
+        world.at(ms).decide();
+        assert_eq!(world.states(), [Serving; 3]);
+    }
+    world.at(2950).decide();
+    assert_eq!(world.states(), [LastServing; 3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_target_that_leaves_after_its_node_has_failed_moves_the_fence() {
+    let mut world = World::settled();
+    world.at(450).report(2, LocalState::UpToDate).unwrap();
+    world.at(2500).decide();
+    assert_eq!(
+        (world.status(1), world.states()),
+        (NodeStatus::Failed, [Serving; 3])
+    );
+    let still_serving = world.cluster.routing.version;
+    assert!(world.at(2600).report(2, LocalState::UpToDate).unwrap().news);
+    world.decide();
+    assert_eq!(world.states(), [Offline, Serving, Offline]);
+    assert!(world.cluster.fences[&NodeId(1)] > still_serving);
+}
+
+/// DU4, DU5.
+#[tokio::test(start_paused = true)]
+async fn a_chain_continues_with_the_highest_sum_when_all_are_back_or_the_wait_is_over() {
+    for (returning, head) in [(&[1, 2, 3][..], 3), (&[1, 2], 2), (&[1], 1)] {
+        let mut world = World::settled();
+        world.sums = [(1, 7), (2, 8), (3, 9)].into();
+        world.at(2500).decide();
+        for ms in (10_000..40_000).step_by(500) {
+            world.at(ms).report(1, LocalState::Online).unwrap();
+            world.decide();
+            assert_eq!(world.states(), [LastServing; 3]);
+        }
+        for node in returning {
+            world.report(*node, LocalState::Online).unwrap();
+        }
+        world.decide();
+        assert_eq!(world.chain().head().is_some(), returning.len() == 3);
+        world.at(40_000).decide();
+        assert_eq!(world.chain().head(), Some(TargetId(head)));
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -190,6 +243,7 @@ async fn a_repeated_heartbeat_earns_the_same_lease_and_renews_nothing() {
         chain_version: ChainVersion(1),
         state: LocalState::UpToDate,
         used_bytes: 0,
+        version_sum: 0,
     }];
     assert_eq!(world.send(&only).unwrap(), FULL);
     assert_eq!(world.at(2300).send(&only).unwrap(), FULL);
@@ -337,6 +391,7 @@ fn cut_off(world: &mut World, node: u32, targets: &[u64]) -> bool {
         chain_version: world.chain().version,
         state: LocalState::UpToDate,
         used_bytes: 0,
+        version_sum: 0,
     }];
     heartbeat.cut_off = targets.iter().copied().map(TargetId).collect();
     world.send(&heartbeat).unwrap().news
@@ -528,8 +583,10 @@ async fn a_target_that_steps_down_while_all_others_die_belongs_to_the_last_servi
     }
     assert_eq!(world.at(2500).decide(), 1);
     assert_eq!(world.states(), [LastServing; 3]);
-    world.report(1, LocalState::Online).unwrap();
-    world.decide();
+    for ms in [2500, 32_500] {
+        world.at(ms).report(1, LocalState::Online).unwrap();
+        world.decide();
+    }
     assert_eq!(world.states(), [Serving, Offline, Offline]);
 }
 

@@ -5,8 +5,9 @@ use std::{sync::Arc, time::Duration};
 use common::{env::Instant, shutdown::ShutdownSignal};
 use types::{
     health::Overview,
-    id::JobId,
+    id::{JobId, NodeId},
     job::{Goal, JobChange, PlannedMove},
+    node::NodeKind,
     status::{Status, StatusCode},
 };
 
@@ -33,6 +34,7 @@ impl Manager {
         self.lead(|memory, cluster, now| {
             let known = (&memory.leases, &**cluster);
             let mut facts = memory.timers.facts(now, known, settings);
+            facts.behind = memory.behind;
             facts.mistake = MISTAKES
                 .into_iter()
                 .find(|name| self.env.makes_mistake(name));
@@ -42,6 +44,7 @@ impl Manager {
 
     /// The same, for a decision that needs the disks of all nodes.
     pub(super) fn complete_facts(&self) -> Result<(Arc<Cluster>, Facts), Status> {
+        self.lead_if_current(|_, _, _| ())?;
         let message = "this manager has not heard from all storage nodes yet";
         let known = Some(self.facts()?).filter(|(_, facts)| facts.is_complete);
         known.ok_or_else(|| Status::new(StatusCode::NotReady, message))
@@ -71,6 +74,9 @@ impl Manager {
                     format!("there is no disk {scope}; `penstock admin disk list` shows all");
                 return Err(Status::new(StatusCode::UnknownEntity, message));
             }
+        }
+        if let Goal::Remove(node) = goal {
+            self.lead(|_, cluster, _| check_not_last_meta(cluster, node))??;
         }
         match self.act(Action::StartJob(goal), asked, deadline).await? {
             Acted::Started(job) => Ok(job),
@@ -143,6 +149,7 @@ impl Manager {
             lacks_space,
         } = schedule::schedule(&cluster, &facts);
         let (version, is_quiet) = (cluster.routing.version, facts.is_quiet);
+        let is_current = facts.behind.is_none();
         let overview = health::overview(&cluster, &facts, jobs);
         let view =
             self.view()?
@@ -154,7 +161,7 @@ impl Manager {
                 memory.timers.restart_quiet();
             }
         })?;
-        if !steps.is_empty() {
+        if !steps.is_empty() && is_current {
             for step in &steps {
                 tracing::info!(?step, "a step of a job");
             }
@@ -164,4 +171,25 @@ impl Manager {
         }
         Ok(())
     }
+}
+
+/// Refuses to remove the last metadata server: it would lose its key, and with the embedded store it has the only copy of the namespace.
+/// This is not checked when the entry is applied, because existing logs may have such a removal.
+fn check_not_last_meta(cluster: &Cluster, id: NodeId) -> Result<(), Status> {
+    let servers = cluster
+        .routing
+        .nodes
+        .values()
+        .filter(|node| node.kind == NodeKind::Meta);
+    let staying = servers
+        .map(|node| node.id)
+        .filter(|id| cluster.jobs.with_goal(Goal::Remove(*id)).is_none());
+    if !staying.eq([id]) {
+        return Ok(());
+    }
+    let message = format!(
+        "node {id} is the last metadata server, and no file can be used without one; start it again, or start its replacement first \
+         (see \"Restoring\" in docs/operations.md)"
+    );
+    Err(Status::new(StatusCode::Conflict, message))
 }

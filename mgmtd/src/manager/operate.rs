@@ -43,7 +43,7 @@ impl Manager {
     ) -> Result<AddTargetReply, Status> {
         self.lead(|memory, _, _| check_disk(memory, &request))??;
         let (node, disk) = (request.node, request.disk);
-        let action = Action::AddTarget {
+        let action = Action::AddReplica {
             chain: request.chain,
             location: Location { node, disk },
         };

@@ -243,7 +243,7 @@ impl Fixture {
                 table: ChainTableId(1),
                 chains: vec![chain],
             },
-            2 => Action::AddTarget { chain, location },
+            2 => Action::AddReplica { chain, location },
             3 => Action::RemoveTarget { target, replicas },
             4 => Action::SetPreferred {
                 chain,

@@ -197,7 +197,7 @@ impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
                 // Two snapshots of one entry may differ in bytes, so their ids must.
                 snapshot_id: format!("{upto}-{:016x}", self.env.random_u64()),
             };
-            (meta, applied.cluster.encode())
+            (meta, codec::encode(&applied.cluster))
         };
         let saved = Saved {
             meta: meta.clone(),

@@ -149,7 +149,7 @@ impl Model {
         };
         let chains = cluster.routing.chains.values();
         let chains = chains
-            .filter_map(|chain| transition::evaluate(chain, &local))
+            .filter_map(|chain| transition::evaluate(chain, &local, &|_| 0))
             .collect();
         let targets = || cluster.routing.targets.keys().copied();
         let troubled = targets()

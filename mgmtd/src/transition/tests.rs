@@ -59,8 +59,13 @@ fn lookup(local: &Locals) -> impl Fn(TargetId) -> LocalState {
     |target| local[usize::try_from(target.0).unwrap() - 1]
 }
 
+/// The sums of versions of the four targets: the highest is neither first nor last, and two are equal.
+fn sum(target: TargetId) -> u64 {
+    [5, 9, 9, 7][usize::try_from(target.0).unwrap() - 1]
+}
+
 fn after(chain: &Chain, local: &Locals) -> Chain {
-    evaluate(chain, &lookup(local)).unwrap_or_else(|| chain.clone())
+    evaluate(chain, &lookup(local), &sum).unwrap_or_else(|| chain.clone())
 }
 
 #[test]
@@ -72,7 +77,7 @@ fn every_change_keeps_the_invariants_and_changes_end() {
         // The same local states change a chain at most twice: a target that leaves service stays out for one evaluation
         // before it can be resynced. Then nothing changes any more.
         for _ in 0..3 {
-            let Some(new) = evaluate(&current, &lookup(local)) else {
+            let Some(new) = evaluate(&current, &lookup(local), &sum) else {
                 return;
             };
             check_transition(&current, &new).unwrap();
@@ -117,7 +122,7 @@ fn heals(chain: &Chain) -> bool {
             Some(PublicState::Serving | PublicState::Syncing) => LocalState::UpToDate,
             _ => LocalState::Online,
         };
-        match evaluate(&chain, &local) {
+        match evaluate(&chain, &local, &sum) {
             Some(new) => chain = new,
             None => break,
         }
@@ -246,7 +251,15 @@ fn holds(condition: &str, id: TargetId, chain: &Chain, local: &Locals) -> bool {
     };
     let alive = |state: LocalState| state.is_alive();
     let served = first(&[PublicState::Serving], &alive);
-    let returned = first(&[PublicState::LastServing], &alive).filter(|_| served.is_none());
+    let back = chain
+        .targets
+        .iter()
+        .filter(|it| it.state == PublicState::LastServing && alive(local(it.id)));
+    let mut back = back.map(|it| it.id);
+    let highest = back.clone().map(sum).max();
+    let returned = back
+        .find(|id| Some(sum(*id)) == highest)
+        .filter(|_| served.is_none());
     let resynced = first(&[PublicState::Syncing], &|state| {
         state == LocalState::UpToDate
     });
@@ -261,8 +274,8 @@ fn holds(condition: &str, id: TargetId, chain: &Chain, local: &Locals) -> bool {
         "" => true,
         "some target serves" => serves,
         "no target serves" => !serves,
-        "it returns first" => returned == Some(id),
-        "another returned first" => returned.is_some() && returned != Some(id),
+        "it is chosen" => returned == Some(id),
+        "another is chosen" => returned.is_some() && returned != Some(id),
         "next to be resynced" => next == Some(id),
         "not next" => next != Some(id),
         other => panic!("the test does not know the condition `{other}`"),

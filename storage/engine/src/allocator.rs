@@ -155,6 +155,30 @@ impl Allocator {
         Some(entry.file_bytes)
     }
 
+    /// The size of all group files together.
+    pub(crate) fn all_file_bytes(&self) -> u64 {
+        let groups = self
+            .classes
+            .values()
+            .flat_map(|class| class.groups.values());
+        groups.map(|group| group.file_bytes).sum()
+    }
+
+    /// By how much a file must grow for the slot that `take` would choose.
+    pub(crate) fn growth_for(&self, class: SizeClass) -> u64 {
+        let in_group = self.classes.get(&class).and_then(|entry| {
+            let &(_, number) = entry.by_free.first()?;
+            let state = entry.groups.get(&number)?;
+            let (group, slot) = (GroupId { class, number }, state.lowest_free()?);
+            Some(
+                Position { group, slot }
+                    .end()
+                    .saturating_sub(state.file_bytes),
+            )
+        });
+        in_group.unwrap_or(class.slot_bytes().into())
+    }
+
     /// Records that the file of a group has grown.
     pub(crate) fn set_file_bytes(&mut self, group: GroupId, bytes: u64) {
         let class = self.classes.get_mut(&group.class);

@@ -6,9 +6,7 @@
 //! changes from the queue and syncs groups, `write` appends to the log. While a batch waits for the log, queued changes
 //! that need no sync are added to it. This leads to fewer, larger writes.
 //!
-//! Changes that no caller waits for (commits, W6) are written with the next batch, or alone after a short delay. With
-//! `SyncPolicy::OnFsync` no caller waits for its change, and batches are written when a sync is requested. Data and
-//! records become durable in the same order as always, so a crash never shows a mixture.
+//! Changes that no caller waits for (commits, W6) are written with the next batch, or alone after a short delay.
 //!
 //! Each change holds the record that it replaces, and thereby its slots, until the batch is durable (E5). After a
 //! failure the record is held permanently, because it is unknown what the disk refers to.
@@ -30,7 +28,6 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use crate::{
     checkpoint::Checkpointer,
     chunk_meta::{Record, RecordKey, RecordValue},
-    config::SyncPolicy,
     error::EngineError,
     group::{BLOCK_BYTES, GroupId},
     health::Health,
@@ -74,7 +71,7 @@ impl Entry {
 /// Whether a caller waits for a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Urgency {
-    /// The caller waits, unless the policy says that no caller does.
+    /// The caller waits.
     Awaited,
     /// No caller waits.
     Later,
@@ -86,7 +83,6 @@ pub(crate) struct Durability(Option<oneshot::Receiver<Result<(), EngineError>>>)
 
 struct CommitQueue {
     env: Env,
-    policy: SyncPolicy,
     log: Log,
     slots: SlotPool,
     checkpointer: Arc<Checkpointer>,
@@ -162,7 +158,6 @@ pub(crate) struct Committer {
 impl Committer {
     pub(crate) fn start(
         env: &Env,
-        policy: SyncPolicy,
         log: Log,
         slots: SlotPool,
         checkpointer: Arc<Checkpointer>,
@@ -170,7 +165,6 @@ impl Committer {
     ) -> Self {
         let shared = Arc::new(CommitQueue {
             env: env.clone(),
-            policy,
             batch_bytes_max: BATCH_BYTES_MAX.min(log.segment_bytes() / 2),
             log,
             slots,
@@ -195,11 +189,10 @@ impl Committer {
         if self.shared.env.makes_mistake("reuse-early") {
             entry.replaced = None;
         }
-        let awaited = urgency == Urgency::Awaited && self.shared.policy == SyncPolicy::Always;
-        self.shared.push(Some(entry), awaited)
+        self.shared.push(Some(entry), urgency == Urgency::Awaited)
     }
 
-    /// Requests that everything queued so far becomes durable, independent of the policy.
+    /// Requests that everything queued so far becomes durable.
     pub(crate) fn flush(&self) -> Durability {
         self.shared.push(None, true)
     }
@@ -306,9 +299,6 @@ impl CommitQueue {
             return Step::Wait;
         }
         if !queue.urgent && !queue.closing {
-            if self.policy == SyncPolicy::OnFsync {
-                return Step::Wait;
-            }
             let due = queue.since.unwrap_or_else(|| self.env.now()) + DELAY_MAX;
             if due > self.env.now() {
                 return Step::WaitUntil(due);

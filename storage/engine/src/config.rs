@@ -5,17 +5,6 @@ use std::time::Duration;
 use common::config::Config;
 use serde::{Deserialize, Serialize};
 
-/// When an update is made durable.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum SyncPolicy {
-    /// Before it is acknowledged: first its data reaches stable storage, then its record (E4).
-    Always,
-    /// Only when `Engine::sync` is called. A crash of the machine or of the process loses the updates since the last
-    /// sync, but never mixes old and new bytes.
-    OnFsync,
-}
-
 /// How the disk's files are read and written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -32,8 +21,6 @@ pub enum DeviceKind {
 pub struct EngineConfig {
     /// Bytes that all chunks together may take; 0 means the size of the file system.
     pub capacity_bytes: u64,
-    /// When an update is made durable.
-    pub sync: SyncPolicy,
     /// How files are read and written.
     pub device: DeviceKind,
     /// The maximum number of reads and writes in flight on the device.
@@ -58,7 +45,6 @@ impl Default for EngineConfig {
     fn default() -> Self {
         Self {
             capacity_bytes: 0,
-            sync: SyncPolicy::Always,
             device: DeviceKind::Uring,
             queue_depth: 128,
             cache_bytes: 4 << 20,
@@ -85,10 +71,6 @@ impl Config for EngineConfig {
             (
                 "capacity_bytes",
                 "bytes that chunks may take on this disk; 0: the size of the file system",
-            ),
-            (
-                "sync",
-                "\"always\": an acknowledged update survives a loss of power; \"on_fsync\": only updates before the last sync do",
             ),
             (
                 "device",

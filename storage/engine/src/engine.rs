@@ -60,7 +60,7 @@ use crate::{
     slots::SlotPool,
     state::State,
 };
-pub use crate::{state::CheckReport, stored::ChunkKey};
+pub use crate::{slots::Space, state::CheckReport, stored::ChunkKey};
 
 /// The role that the `VERSION` file of a disk names.
 const ROLE: &str = "disk";
@@ -146,25 +146,6 @@ pub struct ReadInto {
     pub chunk_length: u32,
     /// The version.
     pub version: ChunkVersion,
-}
-
-/// The space usage of a disk.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Space {
-    /// Bytes that chunks may take.
-    pub capacity_bytes: u64,
-    /// Bytes of all slots in use.
-    pub used_bytes: u64,
-}
-
-/// Space is low when this percentage of the capacity is in use (E8).
-const LOW_SPACE_PERCENT: u64 = 95;
-
-impl Space {
-    /// Whether the operator should add space. This is reported before new chunks are refused.
-    pub fn is_low(self) -> bool {
-        self.used_bytes >= self.capacity_bytes / 100 * LOW_SPACE_PERCENT
-    }
 }
 
 /// The chunks of one disk. Clones share the same engine. Call `close` before dropping it; otherwise the next opening
@@ -299,7 +280,6 @@ impl Engine {
         let opened = open::open(env, disk, config, &buffers, (&wake, contradictions)).await?;
         let committer = Committer::start(
             env,
-            config.sync,
             opened.log.clone(),
             opened.slots.clone(),
             opened.checkpointer.clone(),
@@ -414,9 +394,13 @@ impl Engine {
 
     /// The space usage of the disk.
     pub fn space(&self) -> Space {
-        Space {
-            capacity_bytes: self.inner.slots.capacity_bytes(),
-            used_bytes: self.inner.slots.used_bytes(),
+        self.inner.slots.space()
+    }
+
+    /// Asks the file system how much space it has left. If it does not say, the last measurement stays.
+    pub async fn measure_space(&self) {
+        if let Err(error) = self.inner.slots.measure(self.inner.env.now()).await {
+            tracing::debug!(%error, "cannot determine the free space of a disk");
         }
     }
 

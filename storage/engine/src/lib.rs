@@ -40,7 +40,7 @@ mod sums_cache;
 
 pub use checksums::Hashed;
 pub use common::buf::{BufPool, RegisteredBuf, SharedBuf};
-pub use config::{DeviceKind, EngineConfig, SyncPolicy};
+pub use config::{DeviceKind, EngineConfig};
 pub use engine::{
     Change, CheckReport, ChunkKey, Engine, Held, ReadInto, ReadOut, ReadVersion, ScrubBudget,
     ScrubDamage, Scrubbed, Space, UpdateRequest, Updated, disk_dir, existing_disk_dir,

@@ -171,6 +171,8 @@ pub(crate) async fn read(
         &groups,
         wake.clone(),
     );
+    let measured = slots.measure(env.now()).await;
+    measured.map_err(failed("query free space"))?;
     let (rebuilt, problems) = {
         let slots = slots.clone();
         env.blocking(move || {
@@ -337,7 +339,7 @@ fn limits(config: &EngineConfig, groups: &[(GroupId, u64)], available: u64, log:
     let records_reserve = config.reserve_bytes.min(file_system_bytes / RESERVE_PARTS);
     Limits {
         capacity_bytes: match config.capacity_bytes {
-            0 => file_system_bytes,
+            0 => u64::MAX,
             bytes => bytes,
         },
         records_reserve,

@@ -13,9 +13,10 @@ use std::{
         Arc,
         atomic::{AtomicU32, AtomicU64, Ordering},
     },
+    time::Duration,
 };
 
-use common::{buf::SharedBuf, sync::Mutex};
+use common::{buf::SharedBuf, env::Instant, sync::Mutex};
 use futures::future::join_all;
 use tokio::sync::Notify;
 use types::chunk::NEW_CHUNK_PERCENT;
@@ -106,9 +107,31 @@ impl Drop for Slot {
     }
 }
 
+/// The space usage of a disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Space {
+    /// Bytes that chunks may take: those in use, and those that could still be written at the last `measure_space`.
+    pub capacity_bytes: u64,
+    /// Bytes of all slots in use.
+    pub used_bytes: u64,
+    /// Whether an update has failed for lack of space, and there is still none for it.
+    pub is_refusing: bool,
+}
+
+/// Space is low when this percentage of the capacity is in use (E8).
+const LOW_SPACE_PERCENT: u64 = 95;
+
+impl Space {
+    /// Whether the operator should add space. This is reported before new chunks are refused.
+    pub fn is_low(self) -> bool {
+        self.used_bytes >= self.capacity_bytes / 100 * LOW_SPACE_PERCENT
+    }
+}
+
 /// Limits on the space that chunks may use.
 #[derive(Clone, Debug)]
 pub(crate) struct Limits {
+    /// The most bytes, however large the file system is.
     pub(crate) capacity_bytes: u64,
     /// Bytes of the file system that are reserved for records.
     pub(crate) records_reserve: u64,
@@ -119,6 +142,9 @@ pub(crate) struct Limits {
 
 /// The maximum number of bytes by which a group grows at a time.
 const GROWTH_BYTES_MAX: u64 = 256 << 20;
+
+/// A refusal is reported at least this long, because a file system can refuse data although it shows free space.
+const REFUSAL_MIN: Duration = Duration::from_secs(5);
 
 /// The purpose of an allocation, which decides the limit that applies to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -146,8 +172,25 @@ struct SlotFiles {
 
 struct Allocation {
     allocator: Allocator,
+    /// The bytes that slots may take, according to the last measurement.
+    capacity_bytes: u64,
+    /// When an update last found no slot, and its class, until there is space for it.
+    refused: Option<(Instant, SizeClass)>,
+    /// Whether the file system had no space for that slot at the last measurement. Free slots of other sizes are then not reported.
+    is_exhausted: bool,
     /// Set after a failure and at shutdown. From then on, slots that are free in memory may still be in use on disk.
     frozen: bool,
+}
+
+impl Allocation {
+    /// Whether one more slot is within the limit for this purpose.
+    fn allows(&self, class: SizeClass, purpose: Purpose) -> bool {
+        let limit = match purpose {
+            Purpose::NewChunk => self.capacity_bytes / 100 * NEW_CHUNK_PERCENT,
+            Purpose::NewVersion => self.capacity_bytes,
+        };
+        self.allocator.used_bytes() + u64::from(class.slot_bytes()) <= limit
+    }
 }
 
 impl SlotPool {
@@ -165,11 +208,14 @@ impl SlotPool {
         Self(Arc::new(SlotFiles {
             device,
             health,
-            limits,
             allocation: Mutex::new(Allocation {
                 allocator,
+                capacity_bytes: limits.capacity_bytes,
+                refused: None,
+                is_exhausted: false,
                 frozen: false,
             }),
+            limits,
             growth: tokio::sync::Mutex::default(),
             group_emptied,
         }))
@@ -179,17 +225,50 @@ impl SlotPool {
         &self.0.device
     }
 
-    pub(crate) fn capacity_bytes(&self) -> u64 {
-        self.0.limits.capacity_bytes
+    pub(crate) fn space(&self) -> Space {
+        let allocation = self.0.allocation.lock();
+        let used_bytes = allocation.allocator.used_bytes();
+        Space {
+            capacity_bytes: match allocation.is_exhausted {
+                true => used_bytes,
+                false => allocation.capacity_bytes,
+            },
+            used_bytes,
+            is_refusing: allocation.refused.is_some(),
+        }
+    }
+
+    /// Determines the capacity: the group files, and what the file system has left for them. Other programs may use it too.
+    pub(crate) async fn measure(&self, now: Instant) -> io::Result<()> {
+        // A file that grows meanwhile would count twice or not at all.
+        let _growth = self.0.growth.lock().await;
+        let (limits, available) = (&self.0.limits, self.0.device.available_bytes().await?);
+        let spare = available.saturating_sub(limits.reserve_bytes.load(Ordering::Relaxed));
+        let mut allocation = self.0.allocation.lock();
+        let usable = allocation.allocator.all_file_bytes().saturating_add(spare);
+        allocation.capacity_bytes = usable.min(limits.capacity_bytes);
+        let refused = allocation.refused;
+        allocation.is_exhausted =
+            refused.is_some_and(|(_, class)| allocation.allocator.growth_for(class) > spare);
+        if let Some((at, class)) = refused
+            && now >= at + REFUSAL_MIN
+            && allocation.allows(class, Purpose::NewChunk)
+            && !allocation.is_exhausted
+        {
+            allocation.refused = None;
+        }
+        Ok(())
+    }
+
+    /// Notes that an update has failed because there was no slot of this size.
+    pub(crate) fn note_refusal(&self, now: Instant, slot_bytes: u64) {
+        let class = slot_bytes.try_into().ok().and_then(SizeClass::holding);
+        self.0.allocation.lock().refused = class.map(|class| (now, class));
     }
 
     /// Sets how many bytes of the file system are not available for chunks.
     pub(crate) fn set_reserve(&self, bytes: u64) {
         self.0.limits.reserve_bytes.store(bytes, Ordering::Relaxed);
-    }
-
-    pub(crate) fn used_bytes(&self) -> u64 {
-        self.0.allocation.lock().allocator.used_bytes()
     }
 
     /// Marks the slot as in use that a record refers to; for opening a disk. `high_water` bytes of it are in use. The
@@ -269,7 +348,7 @@ impl SlotPool {
     ) -> Result<Arc<Slot>, EngineError> {
         let take = |allocator: &mut Allocator| allocator.take_outside(class, groups);
         let slot = self.try_take(class, Purpose::NewChunk, take)?;
-        let slot = slot.ok_or_else(|| self.no_space(class, self.used_bytes()))?;
+        let slot = slot.ok_or_else(|| self.no_space(class))?;
         self.grow(slot.position).await?;
         Ok(slot)
     }
@@ -282,14 +361,9 @@ impl SlotPool {
         take: impl FnOnce(&mut Allocator) -> Option<Position>,
     ) -> Result<Option<Arc<Slot>>, EngineError> {
         let mut allocation = self.0.allocation.lock();
-        let capacity = self.0.limits.capacity_bytes;
-        let limit = match purpose {
-            Purpose::NewChunk => capacity / 100 * NEW_CHUNK_PERCENT,
-            Purpose::NewVersion => capacity,
-        };
-        let used = allocation.allocator.used_bytes();
-        if used + u64::from(class.slot_bytes()) > limit {
-            return Err(self.no_space(class, used));
+        if !allocation.allows(class, purpose) {
+            drop(allocation);
+            return Err(self.no_space(class));
         }
         let position = take(&mut allocation.allocator);
         drop(allocation);
@@ -325,7 +399,7 @@ impl SlotPool {
             .into_iter()
             .find(|&bytes| fits(bytes))
         else {
-            return Err(self.no_space(group.class, self.used_bytes()));
+            return Err(self.no_space(group.class));
         };
         let reserved = self.0.device.reserve(group.into(), bytes).await;
         reserved.map_err(|error| self.failed(group.class, "grow a group", &error))?;
@@ -347,11 +421,12 @@ impl SlotPool {
         Ok(())
     }
 
-    fn no_space(&self, class: SizeClass, used_bytes: u64) -> EngineError {
+    fn no_space(&self, class: SizeClass) -> EngineError {
+        let space = self.space();
         EngineError::NoSpace {
             slot_bytes: u64::from(class.slot_bytes()),
-            used_bytes,
-            capacity_bytes: self.0.limits.capacity_bytes,
+            used_bytes: space.used_bytes,
+            capacity_bytes: space.capacity_bytes,
         }
     }
 
@@ -361,7 +436,7 @@ impl SlotPool {
             error.kind(),
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
         ) {
-            return self.no_space(class, self.used_bytes());
+            return self.no_space(class);
         }
         self.0.health.fail(format!("cannot {action}: {error}"))
     }

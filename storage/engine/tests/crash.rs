@@ -13,7 +13,7 @@ use std::{
 };
 
 use common::env::Env;
-use engine::{Change, Engine, EngineConfig, EngineError, SyncPolicy, device::mem::PowerSwitch};
+use engine::{Change, Engine, EngineConfig, EngineError, device::mem::PowerSwitch};
 use types::id::ChainId;
 
 use crate::{
@@ -235,7 +235,7 @@ impl Case {
         on_a_runtime(async {
             let env = Env::seeded(seed);
             let chunks = self.script.chunks.len() as u32;
-            let mut disk = TestDisk::start(&env, SyncPolicy::Always, chunks).await;
+            let mut disk = TestDisk::start(&env, chunks).await;
             let power = PowerSwitch::failing_after(step);
             disk.crash(power.clone());
             let work = async {
@@ -269,11 +269,7 @@ fn run_disk(seed: u64) -> Tally {
 fn run_disk_with(seed: u64, mistake: Option<&'static str>) -> Tally {
     on_a_runtime(async {
         let env = Env::seeded_with(seed, mistake);
-        let policy = match seed % 8 {
-            7 => SyncPolicy::OnFsync,
-            _ => SyncPolicy::Always,
-        };
-        let mut disk = TestDisk::start(&env, policy, CHUNKS).await;
+        let mut disk = TestDisk::start(&env, CHUNKS).await;
         for _ in 0..LIVES {
             let length = if env.random_below(6) == 0 { 1500 } else { 150 };
             let power = PowerSwitch::failing_after(1 + env.random_below(length) as i64);
@@ -303,17 +299,16 @@ struct TestDisk {
 }
 
 impl TestDisk {
-    async fn start(env: &Env, sync: SyncPolicy, chunks: u32) -> Self {
+    async fn start(env: &Env, chunks: u32) -> Self {
         let disk = Self {
             env: env.clone(),
             config: EngineConfig {
-                sync,
                 // Less data to copy at each crash.
                 preallocate_bytes: 64 << 10,
                 ..config()
             },
             disk: MemDisk::new(env, PowerSwitch::lasting()),
-            history: History::new(sync, chunks),
+            history: History::new(chunks),
             crashes: 0,
             pending: 0,
         };
@@ -409,45 +404,6 @@ impl TestDisk {
             worker.commit().await?;
         }
         Ok(())
-    }
-}
-
-/// With `on_fsync`, a crash may lose updates after the last sync, but no earlier ones, and no update is torn.
-#[test]
-fn without_syncs_a_crash_shows_an_earlier_state() {
-    for seed in 0..60 {
-        on_a_runtime(async {
-            let env = Env::seeded(seed);
-            let config = EngineConfig {
-                sync: SyncPolicy::OnFsync,
-                ..config()
-            };
-            let power = PowerSwitch::lasting();
-            let disk = MemDisk::new(&env, power.clone());
-            let engine = disk.open(&env, config.clone()).await;
-            engine.create_target(TARGET, ChainId(1)).await.unwrap();
-            let batches = disk.store.batch_count();
-            let synced_version = 1 + env.random_below(10) as u32;
-            for version in 1..=synced_version {
-                put(&engine, key(0), version, 0, &vec![version as u8; 30_000]).await;
-            }
-            assert_eq!(disk.store.batch_count(), batches);
-            engine.sync().await.unwrap();
-            let last_version = synced_version + 1 + env.random_below(10) as u32;
-            for version in synced_version + 1..=last_version {
-                put(&engine, key(0), version, 0, &vec![version as u8; 30_000]).await;
-            }
-            power.cut();
-            let disk = disk.crash(&env, PowerSwitch::lasting());
-            let engine = disk.open(&env, config).await;
-            let content = read_all(&engine, key(0)).await.unwrap();
-            assert!(
-                content
-                    .iter()
-                    .all(|&byte| u32::from(byte) == synced_version)
-            );
-            engine.check().unwrap();
-        });
     }
 }
 

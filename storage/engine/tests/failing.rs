@@ -18,7 +18,7 @@ use common::{
     sync::Mutex,
 };
 use engine::{
-    Change, Engine, EngineConfig, EngineError, ReadVersion, SyncPolicy,
+    Change, Engine, EngineConfig, EngineError, ReadVersion,
     device::{
         Device, FileId,
         faulty::{Fault, Faults, FaultyDevice},
@@ -183,7 +183,7 @@ impl Trial {
             left: AtomicI64::new(i64::MAX),
             failed_at: Mutex::default(),
         });
-        let history = History::new(SyncPolicy::Always, script.chunks.len() as u32);
+        let history = History::new(script.chunks.len() as u32);
         let engine = disk.open_with(&env, device.clone(), config.clone()).await;
         device.left.store(operation, Ordering::Relaxed);
         Self {
@@ -379,7 +379,7 @@ fn a_full_disk_under_random_updates_loses_nothing() {
         let disk = MemDisk::new(&env, PowerSwitch::lasting());
         let mut engine = disk.open(&env, config.clone()).await;
         engine.create_target(TARGET, ChainId(1)).await.unwrap();
-        let history = History::new(SyncPolicy::Always, CHUNKS);
+        let history = History::new(CHUNKS);
         let mut refused = 0;
         for round in 0..200 {
             let workers = (0..CHUNKS).map(|index| work(&env, &engine, &history, index));

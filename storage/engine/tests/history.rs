@@ -12,7 +12,7 @@ use std::{
 };
 
 use common::sync::Mutex;
-use engine::{Change, Engine, EngineError, ReadVersion, SyncPolicy};
+use engine::{Change, Engine, EngineError, ReadVersion};
 use types::{checksum::Checksum, chunk::UpdateTag};
 
 use crate::support::{TARGET, changed, key};
@@ -167,21 +167,19 @@ struct Chunk {
 /// The histories of all chunks of one disk. Clones share them.
 #[derive(Clone)]
 pub(crate) struct History {
-    policy: SyncPolicy,
     chunks: Arc<Mutex<BTreeMap<u32, Chunk>>>,
     /// The number of acknowledged operations, without commits and reads.
     answers: Arc<AtomicU64>,
 }
 
 impl History {
-    pub(crate) fn new(policy: SyncPolicy, chunks: u32) -> Self {
+    pub(crate) fn new(chunks: u32) -> Self {
         let chunk = || Chunk {
             states: vec![(0, State::default())],
             asked: false,
         };
         let chunks = (0..chunks).map(|index| (index, chunk()));
         Self {
-            policy,
             chunks: Arc::new(Mutex::new(chunks.collect())),
             answers: Arc::default(),
         }
@@ -220,9 +218,7 @@ impl History {
         let mut chunks = self.chunks.lock();
         let chunk = chunks.get_mut(&index).expect("all chunks are listed");
         chunk.asked = false;
-        if self.policy == SyncPolicy::Always {
-            chunk.states.drain(..chunk.states.len() - 1);
-        }
+        chunk.states.drain(..chunk.states.len() - 1);
         self.answers.fetch_add(1, Ordering::Relaxed);
     }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use common::env::Env;
 use engine::{
-    BLOCK_BYTES, Change, Engine, EngineConfig, EngineError, ReadVersion, SyncPolicy,
+    BLOCK_BYTES, Change, Engine, EngineConfig, EngineError, ReadVersion,
     device::{
         Device, FileId,
         faulty::{Fault, Faults, FaultyDevice},
@@ -43,32 +43,29 @@ async fn fill(engine: &Engine) -> u32 {
 
 #[tokio::test]
 async fn a_full_disk_refuses_new_chunks_but_accepts_updates() {
-    for sync in [SyncPolicy::Always, SyncPolicy::OnFsync] {
-        let config = EngineConfig { sync, ..small(200) };
-        let (_env, _disk, engine) = engine_with(config).await;
-        assert_eq!(fill(&engine).await, 196);
-        assert_eq!(engine.space().used_bytes, 196 * SLOT);
-        assert!(engine.space().is_low());
-        assert_eq!(engine.used_by(TARGET), 196 * SLOT);
-        // Existing chunks can be updated repeatedly.
-        for version in 2..50 {
-            put(&engine, key(3), version, 1, &pattern(1, 100)).await;
-        }
-        let remove = Change::Update(Update::Remove);
-        apply(&engine, key(5), 2, remove, &[]).await.unwrap();
-        apply(&engine, key(500), 1, write_at(0, b"y"), b"y")
-            .await
-            .unwrap();
-        let change = write_at(0, b"z");
-        let refused = engine.update(request(key(501), 1, change, b"z")).await;
-        assert!(
-            matches!(refused, Err(EngineError::NoSpace { .. })),
-            "{refused:?}"
-        );
-        assert_eq!(engine.failure(), None);
-        engine.sync().await.unwrap();
-        assert_eq!(engine.check().unwrap().held_slots, 0);
+    let (_env, _disk, engine) = engine_with(small(200)).await;
+    assert_eq!(fill(&engine).await, 196);
+    assert_eq!(engine.space().used_bytes, 196 * SLOT);
+    assert!(engine.space().is_low());
+    assert_eq!(engine.used_by(TARGET), 196 * SLOT);
+    // Existing chunks can be updated repeatedly.
+    for version in 2..50 {
+        put(&engine, key(3), version, 1, &pattern(1, 100)).await;
     }
+    let remove = Change::Update(Update::Remove);
+    apply(&engine, key(5), 2, remove, &[]).await.unwrap();
+    apply(&engine, key(500), 1, write_at(0, b"y"), b"y")
+        .await
+        .unwrap();
+    let change = write_at(0, b"z");
+    let refused = engine.update(request(key(501), 1, change, b"z")).await;
+    assert!(
+        matches!(refused, Err(EngineError::NoSpace { .. })),
+        "{refused:?}"
+    );
+    assert_eq!(engine.failure(), None);
+    engine.sync().await.unwrap();
+    assert_eq!(engine.check().unwrap().held_slots, 0);
 }
 
 #[tokio::test]
@@ -169,24 +166,56 @@ async fn a_slot_is_not_reused_while_it_is_read() {
     assert_eq!(*engine.positions(key(30)).first().unwrap(), old);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_replaced_version_keeps_its_slot_until_the_record_is_durable() {
-    let config = EngineConfig {
-        sync: SyncPolicy::OnFsync,
-        ..slot_config()
-    };
-    let (_env, _disk, engine) = engine_with(config).await;
+    let (_env, _disk, engine) = engine_with(slot_config()).await;
     put(&engine, key(0), 1, 0, b"old").await;
     let old = engine.positions(key(0));
     engine.sync().await.unwrap();
+    // The commit is not durable yet when this returns, so the next chunk cannot have the slot.
     put(&engine, key(0), 2, 0, b"new").await;
-    for index in 1..10 {
-        put(&engine, key(index), 1, 0, b"other").await;
-        assert_ne!(engine.positions(key(index)), old);
-    }
+    put(&engine, key(1), 1, 0, b"other").await;
+    assert_ne!(engine.positions(key(1)), old);
     engine.sync().await.unwrap();
     put(&engine, key(20), 1, 0, b"last").await;
     assert_eq!(engine.positions(key(20)), old);
+}
+
+/// E8: another program fills the file system, and frees it again.
+#[tokio::test(start_paused = true)]
+async fn the_capacity_follows_the_file_system_and_a_refusal_lasts_until_there_is_space() {
+    let env = Env::seeded(1);
+    let disk = MemDisk::new(&env, PowerSwitch::lasting());
+    let device = FaultyDevice::new(Arc::new(disk.device.clone()));
+    let engine = disk.open_with(&env, device.clone(), slot_config()).await;
+    engine.create_target(TARGET, ChainId(1)).await.unwrap();
+    put(&engine, key(1000), 1, 0, b"kept").await;
+    let before = engine.space();
+    let later = async |faults| {
+        device.set(faults);
+        env.sleep(std::time::Duration::from_secs(60)).await;
+        engine.measure_space().await;
+        engine.space()
+    };
+    let full = || Faults {
+        available_bytes: Some(0),
+        spare_log: true,
+        ..Faults::default()
+    };
+    let space = later(full()).await;
+    assert!(
+        space.capacity_bytes <= 16 << 20 && !space.is_refusing,
+        "{space:?}"
+    );
+    fill(&engine).await;
+    assert!(engine.space().is_refusing);
+    assert!(later(full()).await.is_refusing);
+    let space = later(Faults::default()).await;
+    assert!(
+        space.capacity_bytes >= before.capacity_bytes && !space.is_refusing,
+        "{space:?}"
+    );
+    put(&engine, key(1001), 1, 0, b"more").await;
 }
 
 #[tokio::test]

@@ -61,6 +61,16 @@ pub(crate) fn compare(mine: &Page, theirs: &Page) -> Differences {
     }
 }
 
+/// The sum of the newest versions of these chunks (protocol DU4). A pending version counts, because the commit of an acknowledged update
+/// need not be durable (W6). A removed chunk keeps its version (W12). So each update raises the sum.
+pub(crate) fn version_sum(chunks: &[ChunkMeta]) -> u64 {
+    let newest = |meta: &ChunkMeta| {
+        let pending = meta.pending.as_ref();
+        pending.map_or(meta.commit_version, |pending| pending.update_version)
+    };
+    chunks.iter().map(|meta| u64::from(newest(meta).0)).sum()
+}
+
 /// The lowest chunk id.
 pub(crate) const FIRST_CHUNK: ChunkId = ChunkId {
     inode: InodeId(0),
@@ -169,6 +179,8 @@ mod tests {
         }
         assert!(differ(&[&base], &[]) && differ(&[], &[&base]));
         assert!(differ(&[&pending], &[&pending]));
+        // DU4.
+        assert_eq!(version_sum(&[base, pending, floor]), 5 + 6 + 5);
     }
 
     #[test]

@@ -1,15 +1,16 @@
 //! The syncing target's side of a resync: it lists its chunks, receives the table of channels, and learns when the
 //! resync ends. Chunks arrive as changes of the predecessor (`serve_forwarded`).
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering};
 
 use common::env::Instant;
 use tokio::sync::RwLockReadGuard;
 use types::{
+    chunk::ChunkMeta,
     id::{ChainId, TargetId},
     rpc::storage::{
-        AdoptChannelsRequest, CHANNELS_LENGTH_MAX, FinishSyncRequest, ListChunksReply,
-        ListChunksRequest,
+        AdoptChannelsRequest, CHANNELS_LENGTH_MAX, FinishSyncRequest, ForwardRequest,
+        ListChunksReply, ListChunksRequest,
     },
     status::{Status, StatusCode},
     version::ChainVersion,
@@ -23,6 +24,26 @@ use crate::{
     serve_read::check_named,
     target::Target,
 };
+
+/// So many chunks whose committed version a resync undoes are named in the log. The others are only counted.
+const UNDONE_NAMED_MAX: u64 = 100;
+
+/// Warns if a change of the predecessor lowers or removes the committed version of a chunk (DU5). The chunk is replaced nevertheless:
+/// a follower commits before the head, so this version may never have been acknowledged.
+pub(crate) fn note_undone(target: &Target, held: Option<&ChunkMeta>, request: &ForwardRequest) {
+    let Some(held) = held.filter(|held| held.commit_version > request.update_version) else {
+        return;
+    };
+    if target.undone.fetch_add(1, Ordering::Relaxed) < UNDONE_NAMED_MAX {
+        tracing::warn!(
+            target = target.id.0,
+            chunk = %held.id,
+            committed = held.commit_version.0,
+            predecessor = request.update_version.0,
+            "the resync undoes a committed version; if it was acknowledged, the serving targets have lost it"
+        );
+    }
+}
 
 /// The target that a predecessor names.
 ///
@@ -117,6 +138,14 @@ pub(crate) async fn finish_sync(
     if !target.finish_sync(version) {
         let why = format!("target {} is not syncing any more", target.id);
         return Err(Status::new(StatusCode::WrongRole, why));
+    }
+    let chunks = target.undone.swap(0, Ordering::Relaxed);
+    if chunks > UNDONE_NAMED_MAX {
+        tracing::warn!(
+            target = target.id.0,
+            chunks,
+            "the resync has undone more committed versions than this log names"
+        );
     }
     tracing::info!(target = target.id.0, version = version.0, "up to date");
     node.report_soon();

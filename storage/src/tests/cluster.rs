@@ -16,7 +16,7 @@ use common::{
     sync::Mutex,
 };
 use discovery::RoutingCache;
-use engine::{DeviceKind, Engine, EngineConfig, SyncPolicy};
+use engine::{DeviceKind, Engine, EngineConfig};
 use net::{Bulk, Endpoint, Handler, Incoming, MemNetwork, NetConfig, Router, Server, Transports};
 use types::{
     chain::{Chain, ChainTarget},
@@ -622,7 +622,6 @@ impl Cluster {
 async fn open_engine(env: &Env, dir: &Path, capacity_bytes: u64) -> Engine {
     let config = EngineConfig {
         device: DeviceKind::Direct,
-        sync: SyncPolicy::OnFsync,
         capacity_bytes,
         reserve_bytes: 0,
         preallocate_bytes: 1 << 20,

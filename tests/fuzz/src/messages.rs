@@ -59,7 +59,7 @@ messages! {
     meta::NoteUpload, meta::ListUploaded, meta::GetWriters, mover::Fetch,
     meta::RemoveSmallTree, meta::CreateUnnamed, meta::Publish,
     meta::SetQuota, meta::SetCache, meta::Recount, meta::ListLimits, meta::GetQuota, meta::Reserve, meta::NoteUses,
-    manager::SendHeartbeat, manager::WatchRouting, manager::ExtendClientSession,
+    manager::SendHeartbeat, manager::WatchRouting, manager::FollowRouting, manager::ExtendClientSession,
     manager::ListClientSessions, manager::CreateChains, manager::GetSpace, manager::GetManagers,
     manager::EndClientSession, manager::AppendTable, manager::AddTarget, manager::RemoveTarget,
     manager::SetPreferred, manager::RotateChain, manager::ForceLastServing, manager::ListLosses,

@@ -1,6 +1,7 @@
 //! Injects faults. The seed determines which faults occur and when. Each fault ends by itself after a while.
 
 mod disks;
+mod lost_writes;
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -211,6 +212,7 @@ impl Faults {
             9 => self.leave_behind(world),
             10 | 11 => self.cut(world),
             12 => self.replace_disk(world).await?,
+            13 if self.due.is_empty() => lost_writes::inject(world).await?,
             _ => self.trouble_disk(world),
         }
         Ok(())

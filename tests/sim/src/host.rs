@@ -185,6 +185,17 @@ impl Host {
         Ok(())
     }
 
+    /// The present content of its disk.
+    pub(crate) fn snapshot(&self) -> (MemDevice, MemStore) {
+        (self.device.snapshot(), self.store.snapshot())
+    }
+
+    /// Makes the disk of a node that does not run lose everything that was written after a snapshot.
+    pub(crate) fn revert(&mut self, (device, store): (MemDevice, MemStore)) {
+        self.device = device.kill(self.power.clone());
+        self.store = store.kill(&self.context.env, self.power.clone());
+    }
+
     /// Does what a node does after SIGTERM, before it ends.
     pub(crate) async fn leave(&mut self) {
         if let Some(running) = &mut self.running {

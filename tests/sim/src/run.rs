@@ -55,7 +55,7 @@ const MAPS_MAX: u32 = 2000;
 /// - `skip-confirmation`: the removal of a key returns before the servers have confirmed it (AU4).
 ///
 /// The crash tests of the engine use one more, `reuse-early` (E5).
-pub const MISTAKES: [&str; 10] = [
+pub const MISTAKES: [&str; 11] = [
     "skip-lease",
     "acknowledge-early",
     "serve-pending",
@@ -66,6 +66,7 @@ pub const MISTAKES: [&str; 10] = [
     "delete-unlisted",
     "share-space",
     "skip-heartbeat",
+    "trust-first-disk",
 ];
 
 /// The same for clients that use files.

@@ -5,7 +5,10 @@ use std::{fs, os::unix::fs::FileExt as _, path::PathBuf};
 use tests::{cluster::Cluster, metrics, wait};
 use types::release::RELEASE;
 
-use super::jobs::{LIMIT, admin, json, until_status};
+use super::{
+    jobs::{LIMIT, admin, json, until_status},
+    lost_writes::{expect_files, write_files},
+};
 
 fn set(cluster: &Cluster, words: &str) -> String {
     admin(cluster, &format!("config set {words}"))
@@ -19,6 +22,7 @@ fn settings_apply_at_once_or_after_a_restart() {
     for (words, reason) in [
         ("storage.resync_percnt 30", "did you mean `resync_percent`"),
         ("storage.resync_percent 101", "from 1 to 100"),
+        ("storage.sync on_fsync", "this setting was removed"),
         ("storage.listen here", "only be set in the file"),
         ("mgmtd.lease_ms 1", "only be set in the file"),
         ("meta.log storage=loud", "not a log filter"),
@@ -115,4 +119,27 @@ fn operators_see_releases_backups_and_damage() {
     }
     assert!(fs::read(&file).is_err());
     until_status(&cluster, "no other replica could repair");
+}
+
+/// E4: no setting makes a storage node acknowledge what is not durable.
+#[test]
+fn synced_data_survives_a_kill_with_each_device_and_a_stored_on_fsync() {
+    let cluster = Cluster::up(&["--storage", "2", "--replicas", "1", "--chains", "2"]);
+    cluster.kill_all();
+    cluster.configure("storage-1", "device", "\"direct\"");
+    cluster.configure("storage-1", "sync", "\"always\"");
+    // As an earlier release has stored it for the managers.
+    let stored = cluster.dir().join("storage-2/data/SETTINGS");
+    fs::write(stored, "sync = '\"on_fsync\"'\n").expect("a file can be written");
+    cluster.dev_up(&[]).expect_ok("dev up");
+    write_files(&cluster, 1);
+    cluster.kill_all();
+    cluster.dev_up(&[]).expect_ok("dev up");
+    expect_files(&cluster, 1);
+
+    cluster.kill("storage-1");
+    cluster.configure("storage-1", "sync", "\"on_fsync\"");
+    cluster
+        .dev(&["start", "storage-1"])
+        .expect_error(1, &["this setting was removed"]);
 }

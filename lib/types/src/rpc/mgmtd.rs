@@ -14,14 +14,14 @@ use crate::{
     job::{Goal, JobChange, PlannedMove},
     node::NodeKind,
     report::ServerReport,
-    routing::RoutingInfo,
+    routing::{MapDigest, RoutingInfo},
     routing_delta::RoutingDelta,
     rpc::{
         access::{
             AddPrincipalRequest, Keyless, PrincipalList, RecoverAdminRequest, RemovePrincipalReply,
             SetAdmissionRequest, WatchPrincipalsRequest,
         },
-        callers::{ADMINS, ALL, CLIENTS, INVITED, MANAGERS, META, SERVERS, VIEWERS},
+        callers::{ADMINS, ALL, CLIENTS, INVITED, MANAGERS, META, SERVERS, STORAGE, VIEWERS},
         methods,
         operator::{
             AddTargetReply, AddTargetRequest, AppendTableRequest, ForceLastServingRequest, Loss,
@@ -117,6 +117,8 @@ methods! { Mgmtd:
     FinishUpgrade = 43, "mgmtd.finish_upgrade", () => (), by ADMINS;
     /// Names the servers that a client cannot reach although they are alive.
     ReportUnreachable = 44, "mgmtd.report_unreachable", (ClientId, Vec<NodeId>) => (), by CLIENTS;
+    /// Like `WatchRouting`, for a storage node. It is refused if the managers' map does not descend from the one that the node has (protocol RM2).
+    FollowRouting = 45, "mgmtd.follow_routing", FollowRoutingRequest => RoutingNews, by STORAGE;
 }
 
 /// The heartbeat of a node, sent every 500 ms (protocol M3).
@@ -160,7 +162,7 @@ pub struct DiskReport {
     pub disk: DiskIndex,
     /// The id of the SSD; `None` while the disk is not open.
     pub id: Option<DiskId>,
-    /// The space for chunks in total, in bytes.
+    /// The space that chunks use, and what can still be written, in bytes. It shrinks when other programs fill the file system.
     pub capacity_bytes: u64,
     /// The space that chunks use, in bytes.
     pub used_bytes: u64,
@@ -190,6 +192,8 @@ pub struct TargetReport {
     pub state: LocalState,
     /// The space that its chunks use, in bytes.
     pub used_bytes: u64,
+    /// The sum of the newest versions of all its chunks when it was opened (protocol DU4).
+    pub version_sum: u64,
 }
 
 /// The progress of a resync, reported by the node that sends the chunks. Totals are estimates, because chunks are
@@ -255,6 +259,17 @@ pub struct WatchRoutingRequest {
     pub cluster: Option<ClusterId>,
 }
 
+/// Requests changes of the map for a storage node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FollowRoutingRequest {
+    /// The node.
+    pub node: NodeId,
+    /// The newest map that it has, in memory or in its file.
+    pub newest: MapDigest,
+    /// What it asks for.
+    pub watch: WatchRoutingRequest,
+}
+
 /// The changes since the caller's map.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RoutingNews {
@@ -305,7 +320,7 @@ pub struct SpaceReply {
     pub capacity_bytes: u64,
     /// Used bytes.
     pub used_bytes: u64,
-    /// Targets per chain; at least 1.
+    /// The replicas of the typical chain; at least 1.
     pub replicas: u32,
     /// The space of each disk.
     pub disks: Vec<DiskSpace>,

@@ -81,6 +81,7 @@ fn heartbeats() {
                 chain_version: ChainVersion(1),
                 state: LocalState::UpToDate,
                 used_bytes: 10,
+                version_sum: 14,
             }],
             routing_version: RoutingVersion(5),
             resyncs: vec![mgmtd::ResyncReport {
@@ -100,7 +101,7 @@ fn heartbeats() {
             principals: RoutingVersion(0),
             deleted: Vec::new(),
         },
-        "010002030103683a310001000101e8070a000000010b01000a05010c01020304050607010809010d01ac020000",
+        "010002030103683a310001000101e8070a000000010b01000a0e05010c01020304050607010809010d01ac020000",
     );
 }
 
@@ -342,11 +343,13 @@ fn reports_and_settings() {
                 written: 7,
             }],
             backup_age_seconds: Some(8),
+            refusing: vec![DiskIndex(9)],
+            map_failure: Some("m".to_owned()),
         },
     };
     on_the_wire(
         &report,
-        "070001720101016b010131030178010203010405010106070108",
+        "070001720101016b010131030178010203010405010106070108010901016d",
     );
     let key = SettingKey {
         kind: NodeKind::Meta,
@@ -371,5 +374,27 @@ fn reports_and_settings() {
             },
         ],
         "05060103",
+    );
+}
+
+#[test]
+fn a_storage_node_names_its_map() {
+    let watch = mgmtd::WatchRoutingRequest {
+        known: RoutingVersion(4),
+        wait_ms: 5,
+        cluster: Some(ClusterId(6)),
+    };
+    let newest = types::routing::MapDigest {
+        version: RoutingVersion(2),
+        checksum: types::checksum::Checksum(3),
+    };
+    let node = NodeId(1);
+    on_the_wire(
+        &mgmtd::FollowRoutingRequest {
+            node,
+            newest,
+            watch,
+        },
+        "01020304050106",
     );
 }

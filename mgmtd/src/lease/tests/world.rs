@@ -9,6 +9,8 @@ pub(super) struct World {
     pub(super) start: Instant,
     pub(super) now: Instant,
     pub(super) numbers: BTreeMap<(u32, u64), u64>,
+    /// The sum of versions that each node reports.
+    pub(super) sums: BTreeMap<u32, u64>,
 }
 
 impl World {
@@ -49,6 +51,7 @@ impl World {
             start,
             now: start,
             numbers: BTreeMap::new(),
+            sums: BTreeMap::new(),
         };
         for node in 1..=3 {
             world.report(node, LocalState::UpToDate).unwrap();
@@ -121,6 +124,7 @@ impl World {
             chain_version,
             state,
             used_bytes: 0,
+            version_sum: self.sums.get(&node).copied().unwrap_or(0),
         }];
         self.send(&heartbeat)
     }

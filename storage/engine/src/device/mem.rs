@@ -85,13 +85,13 @@ pub struct MemDevice {
     disk: Arc<Mutex<Disk>>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct Disk {
     files: BTreeMap<FileId, MemFile>,
     removed: BTreeMap<FileId, MemFile>,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct MemFile {
     durable: Vec<u8>,
     current: Vec<u8>,
@@ -143,6 +143,16 @@ impl MemDevice {
             env: self.env.clone(),
             power,
             disk: Arc::new(Mutex::new(std::mem::take(&mut *self.disk.lock()))),
+        }
+    }
+
+    /// Another disk with the present content, which later writes do not change.
+    #[must_use]
+    pub fn snapshot(&self) -> Self {
+        Self {
+            env: self.env.clone(),
+            power: PowerSwitch::lasting(),
+            disk: Arc::new(Mutex::new(self.disk.lock().clone())),
         }
     }
 

@@ -218,6 +218,9 @@ impl Inner {
             self.committer.flush().wait(&self.health).await?;
             written = self.write(request, base.as_ref(), &shape).await;
         }
+        if let Err(EngineError::NoSpace { slot_bytes, .. }) = &written {
+            self.slots.note_refusal(self.env.now(), *slot_bytes);
+        }
         let Some(written) = written? else {
             return Ok(None);
         };

@@ -15,7 +15,7 @@ pub struct MemStore {
     state: Arc<Mutex<StoredRecords>>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct StoredRecords {
     durable: BTreeMap<Vec<u8>, Vec<u8>>,
     unsynced: Option<Vec<RecordChange>>,
@@ -62,6 +62,15 @@ impl MemStore {
     pub fn kill(&self, env: &Env, power: Arc<PowerSwitch>) -> Self {
         // A killed process can leave the same states as a power failure.
         self.crash(env, power)
+    }
+
+    /// Another store with the present content, which later writes do not change.
+    #[must_use]
+    pub fn snapshot(&self) -> Self {
+        Self {
+            power: PowerSwitch::lasting(),
+            state: Arc::new(Mutex::new(self.state.lock().clone())),
+        }
     }
 
     /// The number of batches written so far.

@@ -1,0 +1,212 @@
+//! The file `MAP` in the data directory of a node: the newest map and list of keys (protocol RM1, `docs/format/disk.md`).
+//!
+//! Invariant: a target uses a map only when that one or a newer one is durable in the file, or while the node reports that it cannot
+//! write the file. It continues then, because a full or broken root disk must not stop the chains on the other disks.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    pin::pin,
+    sync::Arc,
+    time::Duration,
+};
+
+use common::{data_dir, env::Env, shutdown::ShutdownSignal};
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use types::{
+    checksum::Checksum,
+    codec::{self, Versioned},
+    routing::RoutingInfo,
+    rpc::access::PrincipalList,
+    version::RoutingVersion,
+};
+
+const FILE: &str = "MAP";
+/// A write that takes longer counts as failed. Chains that have changed wait for it.
+const WRITE_LIMIT: Duration = Duration::from_secs(5);
+/// The pause after a failed write.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// The content of the file.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct StoredMap {
+    pub(crate) map: RoutingInfo,
+    pub(crate) keys: PrincipalList,
+}
+
+impl Versioned for StoredMap {
+    const VERSION: u16 = 1;
+}
+
+impl StoredMap {
+    fn to_bytes(&self) -> Vec<u8> {
+        let mut bytes = codec::encode(self);
+        bytes.extend(Checksum::of(&bytes).0.to_le_bytes());
+        bytes
+    }
+
+    fn from_bytes(bytes: &[u8]) -> io::Result<Self> {
+        match bytes.split_last_chunk() {
+            Some((body, sum)) if Checksum::of(body).0 == u32::from_le_bytes(*sum) => {
+                codec::decode(body).map_err(io::Error::other)
+            }
+            _ => Err(io::Error::other("it does not match its checksum")),
+        }
+    }
+
+    /// Reads the file in a data directory. A damaged one counts as missing, because the other nodes have the map too. Blocks.
+    pub(crate) fn load(dir: &Path) -> Self {
+        let path = dir.join(FILE);
+        let loaded = fs::read(&path).and_then(|bytes| Self::from_bytes(&bytes));
+        loaded.unwrap_or_else(|error| {
+            if error.kind() != io::ErrorKind::NotFound {
+                tracing::error!(file = %path.display(), %error, "cannot read the stored map; this node takes that of the managers unchecked");
+            }
+            Self::default()
+        })
+    }
+}
+
+/// Which map the file has. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct MapFile(watch::Sender<Written>);
+
+#[derive(Debug, Default)]
+enum Written {
+    /// The node has no data directory, as in the simulation.
+    #[default]
+    Never,
+    UpTo(RoutingVersion),
+    Failed(String),
+}
+
+impl MapFile {
+    /// Waits until targets may use the map with this version.
+    pub(crate) async fn until_usable(&self, version: RoutingVersion) {
+        let mut written = self.0.subscribe();
+        let usable = written.wait_for(|written| match written {
+            Written::UpTo(stored) => *stored >= version,
+            Written::Never | Written::Failed(_) => true,
+        });
+        // This cannot fail, because the sender exists as long as `self`.
+        let _gone = usable.await.is_err();
+    }
+
+    /// Why the file is not current.
+    pub(crate) fn failure(&self) -> Option<String> {
+        match &*self.0.borrow() {
+            Written::Failed(reason) => Some(reason.clone()),
+            Written::Never | Written::UpTo(_) => None,
+        }
+    }
+
+    fn fail(&self, dir: &Path, error: &io::Error) {
+        let reason = format!("{}: {error}", dir.join(FILE).display());
+        if self.failure().is_none() {
+            tracing::error!(
+                reason,
+                "cannot store the map; this node continues without that"
+            );
+        }
+        self.0.send_replace(Written::Failed(reason));
+    }
+}
+
+/// Makes the targets wait for the file from now on. The returned task writes each new map and list into it, until shutdown.
+pub(crate) fn keep(
+    env: Env,
+    (file, dir): (MapFile, PathBuf),
+    mut maps: watch::Receiver<Arc<RoutingInfo>>,
+    (mut keys, mut lists): (PrincipalList, watch::Receiver<Arc<PrincipalList>>),
+    mut end: ShutdownSignal,
+) -> impl Future<Output = ()> + Send {
+    file.0.send_replace(Written::UpTo(RoutingVersion(0)));
+    let writing = async move {
+        loop {
+            let (map, list) = (
+                maps.borrow_and_update().clone(),
+                lists.borrow_and_update().clone(),
+            );
+            if list.version > keys.version {
+                keys = PrincipalList::clone(&list);
+            }
+            let stored = StoredMap {
+                map: RoutingInfo::clone(&map),
+                keys: keys.clone(),
+            };
+            write(&env, &file, &dir, stored).await;
+            tokio::select! {
+                Ok(()) = maps.changed() => {}
+                Ok(()) = lists.changed() => {}
+                () = env.sleep(RETRY), if file.failure().is_some() => {}
+                else => return,
+            }
+        }
+    };
+    async move {
+        tokio::select! {
+            () = writing => {}
+            () = end.wait() => {}
+        }
+    }
+}
+
+async fn write(env: &Env, file: &MapFile, dir: &Path, stored: StoredMap) {
+    let (version, path) = (stored.map.version, dir.to_owned());
+    let replace = move || data_dir::write_into(&path, FILE, &stored.to_bytes());
+    let mut writing = pin!(env.blocking(replace));
+    let written = match env.timeout(WRITE_LIMIT, &mut writing).await {
+        Ok(written) => written,
+        Err(_) => {
+            file.fail(dir, &io::ErrorKind::TimedOut.into());
+            writing.await
+        }
+    };
+    match written {
+        Ok(()) => drop(file.0.send_replace(Written::UpTo(version))),
+        Err(error) => file.fail(dir, &error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+    use types::id::ClusterId;
+
+    use super::*;
+
+    #[test]
+    fn the_encoding_does_not_change_and_each_damage_is_found() {
+        let mut stored = StoredMap::default();
+        (stored.map.version, stored.map.cluster) = (RoutingVersion(5), Some(ClusterId(6)));
+        stored.keys.version = RoutingVersion(4);
+        let bytes = stored.to_bytes();
+        assert_eq!(
+            bytes[..bytes.len() - 4],
+            [1, 0, 5, 1, 6, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0]
+        );
+        assert_eq!(StoredMap::from_bytes(&bytes).unwrap(), stored);
+        for index in 0..bytes.len() {
+            let mut damaged = bytes.clone();
+            damaged[index] ^= 1;
+            assert!(StoredMap::from_bytes(&damaged).is_err());
+            assert!(StoredMap::from_bytes(&bytes[..index]).is_err());
+        }
+    }
+
+    /// RM1.
+    #[test]
+    fn a_map_is_usable_when_it_is_stored_or_a_failure_is_reported() {
+        let file = MapFile::default();
+        file.0.send_replace(Written::UpTo(RoutingVersion(4)));
+        let is_usable = |version| {
+            file.until_usable(RoutingVersion(version))
+                .now_or_never()
+                .is_some()
+        };
+        assert!(is_usable(4) && !is_usable(5));
+        file.fail(Path::new("/data"), &io::ErrorKind::StorageFull.into());
+        assert!(is_usable(5) && file.failure().unwrap().contains("/data/MAP"));
+    }
+}

@@ -1,0 +1,136 @@
+//! All storage nodes die, and one disk returns without its last writes (protocol DU4, DU5).
+
+use std::{
+    fs::{self, File},
+    io::Write as _,
+    path::PathBuf,
+};
+
+use rustix::process::Signal;
+use tests::{cluster::Cluster, process, run, wait};
+
+use super::jobs::LIMIT;
+
+pub(super) const SHAPE: [&str; 6] = ["--storage", "3", "--replicas", "3", "--chains", "2"];
+const FILE_BYTES: usize = 100_000;
+
+/// Writes and syncs ten files for each generation so far, so that old ones change and new ones appear.
+pub(super) fn write_files(cluster: &Cluster, generation: u8) {
+    for number in 0..10 * generation {
+        let path = cluster.mount().join(format!("file-{number}"));
+        let mut file = File::create(path).expect("a file can be made");
+        let written = file.write_all(&vec![generation * 50 + number; FILE_BYTES]);
+        written
+            .and_then(|()| file.sync_all())
+            .expect("it can be written and synced");
+    }
+}
+
+pub(super) fn expect_files(cluster: &Cluster, generation: u8) {
+    let is_wrong = |number: &u8| {
+        let found = fs::read(cluster.mount().join(format!("file-{number}")));
+        found.expect("it can be read") != vec![generation * 50 + number; FILE_BYTES]
+    };
+    let wrong: Vec<u8> = (0..10 * generation).filter(is_wrong).collect();
+    assert!(
+        wrong.is_empty(),
+        "these synced files have other content: {wrong:?}"
+    );
+}
+
+/// A copy of a directory of a service, made while that did not run.
+pub(super) struct OldCopy(PathBuf);
+
+impl OldCopy {
+    pub(super) fn of(cluster: &Cluster, service: &str, dir: &str) -> Self {
+        let dir = cluster.dir().join(service).join(dir);
+        cluster.kill(service);
+        run::ok("cp", [&"-a".into(), &dir, &dir.with_extension("other")]);
+        cluster.start(service);
+        Self(dir)
+    }
+
+    /// Exchanges the directory and its copy.
+    pub(super) fn exchange(&self) {
+        let [dir, other, aside] = ["", "other", "aside"].map(|it| self.0.with_extension(it));
+        for (from, to) in [(&dir, &aside), (&other, &dir), (&aside, &other)] {
+            fs::rename(from, to).expect("a directory can be renamed");
+        }
+    }
+}
+
+/// Waits until each chain has this many targets in a state.
+pub(super) fn until_state(cluster: &Cluster, state: &str, count: usize) {
+    wait::until(state, LIMIT, || {
+        let chains = cluster.chains();
+        let mut counts = chains
+            .iter()
+            .map(|chain| chain.targets.iter().filter(|it| it.state == state).count());
+        counts
+            .all(|found| found == count)
+            .then_some(())
+            .ok_or(format!("{chains:?}"))
+    });
+}
+
+/// A cluster with two generations of files, and a copy of the disk of node 1 that has only the first.
+fn with_old_disk() -> (Cluster, OldCopy) {
+    let cluster = Cluster::up(&SHAPE);
+    write_files(&cluster, 1);
+    let copy = OldCopy::of(&cluster, "storage-1", "data/disk-0");
+    cluster.wait_all_serving();
+    write_files(&cluster, 2);
+    (cluster, copy)
+}
+
+#[test]
+fn an_old_disk_that_starts_first_does_not_replace_the_good_replicas() {
+    let (cluster, copy) = with_old_disk();
+    cluster.kill_all();
+    copy.exchange();
+    cluster.start("mgmtd-1");
+    cluster.start("storage-1");
+    cluster.dev_up(&[]).expect_ok("dev up");
+    cluster.wait_all_serving();
+    expect_files(&cluster, 2);
+    // The old disk has got the writes back.
+    cluster.kill("storage-2");
+    cluster.kill("storage-3");
+    until_state(&cluster, "serving", 1);
+    cluster.remount();
+    expect_files(&cluster, 2);
+}
+
+#[test]
+fn nodes_that_die_together_while_the_manager_runs_are_all_compared() {
+    let (cluster, copy) = with_old_disk();
+    let nodes = ["storage-1", "storage-2", "storage-3"];
+    for pid in nodes.map(|name| cluster.pid(name)) {
+        process::signal(pid, Signal::KILL);
+    }
+    until_state(&cluster, "last_serving", 3);
+    copy.exchange();
+    nodes.iter().for_each(|name| cluster.start(name));
+    cluster.wait_all_serving();
+    cluster.remount();
+    expect_files(&cluster, 2);
+}
+
+#[test]
+fn a_resync_warns_when_the_good_disks_return_after_the_wait() {
+    let (cluster, copy) = with_old_disk();
+    cluster.kill_all();
+    copy.exchange();
+    cluster.configure("mgmtd-1", "last_serving_wait_ms", "200");
+    cluster.start("mgmtd-1");
+    cluster.start("storage-1");
+    until_state(&cluster, "serving", 1);
+    cluster.start("storage-2");
+    until_state(&cluster, "serving", 2);
+    let log = fs::read_to_string(cluster.dir().join("logs/storage-2.log")).expect("there is a log");
+    let mut warnings = log.lines().filter(|line| line.contains("WARN"));
+    assert!(
+        warnings.any(|line| line.contains("the resync undoes a committed version")),
+        "{log}"
+    );
+}
