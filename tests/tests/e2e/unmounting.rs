@@ -146,6 +146,23 @@ fn umount_fails_and_names_the_files_that_it_could_not_write() {
     ended.expect_error(1, &["is unmounted", "may be lost", "have died"]);
 }
 
+/// A removed key stands for storage nodes that are away: the mount keeps the data in both cases, but does not wait a minute in this one.
+#[test]
+fn a_mount_that_still_has_data_stays_mounted() {
+    let cluster = Cluster::up(&ONE_NODE);
+    let mount = SecondMount::invited(&cluster, "gpu-7", &["--keep-root"], &[]);
+    let holder = mount.holder_pid();
+    let mut file = File::create(mount.path().join("result")).expect("a file can be made");
+    file.write_all(b"first").expect("it can be written");
+    file.sync_all().expect("it can be synced");
+    admin(&cluster, "access remove gpu-7").expect_ok("access remove");
+    file.write_all(b"second").expect("it is buffered");
+    drop(file);
+    let ended = run::penstock([Path::new("umount"), mount.path()]);
+    switch_off(holder);
+    ended.expect_error(1, &["stays mounted", "result", "--lazy"]);
+}
+
 /// The options of a mount, the flags of open(2), and whether the promise is about the close. Otherwise it is about the write.
 const PROMISES: [(&str, OFlags, bool); 8] = [
     ("sync_on_close", OFlags::empty(), true),

@@ -57,6 +57,35 @@ async fn a_file_whose_data_is_lost_replaces_no_other_one() {
     assert!(!is_full(rename(RenameMode::Replace).await));
 }
 
+/// Protocol DU11.
+#[tokio::test(start_paused = true)]
+async fn syncfs_and_the_end_of_the_client_report_what_is_lost() {
+    let (fixture, handle) = lost().await;
+    fixture.close(handle).await;
+    assert!(is_full(fixture.files.sync_all().await));
+    let unwritten = fixture.files.disconnect().await;
+    let [file] = &unwritten[..] else {
+        panic!("{unwritten:?}");
+    };
+    assert!(file.is_lost && file.status.code == StatusCode::NoSpace);
+}
+
+/// Protocol DU11.
+#[tokio::test(start_paused = true)]
+async fn syncfs_waits_for_the_chains_and_keeps_what_they_do_not_take() {
+    let fixture = fixture().await;
+    let (files, handle) = (&fixture.files, fixture.open(Access::Write).await);
+    fixture.world.lock().write_takes = 3 * SECOND;
+    fixture.buffer(handle, 10, b"waits").await.unwrap();
+    files.sync_all().await.unwrap();
+    assert_eq!(fixture.world.lock().durable, 15);
+    fixture.world.lock().write_takes = 300 * SECOND;
+    fixture.buffer(handle, 15, b"more").await.unwrap();
+    let is_lost = |all: Vec<crate::Unwritten>| Vec::from_iter(all.iter().map(|it| it.is_lost));
+    assert_eq!(is_lost(files.write_all().await), [false]);
+    assert_eq!(is_lost(files.disconnect().await), [true]);
+}
+
 /// As the checkpointer of PostgreSQL does.
 #[tokio::test(start_paused = true)]
 async fn a_program_that_syncs_what_another_one_has_written_gets_the_failure() {
