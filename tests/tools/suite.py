@@ -72,6 +72,7 @@ def isolate():
         unshare = ["unshare", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc", "sh", "-c", '"$@"; exit', "sh"]
         code = subprocess.run([*unshare, *script], cwd=work, env=os.environ | settings).returncode
         for log in sorted(Path(work).glob("*/logs/*.log")) if code else []:
-            for line in [line for line in log.read_text(errors="replace").splitlines() if " INFO " not in line][-8:]:
+            lines = log.read_text(errors="replace").splitlines()
+            for line in [line for line in lines if " INFO " not in line and "slow request" not in line][-5:]:
                 print(f"{log.relative_to(work)}: {line}")
     sys.exit(code)
