@@ -21,8 +21,12 @@ use crate::{
     duty,
     error::MetaError,
     limiters::Limiter,
+    ops::eviction::Search,
     service::Namespace,
-    store::{self, limit},
+    store::{
+        self,
+        limit::{self, AT_ONCE_NS},
+    },
 };
 
 /// The pause between two rounds, with and without caches.
@@ -48,6 +52,8 @@ pub struct CacheTrimmer {
     namespace: Arc<Namespace>,
     /// The limiters of all caches, which remember where their searches continue.
     caches: BTreeMap<LimitId, Arc<Limiter>>,
+    /// The searches that the last round has not finished. One round may be too short for a large directory.
+    unfinished: BTreeMap<LimitId, Search>,
     last_thorough: Option<Instant>,
 }
 
@@ -57,6 +63,7 @@ impl CacheTrimmer {
         Self {
             namespace,
             caches: BTreeMap::new(),
+            unfinished: BTreeMap::new(),
             last_thorough: None,
         }
     }
@@ -85,9 +92,13 @@ impl CacheTrimmer {
             let asked = namespace.cluster.space(now + EVERY).await;
             space = Some(asked.unwrap_or_default());
         }
-        let mut result = Ok(());
+        let (mut result, mut unfinished) = (Ok(()), std::mem::take(&mut self.unfinished));
         for (id, limits) in caches {
-            result = result.and(self.trim_one(id, &limits, space.as_ref()).await);
+            let search = unfinished.remove(&id).unwrap_or_default();
+            match self.trim_one((id, &limits), space.as_ref(), search).await {
+                Ok(search) => self.unfinished.extend(search.map(|search| (id, search))),
+                Err(error) => result = result.and(Err(error)),
+            }
         }
         result
     }
@@ -105,13 +116,13 @@ impl CacheTrimmer {
         }
     }
 
-    /// `space` is given in the thorough rounds.
+    /// `space` is given in the thorough rounds. Returns the search if the time was too short for it.
     async fn trim_one(
         &self,
-        id: LimitId,
-        limits: &Limits,
+        (id, limits): (LimitId, &Limits),
         space: Option<&SpaceReply>,
-    ) -> Result<(), MetaError> {
+        mut search: Search,
+    ) -> Result<Option<Search>, MetaError> {
         let namespace = &*self.namespace;
         let (env, limiter) = (&namespace.env, namespace.limiters.of(id));
         let mut kept = limits.bytes.map_or(u64::MAX, |it| it - it / FREE_SHARE);
@@ -132,17 +143,20 @@ impl CacheTrimmer {
         let end = env.now() + TRIM_TIME;
         while env.now() < end {
             let mut from_ns = limiter.position.lock().await;
-            let used = limit::used(&mut *namespace.kv.begin(), id).await?;
-            if used.bytes <= kept && limits.age_seconds.is_none() {
-                break;
+            let mut txn = namespace.kv.begin();
+            let used = limit::used(&mut *txn, id).await?;
+            let due = limit::oldest(&mut *txn, id.top, AT_ONCE_NS..AT_ONCE_NS + 1, 1).await?;
+            drop(txn);
+            if used.bytes <= kept && limits.age_seconds.is_none() && due.is_empty() {
+                return Ok(None);
             }
             let deadline = env.now() + TRANSACTION_TIME;
-            let evicted = namespace.evict(id, (kept, &mut from_ns), deadline);
+            let evicted = namespace.evict(id, (kept, &mut from_ns), &mut search, deadline);
             if !evicted.await?.has_progress {
-                break;
+                return Ok(None);
             }
         }
-        Ok(())
+        Ok(Some(search))
     }
 }
 

@@ -1,7 +1,7 @@
 //! Checks the invariants of a store, given a copy of all its records. Backups and tests use it.
 //!
 //! All records are read twice, in any order: first for the inodes, then for the records that refer to them. Each inode
-//! takes 48 bytes of memory.
+//! takes 56 bytes of memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,7 @@ use types::{
 
 use crate::store::{
     garbage::Garbage,
-    limit::Member,
+    limit::{self, Member},
     record::{self, Record},
 };
 
@@ -29,6 +29,8 @@ pub struct Known {
     pub id: InodeId,
     /// The length of a file as stat(2) shows it, or the inode id of a directory's parent.
     size: u64,
+    /// The bytes of a file without its holes.
+    data: u64,
     nlink: u32,
     /// How many names were found so far.
     names: u32,
@@ -118,6 +120,7 @@ impl Known {
         Self {
             id: inode.id,
             size,
+            data: limit::data_of(inode),
             nlink: inode.nlink,
             names: 0,
             subdirectories: 0,
@@ -208,8 +211,11 @@ impl Inodes {
         let known = found.ok().and_then(|at| self.all.get_mut(at));
         let fits = known.is_some_and(|known| {
             let record = std::mem::replace(&mut known.member, MemberRecord::NotExpected);
+            let has_data = (known.data..=known.size).contains(&member.data);
             record == MemberRecord::Expected
-                && (known.kind != FileKind::File || known.size == member.length)
+                && (known.kind != FileKind::File || has_data)
+                && member.cached <= member.data
+                && member.names_outside < known.nlink.max(1)
         });
         let describe =
             || format!("a quota or cache counts inode {inode}, which does not exist or differs");

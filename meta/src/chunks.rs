@@ -115,8 +115,13 @@ impl MemChunks {
     /// # Panics
     /// When `end` is beyond the last chunk index.
     pub fn write(&self, inode: InodeId, layout: &Layout, end: u64) {
+        self.write_at(inode, layout, 0, end);
+    }
+
+    /// The same for a range that need not begin at the start of the file.
+    pub fn write_at(&self, inode: InodeId, layout: &Layout, offset: u64, length: u64) {
         let mut chunks = self.chunks.lock();
-        for part in layout.split(inode, 0, end) {
+        for part in layout.split(inode, offset, length) {
             let chunk = chunks.entry(part.chunk).or_default();
             chunk.length = chunk.length.max(part.offset + part.length);
             chunk.version = self.new_version();

@@ -78,7 +78,7 @@ pub enum MetaError {
     OtherTree,
     /// EXDEV
     #[error(
-        "directories and files with several names cannot move into or out of a quota or cache directory; copy them instead"
+        "this name cannot be moved or linked across the border of a quota or cache directory; copy it instead"
     )]
     OtherLimits,
     /// EDQUOT

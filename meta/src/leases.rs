@@ -8,6 +8,7 @@
 //! of them serves (`succession`).
 
 mod earlier;
+mod questions;
 mod readers;
 mod recent;
 mod serving;
@@ -48,6 +49,7 @@ pub(crate) use self::{
 };
 use self::{
     earlier::{Earlier, Written},
+    questions::Questions,
     readers::Readers,
     table::{Table, Told},
 };
@@ -76,6 +78,7 @@ pub struct Leases {
     /// Locked while the store is changed to say who has leases: shared to note a client, and alone to forget some.
     pub(crate) noting: tokio::sync::RwLock<()>,
     readers: Arc<Readers>,
+    questions: Questions,
     /// Set if several servers share the store.
     shared: OnceLock<Arc<Serving>>,
 }
@@ -121,6 +124,7 @@ impl Leases {
             noted: Mutex::default(),
             noting: tokio::sync::RwLock::default(),
             readers: Arc::default(),
+            questions: Questions::default(),
             shared: OnceLock::new(),
         }
     }

@@ -8,7 +8,10 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use common::sync::Mutex;
 use tokio::sync::watch;
-use types::limit::{Amount, LimitId};
+use types::{
+    id::InodeId,
+    limit::{Amount, LimitId},
+};
 
 /// What an operation wants to add to a directory with limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,6 +22,8 @@ pub struct Growth {
     pub needed: Amount,
     /// How many more bytes it can use, so that its client need not ask again soon.
     pub spare_bytes: u64,
+    /// The directory in which it needs this. A cache does not remove it to make space.
+    pub directory: Option<InodeId>,
 }
 
 /// One request gets no more than this part of the free bytes in addition to what it needs.

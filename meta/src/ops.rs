@@ -13,6 +13,7 @@ pub mod count_use;
 mod counting;
 pub mod create;
 pub mod create_tree;
+pub(crate) mod eviction;
 pub mod get_attr;
 pub mod get_lock;
 pub mod get_xattr;

@@ -205,6 +205,7 @@ async fn complete(
         found.times.changed(now_ns);
         store::unreported::clear(txn, inode);
         store::inode::store(txn, &found);
+        store::limit::cut(txn, &found).await?;
     }
     Ok(found)
 }

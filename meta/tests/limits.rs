@@ -1,4 +1,4 @@
-//! Quotas and cache directories (protocol QU1 to QU4, TR6).
+//! Quotas and cache directories (protocol QU1 to QU5, TR6, DU14).
 
 use std::time::Duration;
 
@@ -6,11 +6,13 @@ use futures::future::join_all;
 use meta::cache_trimmer::CacheTrimmer;
 use types::{
     id::{ChainId, InodeId, SessionId},
+    lease::Fact,
     limit::{Amount, LimitKind, LimitedDirectory, Limits},
     rpc::meta::{
-        CacheUse, CreateRequest, GetQuota, InodeRequest, Link, LinkRequest, ListLimits, NoteUses,
-        Recount, RecountRequest, RemoveTree, RenameMode, Reserve, ReserveRequest, SetCache,
-        SetLimitsRequest, SetQuota,
+        CacheUse, CreateRequest, GetQuota, InodeRequest, LengthReport, Link, LinkRequest,
+        ListLimits, NoteUses, PollRequest, Recount, RecountRequest, RemoveTree, RenameMode,
+        Reserve, ReserveRequest, SetCache, SetLimitsRequest, SetQuota, Sync, SyncRequest,
+        Unreserve,
     },
     status::StatusCode,
     user::Identity,
@@ -18,19 +20,19 @@ use types::{
 
 use crate::{
     check::{check, scan},
-    support::{FaultRates, ROOT, World, create, named, report, user},
+    support::{CLIENT, FaultRates, ROOT, World, create, named, report, user},
 };
 
-const MIB: u64 = 1 << 20;
+pub(crate) const MIB: u64 = 1 << 20;
 
-fn bytes(most: u64) -> Option<Limits> {
+pub(crate) fn bytes(most: u64) -> Option<Limits> {
     Some(Limits {
         bytes: Some(most),
         ..Limits::default()
     })
 }
 
-fn request(top: InodeId, limits: Option<Limits>) -> SetLimitsRequest {
+pub(crate) fn request(top: InodeId, limits: Option<Limits>) -> SetLimitsRequest {
     SetLimitsRequest {
         top,
         limits,
@@ -39,7 +41,12 @@ fn request(top: InodeId, limits: Option<Limits>) -> SetLimitsRequest {
 }
 
 impl World {
-    async fn limited(&self, name: &str, kind: LimitKind, limits: Option<Limits>) -> InodeId {
+    pub(crate) async fn limited(
+        &self,
+        name: &str,
+        kind: LimitKind,
+        limits: Option<Limits>,
+    ) -> InodeId {
         let top = self.mkdir(ROOT, name).await;
         let is_complete = match kind {
             LimitKind::Quota => self.run::<SetQuota>(request(top, limits)).await,
@@ -49,28 +56,33 @@ impl World {
         top
     }
 
-    async fn shown(&self, top: InodeId) -> LimitedDirectory {
+    pub(crate) async fn shown(&self, top: InodeId) -> LimitedDirectory {
         let all = self.run::<ListLimits>(None).await.unwrap();
         all.into_iter().find(|it| it.id.top == top).unwrap()
     }
 
-    async fn reserve(
+    pub(crate) async fn reserve(
         &self,
         inode: InodeId,
         session: SessionId,
-        end: u64,
+        bytes: u64,
     ) -> Result<u64, StatusCode> {
         let request = ReserveRequest {
             inode,
             session,
-            end,
+            bytes,
         };
         let reserved = self.run::<Reserve>(request).await?;
-        Ok(reserved.map_or(u64::MAX, |reserved| reserved.end))
+        Ok(reserved.map_or(u64::MAX, |reserved| reserved.bytes))
     }
 
     /// Writes a new file as a client does.
-    async fn put(&self, parent: InodeId, name: &str, length: u64) -> Result<InodeId, StatusCode> {
+    pub(crate) async fn put(
+        &self,
+        parent: InodeId,
+        name: &str,
+        length: u64,
+    ) -> Result<InodeId, StatusCode> {
         let session = self.session();
         let request = CreateRequest {
             session: Some(session),
@@ -83,7 +95,7 @@ impl World {
         reserved.map(|_| file.id)
     }
 
-    async fn recount(&self, who: &Identity, kind: LimitKind, top: InodeId) {
+    pub(crate) async fn recount(&self, who: &Identity, kind: LimitKind, top: InodeId) {
         let mut left = vec![(top, Vec::new())];
         while let Some((directory, after)) = left.pop() {
             let request = RecountRequest {
@@ -97,7 +109,12 @@ impl World {
         }
     }
 
-    async fn link(&self, inode: InodeId, parent: InodeId, name: &str) -> Result<(), StatusCode> {
+    pub(crate) async fn link(
+        &self,
+        inode: InodeId,
+        parent: InodeId,
+        name: &str,
+    ) -> Result<(), StatusCode> {
         let request = LinkRequest {
             inode,
             session: None,
@@ -107,7 +124,7 @@ impl World {
         self.run::<Link>(request).await.map(drop)
     }
 
-    async fn trim(&self) {
+    pub(crate) async fn trim(&self) {
         CacheTrimmer::new(self.namespace()).trim().await.unwrap();
     }
 }
@@ -126,10 +143,13 @@ async fn a_quota_refuses_exactly_what_exceeds_it() {
     assert_eq!(world.put(top, "b", 4 * MIB + 1).await.err(), refused);
     assert_eq!(world.put(top, "c", 0).await.err(), refused);
     world.put(top, "b", 4 * MIB).await.unwrap();
-    assert_eq!(world.truncate(first, 6 * MIB + 1).await.err(), refused);
+    // That adds only a hole.
+    world.truncate(first, 6 * MIB + 1).await.unwrap();
     let quota = world.run::<GetQuota>(InodeRequest { inode: first }).await;
     let (bytes, files) = (10 * MIB, 4);
     assert_eq!(quota.unwrap().unwrap().used, Amount { bytes, files });
+    let layout = world.get(first).await.unwrap().layout().unwrap().clone();
+    world.chunks.write(first, &layout, MIB);
     world.truncate(first, MIB).await.unwrap();
     world.unlink(top, "b").await.unwrap();
     world.put(top, "c", 9 * MIB).await.unwrap();
@@ -204,7 +224,8 @@ async fn a_file_takes_its_bytes_along_and_a_directory_cannot_cross_a_border() {
     assert_eq!(refused, Err(StatusCode::QuotaExceeded));
     let exchanged = world.rename((ROOT, "large"), (top, "a"), RenameMode::Exchange);
     assert_eq!(exchanged.await, crosses);
-    assert_eq!(world.link(small, ROOT, "link").await, crosses);
+    let other = world.limited("r", LimitKind::Quota, bytes(5 * MIB)).await;
+    assert_eq!(world.link(small, other, "link").await, crosses);
     world.link(small, top, "link").await.unwrap();
     assert_eq!(world.rename((top, "a"), (ROOT, "a"), mode).await, crosses);
     assert_eq!(world.shown(top).await.used.bytes, 3 * MIB);
@@ -413,4 +434,171 @@ async fn an_outer_cache_gets_the_files_of_an_inner_one_only_on_request() {
     assert_eq!(world.run::<SetCache>(off).await, Err(StatusCode::NotEmpty));
     world.trim().await;
     assert_eq!(world.names(inner).await, ["file"]);
+}
+
+/// Protocol QU1 and DU14.
+#[tokio::test(start_paused = true)]
+async fn a_file_counts_for_a_quota_until_its_last_name_there_is_gone() {
+    let world = World::new().await;
+    let [one, other] = [
+        world.mkdir(ROOT, "one").await,
+        world.mkdir(ROOT, "other").await,
+    ];
+    let file = world.put(one, "a", MIB).await.unwrap();
+    world.link(file, one, "b").await.unwrap();
+    world.link(file, ROOT, "outside").await.unwrap();
+    let shared = world.put(one, "shared", 10).await.unwrap();
+    world.link(shared, other, "shared").await.unwrap();
+    for top in [one, other] {
+        world
+            .run::<SetQuota>(request(top, bytes(9 * MIB)))
+            .await
+            .unwrap();
+        world
+            .recount(&Identity::root(), LimitKind::Quota, top)
+            .await;
+        let complete = bytes(9 * MIB).map(|it| Limits {
+            is_complete: true,
+            ..it
+        });
+        world.run::<SetQuota>(request(top, complete)).await.unwrap();
+    }
+    // A link beside a name always works.
+    for (inode, directory) in [(file, one), (file, ROOT), (shared, other)] {
+        world.link(inode, directory, "beside").await.unwrap();
+    }
+    world.link(shared, one, "shared too").await.unwrap();
+    world.unlink(ROOT, "outside").await.unwrap();
+    for name in ["a", "b", "beside"] {
+        assert_eq!(world.shown(one).await.used.bytes, MIB, "{name}");
+        world.unlink(one, name).await.unwrap();
+        check(&*world.kv).await;
+    }
+    assert_eq!(world.shown(one).await.used.bytes, 0);
+    assert!(!world.get(file).await.unwrap().is_counted());
+    // A link into a quota is no way around it.
+    world.link(file, one, "back").await.unwrap();
+    assert_eq!(world.shown(one).await.used.bytes, MIB);
+    let large = world.put(ROOT, "large", 9 * MIB).await.unwrap();
+    let refused = world.link(large, one, "large").await;
+    assert_eq!(refused, Err(StatusCode::QuotaExceeded));
+    check(&*world.kv).await;
+}
+
+/// Protocol QU1.
+#[tokio::test(start_paused = true)]
+async fn holes_count_for_no_quota_and_no_cache() {
+    for kind in LimitKind::ALL {
+        let world = World::new().await;
+        let top = world.limited("d", kind, bytes(4 * MIB)).await;
+        world.put(top, "dense", MIB).await.unwrap();
+        let sparse = world.file(top, "sparse").await;
+        let used = async || {
+            check(&*world.kv).await;
+            world.shown(top).await.used.bytes - MIB
+        };
+        world.truncate(sparse.id, 1 << 30).await.unwrap();
+        let sessions = [world.open(sparse.id).await, world.open(sparse.id).await];
+        let [one, other] = sessions.map(|it| it.unwrap().0);
+        let opened = world.truncate(sparse.id, 1 << 31).await.unwrap();
+        assert_eq!(used().await, 0, "{kind:?}");
+        let write = |end: u64| {
+            world
+                .chunks
+                .write_at(sparse.id, sparse.layout().unwrap(), end - 1, 1);
+            Some(LengthReport {
+                count_holes: true,
+                ..report(end, &opened)
+            })
+        };
+        let fsync = SyncRequest {
+            inode: sparse.id,
+            session: Some(one),
+            length: write((1 << 32) + 100),
+            durable: true,
+        };
+        world.run::<Sync>(fsync).await.unwrap();
+        // A cache counts a file when it is closed.
+        assert_eq!(used().await, if kind == LimitKind::Quota { 100 } else { 0 });
+        world
+            .close(sparse.id, one, write((1 << 33) + 20))
+            .await
+            .unwrap();
+        assert_eq!(used().await, 120, "{kind:?}");
+        world.close(sparse.id, other, None).await.unwrap();
+        world.truncate(sparse.id, (1 << 32) + 50).await.unwrap();
+        assert_eq!(used().await, 50, "{kind:?}");
+        world.trim().await;
+        assert_eq!(world.names(top).await, ["dense", "sparse"]);
+    }
+}
+
+/// Protocol QU5 and LE14.
+#[tokio::test(start_paused = true)]
+async fn clients_are_asked_for_spare_bytes_and_closed_files_before_a_refusal() {
+    let world = World::new().await;
+    world.keep_one_server();
+    let top = world
+        .limited("q", LimitKind::Quota, bytes(1000 * MIB))
+        .await;
+    let removed = world.put(top, "removed", 100 * MIB).await.unwrap();
+    let closed = world.open(removed).await.unwrap().0;
+    world.unlink(top, "removed").await.unwrap();
+    let inode = world.file(top, "idle").await.id;
+    let session = world.open(inode).await.unwrap().0;
+    assert_eq!(world.reserve(inode, session, MIB).await, Ok(2 * MIB));
+    let (server, root) = (world.namespace(), Identity::root());
+    let poll = async |term, confirmed| {
+        let request = PollRequest {
+            term,
+            confirmed,
+            ..PollRequest::default()
+        };
+        let caller = world.caller(&root);
+        server
+            .poll(&caller, world.deadline(), request)
+            .await
+            .unwrap()
+    };
+    let mut last = poll(0, 0).await;
+    let client = async {
+        loop {
+            last = poll(last.term, last.last).await;
+            for notice in &last.notices {
+                let Fact::Unused(asked, number) = *notice else {
+                    continue;
+                };
+                if asked == removed {
+                    world.close(removed, closed, None).await.unwrap();
+                } else if asked == inode {
+                    let request = ReserveRequest {
+                        inode,
+                        session,
+                        bytes: MIB,
+                    };
+                    world.run::<Unreserve>(request).await.unwrap();
+                }
+                server.leases.take_answer(CLIENT, number);
+            }
+        }
+    };
+    let writer = async {
+        let began = world.env.now();
+        world.put(top, "fits", 999 * MIB).await.unwrap();
+        let refused = world.put(top, "more", 1).await;
+        assert_eq!(refused, Err(StatusCode::QuotaExceeded));
+        assert!(world.env.now() - began < Duration::from_secs(1));
+    };
+    tokio::select! {
+        () = client => {}
+        () = writer => {}
+    }
+    // A client that is silent delays a refusal only until its term is over.
+    let began = world.env.now();
+    assert_eq!(
+        world.put(top, "more", 1).await,
+        Err(StatusCode::QuotaExceeded)
+    );
+    assert!(world.env.now() - began < Duration::from_secs(3));
+    check(&*world.kv).await;
 }

@@ -5,6 +5,7 @@
 
 mod acls;
 mod backups;
+mod caches;
 mod check;
 mod commuting;
 mod concurrency;

@@ -111,9 +111,10 @@ def test_qu3_the_wheel_and_rings_get_edquot(client, directory, mounted):
         assert sum(store.delete(keys)) == 8
 
     pages = PageStore(str(mounted / "pages"), 0)
-    last = 8 * MIB // PAGE - 1
-    assert pages.transfer(False, [last]) == [PAGE]
-    assert pages.transfer(False, [last + 1]) == [-errno.EDQUOT]
+    count = 8 * MIB // PAGE
+    for page in range(count):
+        assert pages.transfer(False, [page]) == [PAGE]
+    assert pages.transfer(False, [count]) == [-errno.EDQUOT]
     pages.close()
 
 
@@ -144,6 +145,9 @@ def test_tr6_a_file_stays_while_one_of_its_descriptors_can_write(client, directo
         client.stat(f"{directory}/written")
         file.write(b"more")
         os.close(os.dup(file.fileno()))
-        with client.open(f"{directory}/large", "wb") as large:
-            large.truncate(2 * MIB)
+        # The second one needs the whole cache.
+        for name in ("first", "second"):
+            with client.open(f"{directory}/{name}", "wb") as large:
+                large.write(bytes(MIB))
+        until(lambda: not client.exists(f"{directory}/first"))
         assert client.exists(f"{directory}/written")

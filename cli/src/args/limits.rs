@@ -29,7 +29,7 @@ Examples:
     group = clap::ArgGroup::new("limits").required(true).multiple(true).args(["bytes", "files"]),
     after_help = "\
 A program that would exceed a limit gets the error \"Disk quota exceeded\" (EDQUOT). Bytes are the
-lengths of the files: holes count, and replicas do not. Directories and symlinks count as files. A
+data of the files: holes and replicas do not count. Directories and symlinks count as files. A
 limit that you do not name stays as it is.
 
 The first command on a directory counts its content, while programs continue to use it. If you
@@ -59,6 +59,8 @@ only for data that can be made again.
 The files that were not read or written for the longest time go first: when a limit is reached, and
 when a disk of the directory is more than 90 % full. Programs that store files get no error. A limit
 that you do not name stays as it is. `penstock admin file caches` shows all cache directories.
+
+What is open or locked stays. A directory that got its name by a rename goes as a whole.
 
 Examples:
   penstock admin file set-cache /kv --max-bytes 10TiB --max-age 7d

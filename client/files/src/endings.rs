@@ -15,7 +15,7 @@ use types::{
     user::Identity,
 };
 
-use super::{FileSystem, background::Counted, handles::FileHandle};
+use super::{FileSystem, handles::FileHandle, unused::Closing};
 
 /// For how long closed files are gathered.
 const GATHER: Duration = Duration::from_millis(5);
@@ -27,7 +27,7 @@ const TOGETHER_MAX: usize = 64;
 pub(crate) struct Closed(Mutex<Vec<ClosedHandle>>);
 
 /// A handle, and when a program has closed it.
-type ClosedHandle = (Arc<FileHandle>, Instant, Counted);
+type ClosedHandle = (Arc<FileHandle>, Instant, Closing);
 
 /// Sessions that end together.
 #[derive(Debug, Default)]
@@ -71,12 +71,12 @@ impl Together {
 impl FileSystem {
     /// Ends a handle in the background, with others that are closed at about the same time.
     pub(crate) fn close_soon(&self, handle: Arc<FileHandle>) {
-        let (now, counted) = (self.env().now(), self.shared.background.count());
+        let (now, closing) = (self.env().now(), self.closing(handle.file.inode));
         // Programs that close the file through another handle wait from now on.
         handle.file.ends_lease(now);
         let is_first = {
             let mut closed = self.shared.closed.0.lock();
-            closed.push((handle, now, counted));
+            closed.push((handle, now, closing));
             closed.len() == 1
         };
         if is_first {
@@ -93,10 +93,10 @@ impl FileSystem {
         let together = &Together::default();
         let is_one = closed.len() == 1;
         let closes =
-            stream::iter(closed).for_each_concurrent(None, |(handle, at, counted)| async move {
+            stream::iter(closed).for_each_concurrent(None, |(handle, at, closing)| async move {
                 // In a box, because there can be many.
                 Box::pin(self.close_handle(handle, at, Some(together))).await;
-                drop(counted);
+                drop(closing);
             });
         tokio::select! {
             // First, so that all that are ready are in one request.

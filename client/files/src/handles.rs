@@ -43,7 +43,6 @@ use serde::{Deserialize, Serialize};
 use types::{
     id::{ClientId, InodeId, SessionId},
     inode::Inode,
-    rpc::meta::Reserved,
     status::{Status, StatusCode},
     user::Identity,
 };
@@ -82,8 +81,6 @@ pub(crate) enum Writer {
 pub(crate) struct Allowance {
     /// The directory in which this handle has created the file.
     pub(crate) directory: Option<InodeId>,
-    /// The space of the file, and the session that has reserved it.
-    pub(crate) reserved: Option<(SessionId, Reserved)>,
     /// Until when the file counts as one whose bytes are not limited.
     pub(crate) unlimited_until: Option<Instant>,
 }

@@ -65,6 +65,7 @@ mod resting;
 mod resume;
 mod sessions;
 mod time_limit;
+mod unused;
 mod unwritten;
 mod write_behind;
 mod write_buffer;
@@ -123,6 +124,7 @@ use self::{
     reports::ENDING_MAX,
     resting::Resting,
     resume::Resuming,
+    unused::Closings,
     write_behind::{SEND_LIMIT, WriteBehind},
     write_errors::WriteErrors,
 };
@@ -235,6 +237,7 @@ struct Shared {
     background: Background,
     closes: Closes,
     closed: Closed,
+    closings: Arc<Closings>,
     /// The right to end a session.
     ending: Semaphore,
     /// Whether a close may return before the chains have the data.
@@ -324,6 +327,7 @@ impl FileSystem {
                 background: Background::default(),
                 closes: Closes::default(),
                 closed: Closed::default(),
+                closings: Arc::default(),
                 ending: Semaphore::new(ENDING_MAX),
                 closes_early: AtomicBool::new(true),
                 behind: WriteBehind::default(),

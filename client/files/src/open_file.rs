@@ -9,7 +9,9 @@
 //! the requests), then the view, which is never held across an await.
 
 mod alone;
+mod filled;
 mod holds;
+mod reservation;
 mod table;
 
 use std::{
@@ -36,8 +38,8 @@ use types::{
     version::TruncateVersion,
 };
 
-use self::alone::Lent;
 pub(crate) use self::table::OpenFiles;
+use self::{alone::Lent, filled::Stored, reservation::Reservation};
 use super::write_buffer::WriteBuffer;
 
 /// See the module documentation.
@@ -75,6 +77,7 @@ pub(crate) struct OpenFile {
     told: AtomicU64,
     /// Held while this process takes over the file from a predecessor.
     pub(crate) resuming: Arc<tokio::sync::RwLock<()>>,
+    pub(crate) reservation: Reservation,
     view: Mutex<View>,
 }
 
@@ -212,6 +215,7 @@ impl OpenFile {
             handles: AtomicUsize::new(0),
             told: AtomicU64::new(0),
             resuming: Arc::default(),
+            reservation: Reservation::default(),
             layout,
             view: Mutex::new(View {
                 handover: handover.clone(),
@@ -268,10 +272,25 @@ impl OpenFile {
         inode
     }
 
-    /// See `Inode::is_counted`.
-    pub(crate) fn is_counted(&self) -> bool {
+    /// The data of the file, if it counts for a quota or a cache.
+    pub(crate) fn counted(&self) -> Option<Stored> {
         let view = self.view.lock();
-        view.attributes.as_ref().is_some_and(Inode::is_counted)
+        let inode = view.attributes.as_ref().filter(|it| it.is_counted())?;
+        Some(Stored {
+            truncate_version: inode.truncate_version(),
+            length: inode.length(),
+            data: inode.used(),
+        })
+    }
+
+    /// One of the sessions that have the file open for writing.
+    pub(crate) fn session(&self) -> Option<SessionId> {
+        self.view.lock().sessions.keys().next().copied()
+    }
+
+    /// One of the sessions that end after the last use of the file.
+    pub(crate) fn hold(&self) -> Option<SessionId> {
+        self.view.lock().holds.first().map(|session| session.id)
     }
 
     /// Refuses a write that the flags of the file do not allow (protocol N10). The metadata server does not see writes.

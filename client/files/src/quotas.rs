@@ -1,18 +1,26 @@
-//! Reserves space in a quota before a file grows, so that write(2) itself returns EDQUOT (protocol QU3).
+//! Reserves space in a quota before a file gets more data, so that write(2) itself returns EDQUOT, and gives back what is not needed (protocol
+//! QU3, QU5).
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
 use common::{env::Instant, sync::Mutex};
+use futures::{StreamExt as _, stream};
 use types::{
-    id::InodeId,
+    id::{InodeId, SessionId},
     limit::{LimitKind, LimitedDirectory},
-    rpc::meta::{GetQuota, InodeRequest, Reserve, ReserveRequest, SetLimitsRequest},
-    status::Status,
+    rpc::meta::{GetQuota, InodeRequest, Reserve, ReserveRequest, SetLimitsRequest, Unreserve},
+    status::{Status, StatusCode},
     user::Identity,
 };
 
-use crate::{FileSystem, handles::FileHandle, sessions::WriteGuard};
+use crate::{
+    FileSystem, handles::FileHandle, open_file::OpenFile, sessions::WriteGuard, time_limit,
+};
 
+/// How many files give back spare bytes at a time.
+const PARALLEL: usize = 16;
+/// How long a refused write waits for what this client can give back by itself.
+const OWN_LIMIT: Duration = Duration::from_secs(5);
 /// An answer that a file or directory has no quota is used for this long. That about a directory applies to the files that are created in
 /// it, so that a new file in a cache directory needs no request of its own.
 const FRESH: Duration = Duration::from_secs(5);
@@ -39,36 +47,55 @@ impl Extent {
             appends,
         }
     }
+
+    pub(crate) fn of(range: Range<u64>) -> Self {
+        Self {
+            offset: range.start,
+            length: range.end.saturating_sub(range.start),
+            appends: false,
+        }
+    }
+
+    /// The bytes that are data afterwards.
+    fn filled(self, file: &OpenFile) -> Range<u64> {
+        let appended = file.buffer.lock().appended_end().unwrap_or_default();
+        let offset = match self.appends {
+            true => file.length().max(appended).max(self.offset),
+            false => self.offset,
+        };
+        let chunk_size = u64::from(file.layout.chunk_size.max(1));
+        offset - offset % chunk_size..offset.saturating_add(self.length)
+    }
 }
 
 impl FileSystem {
-    /// The length that a file needs for a write. `None` if it is known that the write is allowed.
-    pub(crate) fn unreserved(
-        &self,
-        (handle, write): (&FileHandle, &WriteGuard<'_>),
-        extent: Extent,
-    ) -> Option<u64> {
+    /// Takes the space for a write from what the file has reserved.
+    ///
+    /// # Errors
+    /// Returns how many bytes the file needs if that is not enough.
+    pub(crate) fn take_reserved(&self, handle: &FileHandle, extent: Extent) -> Result<(), u64> {
         let file = &handle.file;
-        if !file.is_counted() {
-            return None;
-        }
-        let appended = file.buffer.lock().appended_end().unwrap_or_default();
-        let length = file.length().max(appended);
-        let offset = match extent.appends {
-            true => length.max(extent.offset),
-            false => extent.offset,
+        let Some(stored) = file.counted().filter(|_| extent.length > 0) else {
+            return Ok(());
         };
-        let end = offset.saturating_add(extent.length);
-        let allowance = *handle.allowance.lock();
-        let is_reserved = allowance.reserved.is_some_and(|(session, reserved)| {
-            session == write.session
-                && end <= reserved.end
-                && reserved.truncate_version >= file.truncate_version()
+        let (range, now) = (extent.filled(file), self.env().now());
+        let unlimited_until = handle.allowance.lock().unlimited_until;
+        let mut state = file.reservation.state.lock();
+        state.filled.learn(stored);
+        let missing = state.filled.missing(&range);
+        if missing == 0 {
+            return Ok(());
+        }
+        let bytes = state.filled.bytes().saturating_add(missing);
+        let is_reserved = state.reserved.is_some_and(|(_, reserved)| {
+            bytes <= reserved.bytes && reserved.truncate_version >= stored.truncate_version
         });
-        let is_unlimited = allowance
-            .unlimited_until
-            .is_some_and(|until| self.env().now() < until);
-        (end > length && !is_reserved && !is_unlimited).then_some(end)
+        if !is_reserved && unlimited_until.is_none_or(|until| until <= now) {
+            return Err(bytes);
+        }
+        state.filled.fill(range);
+        state.grown = Some(now);
+        Ok(())
     }
 
     /// Makes sure that the quota of a file, if it has one, allows a write.
@@ -80,16 +107,40 @@ impl FileSystem {
         (handle, write): (&FileHandle, &WriteGuard<'_>),
         extent: Extent,
     ) -> Result<(), Status> {
-        let Some(end) = self.unreserved((handle, write), extent) else {
+        if self.take_reserved(handle, extent).is_ok() {
             return Ok(());
-        };
-        let request = ReserveRequest {
-            inode: handle.file.inode,
-            session: write.session,
-            end,
-        };
+        }
         // In a box, because ordinary writes should not carry its memory.
-        Box::pin(self.ask_for_quota(handle, request)).await
+        let reserved = Box::pin(self.reserve_more((handle, write.session), extent));
+        reserved.await.map_err(Status::refused)
+    }
+
+    async fn reserve_more(
+        &self,
+        (handle, session): (&FileHandle, SessionId),
+        extent: Extent,
+    ) -> Result<(), Status> {
+        let (file, mut has_given_back) = (&handle.file, false);
+        let _asking = time_limit::wait(self.env(), file.reservation.asking.lock()).await?;
+        while let Err(bytes) = self.take_reserved(handle, extent) {
+            let request = ReserveRequest {
+                inode: file.inode,
+                session,
+                bytes,
+            };
+            match self.ask_for_quota(handle, request).await {
+                Err(status) if status.code == StatusCode::QuotaExceeded && !has_given_back => {
+                    has_given_back = true;
+                    // The server has asked the other clients.
+                    let given = self.env().timeout(OWN_LIMIT, self.give_back_own(file));
+                    if !given.await.unwrap_or(true) {
+                        return Err(status);
+                    }
+                }
+                asked => asked?,
+            }
+        }
+        Ok(())
     }
 
     async fn ask_for_quota(
@@ -97,24 +148,107 @@ impl FileSystem {
         handle: &FileHandle,
         request: ReserveRequest,
     ) -> Result<(), Status> {
-        let (own, asked) = (Identity::of_client(), self.env().now());
         let directory = handle.allowance.lock().directory;
         // Later, the file may be in another directory.
         let until = handle.opened + FRESH;
-        if let Some(directory) = directory.filter(|_| asked < until)
+        if let Some(directory) = directory.filter(|_| self.env().now() < until)
             && !self.limits_bytes(directory).await
         {
             handle.allowance.lock().unlimited_until = Some(until);
             return Ok(());
         }
         // Not on behalf of the operation, because the reply says nothing about leases and a successor may ask again.
-        let meta = &self.shared.client.meta;
+        let (own, meta) = (Identity::of_client(), &self.shared.client.meta);
         let reply = meta.call_until::<Reserve>(&own, &request, self.deadline()?);
-        let reserved = reply.await.map_err(Status::refused)?;
-        let mut allowance = handle.allowance.lock();
-        allowance.reserved = reserved.map(|reserved| (request.session, reserved));
-        allowance.unlimited_until = reserved.is_none().then_some(asked + FRESH);
+        let (reserved, now) = (reply.await?, self.env().now());
+        handle.allowance.lock().unlimited_until = reserved.is_none().then_some(now + FRESH);
+        let mut state = handle.file.reservation.state.lock();
+        state.reserved = reserved.map(|reserved| (request.session, reserved));
+        state.grown = Some(now);
         Ok(())
+    }
+
+    /// Gives back what the server has not asked for before it refused a write to this file. Returns whether there may have been something.
+    async fn give_back_own(&self, file: &Arc<OpenFile>) -> bool {
+        let has_holes = self.count_data(file).await;
+        if self.leases().are_granted() {
+            return has_holes;
+        }
+        let written = self.shared.files.matching(|it| it.counted().is_some());
+        let inodes = written.iter().map(|it| it.inode).collect();
+        let inodes: [Vec<InodeId>; 2] = [inodes, self.shared.closings.files()];
+        stream::iter(inodes.concat())
+            .for_each_concurrent(PARALLEL, |inode| self.give_up_unused(inode))
+            .await;
+        true
+    }
+
+    /// Finds out how much data a file has if this client may have taken some of it for holes. Returns whether it did.
+    async fn count_data(&self, file: &Arc<OpenFile>) -> bool {
+        let has_holes = file.counted().is_some_and(|it| it.data < it.length);
+        if !has_holes && !file.has_new_holes() {
+            return false;
+        }
+        let state = &file.reservation.state;
+        let counted = state.lock().filled.bytes();
+        let settled = self.settled(&Identity::of_client(), file).await;
+        let stored = settled.ok().and_then(|_| file.counted());
+        stored
+            .map(|stored| state.lock().filled.recount(stored, counted))
+            .is_some()
+    }
+
+    /// Gives back what a file has reserved and not used.
+    pub(crate) async fn give_back_spare(&self, file: &Arc<OpenFile>) {
+        // A file that is asking for more has nothing to spare, and its request may be waiting for this one.
+        let (Ok(_asking), Some(session)) = (file.reservation.asking.try_lock(), file.session())
+        else {
+            return;
+        };
+        self.count_data(file).await;
+        let Some(stored) = file.counted() else {
+            return;
+        };
+        let bytes = {
+            let state = &mut *file.reservation.state.lock();
+            state.filled.learn(stored);
+            let bytes = state.filled.bytes();
+            match &mut state.reserved {
+                Some((_, reserved)) if reserved.bytes <= bytes => return,
+                Some((_, reserved)) => reserved.bytes = bytes,
+                // A predecessor of this process, or a session that has ended, may have reserved space.
+                None => {}
+            }
+            bytes
+        };
+        let (own, inode) = (Identity::of_client(), file.inode);
+        let request = ReserveRequest {
+            inode,
+            session,
+            bytes,
+        };
+        if let Err(status) = self
+            .shared
+            .client
+            .meta
+            .call::<Unreserve>(&own, &request)
+            .await
+        {
+            tracing::debug!(%inode, %status, "spare bytes stay reserved");
+            file.reservation.state.lock().reserved = None;
+        }
+    }
+
+    /// Does the same for the files that have not needed their spare bytes for a while. The server cannot ask a client without leases.
+    pub(crate) async fn give_back_idle(&self) {
+        let (files, now) = (&self.shared.files, self.env().now());
+        let idle = files.matching(|file| file.reservation.is_idle(now) && !file.is_dirty());
+        stream::iter(idle)
+            .for_each_concurrent(
+                PARALLEL,
+                |file| async move { self.give_back_spare(&file).await },
+            )
+            .await;
     }
 
     /// Whether a quota may limit the bytes of a directory.

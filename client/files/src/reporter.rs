@@ -1,13 +1,13 @@
 //! Reports the lengths of files that are being written, every second (protocol L3), so that other clients see the files
 //! grow, and little has to be determined from the chains when this client dies. Also checks the free space of the
-//! cluster while programs write (protocol B6), and reports what programs have read of data sets (DS19).
+//! cluster while programs write (protocol B6), gives back spare bytes (QU5), and reports what programs have read of data sets (DS19).
 
 use std::{sync::Weak, time::Duration};
 
 use common::worker::{Next, Worker};
 use futures::{StreamExt, stream};
 
-use super::{FileSystem, Shared};
+use super::{FileSystem, Shared, open_file::OpenFile};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// How many rounds pass between two reports of what was read.
@@ -43,7 +43,7 @@ impl Worker for Reporter {
             return Next::Done;
         };
         let files = &FileSystem { shared };
-        let unreported = files.shared.files.unreported();
+        let unreported = files.shared.files.matching(OpenFile::has_unreported);
         self.reported = unreported.len();
         stream::iter(unreported)
             .for_each_concurrent(PARALLEL, |file| async move {
@@ -53,6 +53,7 @@ impl Worker for Reporter {
             })
             .await;
         files.look_at_space().await;
+        files.give_back_idle().await;
         self.rounds += 1;
         if self.rounds.is_multiple_of(READ_ROUNDS) {
             files.report_uses().await;

@@ -311,6 +311,7 @@ impl FileSystem {
             // First, so that programs that close the file through another handle wait from now on. The file may have been opened again since
             // then, and have another lease.
             file.ends_lease(closed);
+            file.reservation.ends(session);
             self.written_back(file).await;
             let _exchange = file.exchange.lock().await;
             let unsure = file.draft().is_some_and(|draft| draft.report.ask_chains);
@@ -348,8 +349,7 @@ impl FileSystem {
     /// The same in the background.
     pub(crate) fn close_later(&self, handle: Arc<FileHandle>) {
         let (files, now) = (self.clone(), self.env().now());
-        let background = &self.shared.background;
-        background.start(self.env(), "close", async move {
+        self.start_closing(handle.file.inode, async move {
             files.close_handle(handle, now, None).await;
         });
     }
@@ -376,8 +376,7 @@ impl FileSystem {
     /// Does the same as `end_session_later`.
     pub(crate) fn end_kept_later(&self, identity: &Identity, inode: InodeId, session: KeptSession) {
         let (files, identity) = (self.clone(), identity.clone());
-        let background = &self.shared.background;
-        background.start(self.env(), "close", async move {
+        self.start_closing(inode, async move {
             let KeptSession { id, kept } = session;
             files.end_session(&identity, inode, id, None).await;
             drop(kept);

@@ -206,7 +206,7 @@ impl FileSystem {
         self.write_back_at_close(file).await?;
         let is_short = self.env().now().saturating_duration_since(handle.opened) < SHORT_USE;
         // A cache removes files that have no session.
-        if is_short && file.has_unreported() && !file.is_counted() {
+        if is_short && file.has_unreported() && file.counted().is_none() {
             self.end_early(handle).await?;
         }
         // If the session was not ended, or other handles have written meanwhile.

@@ -14,7 +14,7 @@ use types::{
     user::Identity,
 };
 
-use crate::{FileSystem, time_limit};
+use crate::{FileSystem, open_file::OpenFile, time_limit};
 
 /// The files about which a metadata server is asked at the same time.
 const PARALLEL: usize = 64;
@@ -77,7 +77,7 @@ impl FileSystem {
         let written = self
             .shared
             .files
-            .dirty()
+            .matching(OpenFile::is_dirty)
             .into_iter()
             .map(|file| async move {
                 let status = self.report_writes(&file).await.err()?;
@@ -113,17 +113,22 @@ impl FileSystem {
 
     /// What is lost because this client ends now. Also writes it to the log.
     pub(crate) async fn left_unwritten(&self) -> Vec<Unwritten> {
-        let dirty = self.shared.files.dirty().into_iter().map(|file| {
-            let message = match file.buffer.lock().is_empty() {
-                true => "no metadata server has accepted its length before this client ended",
-                false => "its storage nodes have not taken the data before this client ended",
-            };
-            Unwritten {
-                file: self.describe(file.inode),
-                status: Status::new(StatusCode::DataLost, message),
-                is_lost: true,
-            }
-        });
+        let dirty = self
+            .shared
+            .files
+            .matching(OpenFile::is_dirty)
+            .into_iter()
+            .map(|file| {
+                let message = match file.buffer.lock().is_empty() {
+                    true => "no metadata server has accepted its length before this client ended",
+                    false => "its storage nodes have not taken the data before this client ended",
+                };
+                Unwritten {
+                    file: self.describe(file.inode),
+                    status: Status::new(StatusCode::DataLost, message),
+                    is_lost: true,
+                }
+            });
         let mut unwritten: Vec<_> = dirty.collect();
         for Unwritten { file, status, .. } in &unwritten {
             tracing::error!(file, %status, "data that a program has written is lost");

@@ -131,12 +131,10 @@ impl FileSystem {
         if self.known_space(&handle.file, &range) != Space::Enough {
             return None;
         }
-        let write = handle.try_begin_write()?;
+        let _write = handle.try_begin_write()?;
         handle.file.check_flags(appends).ok()?;
         let extent = Extent::new(offset, data.len(), appends);
-        if self.unreserved((&handle, &write), extent).is_some() {
-            return None;
-        }
+        self.take_reserved(&handle, extent).ok()?;
         let how = Taken {
             offset,
             losses,

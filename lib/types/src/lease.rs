@@ -43,6 +43,9 @@ pub enum Fact {
     /// The write lease of a file, which the client got when it opened the file with this session. It gives the lease back when the server
     /// knows of everything that it has written.
     Written(InodeId, SessionId),
+    /// What a client holds of a file and no longer uses: the sessions of descriptors that programs have closed, and spare bytes in a quota.
+    /// The client gives this up, and then sends `Answer` with the number (protocol LE14).
+    Unused(InodeId, u64),
 }
 
 impl Fact {
@@ -54,7 +57,8 @@ impl Fact {
             Self::Inode(inode)
             | Self::File(inode)
             | Self::Locks(inode)
-            | Self::Written(inode, _) => Self::Inodes(inode.0 / NEIGHBOURS),
+            | Self::Written(inode, _)
+            | Self::Unused(inode, _) => Self::Inodes(inode.0 / NEIGHBOURS),
             Self::Inodes(group) => Self::Inodes(*group),
         }
     }
@@ -66,7 +70,8 @@ impl Fact {
             | Self::Names(_)
             | Self::File(_)
             | Self::Locks(_)
-            | Self::Written(..) => (0, 0),
+            | Self::Written(..)
+            | Self::Unused(..) => (0, 0),
             Self::Inode(inode) => (inode.0, 1),
             Self::Inodes(group) => (group.saturating_mul(NEIGHBOURS), NEIGHBOURS),
         };

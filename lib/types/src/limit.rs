@@ -32,7 +32,7 @@ pub struct LimitId {
 /// The limits of a directory. `None` means that there is no such limit.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limits {
-    /// The sum of the lengths of all files.
+    /// The sum of the data of all files.
     pub bytes: Option<u64>,
     /// For a quota: the number of inodes, including the top directory.
     pub files: Option<u64>,
@@ -62,7 +62,7 @@ impl Limits {
 /// An amount of what is limited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Amount {
-    /// Bytes. Holes count too, and replicas do not.
+    /// Bytes of data. Holes and replicas do not count.
     pub bytes: u64,
     /// Inodes of all kinds.
     pub files: u64,

@@ -69,9 +69,9 @@ impl Rewriter {
             }
             Ok(Record::Member(inode, old)) => {
                 txn.set(key, value);
-                if let Some(Change::Length { length, .. }) = self.changes.get(&inode) {
+                if let Some(Change::Length { length, held }) = self.changes.get(&inode) {
                     let mut new = old.clone();
-                    new.length = *length;
+                    new.set_data(*held.min(length));
                     store::limit::replace(txn, inode, &old, &new);
                 }
             }
@@ -89,6 +89,7 @@ impl Rewriter {
             ..
         } = &mut inode.data
         {
+            *holes += now.saturating_sub(*length);
             (*length, *truncating) = (now, None);
             match self.changes.get(&id) {
                 Some(Change::Length {

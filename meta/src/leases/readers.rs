@@ -80,6 +80,8 @@ pub struct OpenElsewhere {
     rounds: Mutex<BTreeMap<InodeId, u32>>,
     /// The files as the operation has seen them last.
     inodes: Mutex<BTreeMap<InodeId, Inode>>,
+    /// The files of `is_open` about which the next commit asks.
+    wanted: Mutex<Vec<InodeId>>,
 }
 
 impl OpenElsewhere {
@@ -89,7 +91,20 @@ impl OpenElsewhere {
             files: Mutex::default(),
             rounds: Mutex::default(),
             inodes: Mutex::default(),
+            wanted: Mutex::default(),
         }
+    }
+
+    /// Whether a client has said that it has a file open. If none has, the commit asks them, and the operation runs again if one does.
+    pub(crate) fn is_open(&self, inode: &Inode) -> bool {
+        let is_open = !self.allowed_readers(inode).is_empty();
+        self.wanted.lock().extend((!is_open).then_some(inode.id));
+        is_open
+    }
+
+    /// The files that were passed to `is_open` since the last call.
+    pub(super) fn take_wanted(&self) -> Vec<InodeId> {
+        std::mem::take(&mut *self.wanted.lock())
     }
 
     /// To be called before clients are told that the file is about to be removed.

@@ -205,6 +205,10 @@ fn changed(writes: &[KeyRange], open: Option<&OpenElsewhere>) -> Vec<Fact> {
     let Some(open) = open else {
         return facts.into_iter().collect();
     };
+    for inode in open.take_wanted() {
+        open.asks(inode);
+        facts.insert(Fact::File(inode));
+    }
     let queued = writes
         .iter()
         .filter_map(|range| garbage::parse(&range.begin));

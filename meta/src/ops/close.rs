@@ -115,6 +115,7 @@ async fn report(
     let known = ctx.session(txn, inode.id, session).await?;
     if !apply(ctx, &mut inode, ending, known.is_some())? {
         store::unreported::set(txn, inode.id);
+        count_for_limits(ctx, &mut inode, ending)?;
     }
     store::xattr::drop_capability(txn, &inode).await?;
     counting::resized(txn, ctx, &inode, Resize::Report).await?;
@@ -162,7 +163,10 @@ pub async fn end(
                     take_asked(ctx, &mut inode, Count::Yes)?;
                     store::unreported::clear(txn, inode.id);
                 }
-                (false, _) if !usable => store::unreported::set(txn, inode.id),
+                (false, _) if !usable => {
+                    store::unreported::set(txn, inode.id);
+                    count_for_limits(ctx, &mut inode, ending)?;
+                }
                 (false, _) => {}
             }
         }
@@ -218,6 +222,15 @@ fn apply(
         inode.written_by(ctx.caller.client, ctx.now_ns);
     }
     Ok(!report.ask_chains && !count_holes)
+}
+
+/// Counts the holes that a report has changed although other sessions continue, because a quota or cache would take them for data.
+fn count_for_limits(ctx: &Context<'_>, inode: &mut Inode, ending: Ending) -> Result<(), MetaError> {
+    let has_changed = matches!(ending, Ending::Report(report) if report.count_holes);
+    match has_changed && inode.is_counted() && inode.layout().is_some_and(|it| can_count(ctx, it)) {
+        true => take_asked(ctx, inode, Count::Yes),
+        false => Ok(()),
+    }
 }
 
 /// Whether the chains of a file can be asked how much data they hold. A request does not wait for an unavailable chain

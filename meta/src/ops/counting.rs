@@ -1,5 +1,5 @@
 //! What other operations do for quotas and cache directories (protocol QU1, QU2, TR6). An operation calls these functions when it gives an
-//! inode a name or changes the length of a file. They read nothing if neither the inode nor its directory is counted.
+//! inode a name, removes one, or changes the data of a file. They read nothing if neither the inode nor its directory is counted.
 
 use kv::Transaction;
 use types::{
@@ -14,13 +14,18 @@ use crate::{
     limiters::Growth,
     store::{
         self,
-        limit::{self, Counter, Member, Tops},
+        limit::{self, Counter, Member, Removal},
     },
 };
 
 /// An operation that adds at most this part of what is free needs no admission. So each request that runs at the same time as the last
 /// one can exceed a limit by this part.
 const UNCHECKED_SHARE: u64 = 1000;
+/// The most names of one inode that a cache remembers. They are part of one record.
+const NAMES_MAX: usize = 64;
+
+/// A directory and a name in it.
+type Location<'a> = (InodeId, &'a [u8]);
 
 /// Returns how much the operation may add, which is at least what it needs.
 pub(super) async fn grow(
@@ -48,21 +53,39 @@ pub(super) async fn grow(
     granted.ok_or(MetaError::Needs(Need::Admission(growth)))
 }
 
-/// The same for an operation that needs an exact amount.
+/// The same for an operation that needs an exact amount in a directory.
 async fn grow_by(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
     (id, needed): (Option<LimitId>, Amount),
+    directory: Option<InodeId>,
 ) -> Result<(), MetaError> {
     if let Some(id) = id {
         let growth = Growth {
             id,
             needed,
             spare_bytes: 0,
+            directory,
         };
         grow(txn, ctx, growth).await?;
     }
     Ok(())
+}
+
+/// Makes sure that the limits of this kind allow the record of an inode to change.
+async fn admit(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    kind: LimitKind,
+    (old, new): (&Member, &Member),
+) -> Result<(), MetaError> {
+    let id = new.tops.get(kind);
+    let needed = match old.tops.get(kind) == id {
+        true => new.amount(kind).minus(old.amount(kind)),
+        false => new.amount(kind),
+    };
+    let directory = new.names.first().map(|(directory, _)| *directory);
+    grow_by(txn, ctx, (id, needed), directory).await
 }
 
 /// Makes sure that the quota of a directory allows what the operation is about to add.
@@ -73,51 +96,104 @@ pub(super) async fn check_quota(
     needed: Amount,
 ) -> Result<(), MetaError> {
     let tops = limit::member(txn, directory).await?.tops;
-    grow_by(txn, ctx, (tops.get(LimitKind::Quota), needed)).await
+    grow_by(txn, ctx, (tops.get(LimitKind::Quota), needed), None).await
 }
 
-/// Makes a file the last one that its cache removes.
+/// Makes an inode the last one that its cache removes.
 pub(super) async fn touch(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
     member: &mut Member,
 ) -> Result<(), MetaError> {
     if let Some(id) = member.tops.get(LimitKind::Cache)
-        && member.name.is_some()
+        && member.turn_ns().is_some()
     {
-        limit::add(txn, id, Counter::Turnover, member.length);
+        limit::add(txn, id, Counter::Turnover, member.cached);
         member.turnover = limit::counter(txn, id, Counter::Turnover).await?;
         member.used_ns = ctx.now_ns;
     }
     Ok(())
 }
 
-/// Makes an inode count for `tops`, whatever the limits are, and stores it if that changes it. `name` is where it is.
-pub(super) async fn assign(
+/// Makes an inode count for another quota or cache, or for none. Only one of its names is known to be there.
+pub(super) fn set_top(member: &mut Member, inode: &Inode, kind: LimitKind, top: Option<InodeId>) {
+    if std::mem::replace(member.tops.top_mut(kind), top) == top {
+        return;
+    }
+    match kind {
+        LimitKind::Quota => member.names_outside = top.map_or(0, |_| inode.nlink.saturating_sub(1)),
+        LimitKind::Cache => {
+            member.names.clear();
+            (member.cached, member.removal) = (0, Removal::Never);
+        }
+    }
+    member.set_data(limit::data_of(inode));
+}
+
+/// Counts all data of an inode for its cache, unless it can never fit there.
+async fn count_cached(
+    txn: &mut dyn Transaction,
+    inode: &Inode,
+    member: &mut Member,
+) -> Result<(), MetaError> {
+    let Some(id) = member.tops.get(LimitKind::Cache) else {
+        return Ok(());
+    };
+    let most = match member.data > member.cached {
+        true => limit::load(txn, id).await?.and_then(|limits| limits.bytes),
+        false => None,
+    };
+    let fits = most.is_none_or(|most| member.data <= most);
+    member.cached = if fits { member.data } else { 0 };
+    if inode.kind() == FileKind::File {
+        member.removal = if fits { Removal::InTurn } else { Removal::Now };
+    }
+    Ok(())
+}
+
+/// Notes a name that an inode has in its cache, if it counts for one.
+pub(super) async fn add_cached_name(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
-    (inode, old): (&mut Inode, &Member),
-    tops: Tops,
-    name: Option<(InodeId, &[u8])>,
+    (inode, member): (&Inode, &mut Member),
+    (directory, name): Location<'_>,
 ) -> Result<(), MetaError> {
-    let name = name.filter(|_| tops.cache.is_some() && inode.kind() == FileKind::File);
-    let mut new = Member {
-        tops,
-        length: inode.length(),
-        name: name.map(|(directory, name)| (directory, name.to_vec())),
-        ..old.clone()
-    };
-    if (tops.cache, &new.name) != (old.tops.cache, &old.name) {
-        touch(txn, ctx, &mut new).await?;
+    let name = (directory, name.to_vec());
+    let is_new = !member.names.contains(&name) && member.names.len() < NAMES_MAX;
+    if member.tops.cache.is_none() || !is_new {
+        return Ok(());
     }
+    if inode.kind() == FileKind::Directory && member.names.is_empty() {
+        member.removal = Removal::WhenEmptied;
+    }
+    member.names.push(name);
+    count_cached(txn, inode, member).await?;
+    touch(txn, ctx, member).await
+}
+
+/// Forgets a name that an inode had in its cache. With the last one, it stops counting for the cache.
+pub(super) fn forget_cached_name(member: &mut Member, inode: &Inode, name: Location<'_>) {
+    let count = member.names.len();
+    member.names.retain(|it| (it.0, &*it.1) != name);
+    if count > 0 && member.names.is_empty() {
+        set_top(member, inode, LimitKind::Cache, None);
+    }
+}
+
+/// Stores the record of an inode, whatever the limits are, and the inode too if that changes it.
+pub(super) async fn save(
+    txn: &mut dyn Transaction,
+    inode: &mut Inode,
+    (old, new): (&Member, &Member),
+) -> Result<(), MetaError> {
     if old.is_counted() || new.is_counted() {
-        limit::replace(txn, inode.id, old, &new);
+        limit::replace(txn, inode.id, old, new);
     }
     if inode.is_counted() != new.is_counted() {
         inode.set_counted(new.is_counted());
         store::inode::store(txn, inode);
     }
-    match old.tops == tops {
+    match old.tops == new.tops {
         true => Ok(()),
         false => limit::clear_unused(txn, old.tops).await,
     }
@@ -130,60 +206,152 @@ pub(super) async fn enter(
     inode: &mut Inode,
     (directory, name): (&Inode, Option<&[u8]>),
 ) -> Result<(), MetaError> {
-    let tops = limit::member(txn, directory).await?.tops;
+    let mut tops = limit::member(txn, directory).await?.tops;
     let old = limit::member(txn, inode).await?;
-    if old.tops != tops && inode.nlink > 1 {
-        // The file can count for only one of its directories.
-        return Err(MetaError::OtherLimits);
+    let mut new = old.clone();
+    if inode.nlink > 1 {
+        if tops.cache.is_some() {
+            return Err(MetaError::NotPermitted {
+                reason: "a cache directory takes no hard link to a file that has a name; rename or copy the file",
+            });
+        }
+        linked(txn, inode, &mut new, tops.quota).await?;
+    } else {
+        for kind in LimitKind::ALL {
+            set_top(&mut new, inode, kind, *tops.top_mut(kind));
+        }
+        new.is_unnamed = name.is_none();
+        new.names.clear();
+        if let Some(name) = name {
+            add_cached_name(txn, ctx, (inode, &mut new), (directory.id, name)).await?;
+        }
     }
-    let new = Member {
-        length: inode.length(),
-        ..old.clone()
-    };
     for kind in LimitKind::ALL {
-        let entered = tops.get(kind).filter(|id| old.tops.get(kind) != Some(*id));
-        grow_by(txn, ctx, (entered, new.amount(kind))).await?;
+        admit(txn, ctx, kind, (&old, &new)).await?;
     }
-    let name = name.map(|name| (directory.id, name));
-    assign(txn, ctx, (inode, &old), tops, name).await
+    save(txn, inode, (&old, &new)).await
 }
 
-/// Counts an inode that was renamed from a directory to a name. If it `stays`, it must not count for other limits than before.
+/// Counts a further name of an inode, in a directory that has this quota.
+async fn linked(
+    txn: &mut dyn Transaction,
+    inode: &Inode,
+    member: &mut Member,
+    quota: Option<InodeId>,
+) -> Result<(), MetaError> {
+    match (member.tops.quota, quota) {
+        (own, other) if own == other => {}
+        (None, _) => set_top(member, inode, LimitKind::Quota, quota),
+        (Some(own), other) => {
+            // If the file has a name outside of its quota, or a count is under way, the new name may be beside an old one.
+            let mut is_foreign = member.names_outside == 0 && other.is_some();
+            for top in other.into_iter().chain([own]) {
+                is_foreign = is_foreign && is_complete(txn, top).await? == Some(true);
+            }
+            if is_foreign {
+                return Err(MetaError::OtherLimits);
+            }
+            member.names_outside += 1;
+        }
+    }
+    Ok(())
+}
+
+/// Whether all content of a directory is counted for its quota. `None` if it has none.
+async fn is_complete(txn: &mut dyn Transaction, top: InodeId) -> Result<Option<bool>, MetaError> {
+    let kind = LimitKind::Quota;
+    let limits = limit::load(txn, LimitId { kind, top }).await?;
+    Ok(limits.map(|limits| limits.is_complete))
+}
+
+/// Counts an inode that has lost a name. Its number of names is the new one.
+pub(super) async fn unlinked(
+    txn: &mut dyn Transaction,
+    inode: &mut Inode,
+    name: Location<'_>,
+) -> Result<(), MetaError> {
+    let old = limit::member(txn, inode).await?;
+    if !old.is_counted() {
+        return Ok(());
+    }
+    let mut new = old.clone();
+    if inode.nlink == 0 {
+        (new.is_unnamed, new.names_outside) = (true, 0);
+        new.names.clear();
+        return save(txn, inode, (&old, &new)).await;
+    }
+    forget_cached_name(&mut new, inode, name);
+    if let Some(top) = old.tops.quota.filter(|_| old.names_outside > 0) {
+        if limit::load_member(txn, name.0).await?.tops.quota != Some(top) {
+            new.names_outside -= 1;
+        } else if old.names_outside >= inode.nlink {
+            match is_complete(txn, top).await? {
+                Some(true) | None => set_top(&mut new, inode, LimitKind::Quota, None),
+                // A count that is under way takes the names that it has not reached for outside ones.
+                Some(false) => new.names_outside -= 1,
+            }
+        }
+    }
+    save(txn, inode, (&old, &new)).await
+}
+
+/// Counts an inode that was renamed from one name to another. If it `stays`, it must not count for other limits than before.
 pub(super) async fn moved(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
     (mut inode, stays): (Inode, bool),
-    (from, to, name): (&Inode, &Inode, &[u8]),
+    [(from, old_name), (to, name)]: [(&Inode, &[u8]); 2],
 ) -> Result<(), MetaError> {
     let is_directory = inode.kind() == FileKind::Directory;
-    if !stays && !is_directory && inode.nlink == 1 {
+    let left = limit::member(txn, from).await?.tops;
+    let tops = limit::member(txn, to).await?.tops;
+    if !is_directory && inode.nlink == 1 && (!stays || left == tops) {
         return enter(txn, ctx, &mut inode, (to, Some(name))).await;
     }
-    let tops = limit::member(txn, to).await?.tops;
-    if limit::member(txn, from).await?.tops != tops {
+    let leaves_cache = !is_directory && !stays && left.quota == tops.quota && tops.cache.is_none();
+    if left != tops && !leaves_cache {
         return Err(MetaError::OtherLimits);
     }
     let old = limit::member(txn, &inode).await?;
-    if !is_directory {
-        return match old.tops == tops || inode.nlink == 1 {
-            true => assign(txn, ctx, (&mut inode, &old), tops, Some((to.id, name))).await,
-            // It counts for the directory of another name.
-            false => Ok(()),
-        };
-    }
     // A count that is under way could miss a directory that it has not reached yet.
     let is_reached = [tops.quota, Some(inode.id)].contains(&old.tops.quota)
         && [tops.cache, Some(inode.id), None].contains(&old.tops.cache);
-    match is_reached || inode.data_set.is_some() {
-        true => Ok(()),
-        false => Err(MetaError::OtherLimits),
+    if is_directory && !is_reached && inode.data_set.is_none() {
+        return Err(MetaError::OtherLimits);
     }
+    let mut new = old.clone();
+    if tops.cache.is_some() && tops.cache == old.tops.cache {
+        new.names.retain(|it| (it.0, &*it.1) != (from.id, old_name));
+        add_cached_name(txn, ctx, (&inode, &mut new), (to.id, name)).await?;
+        if is_directory {
+            // Programs fill a directory and then rename it, so that others find all of its content or none.
+            new.removal = Removal::InTurn;
+            touch(txn, ctx, &mut new).await?;
+        }
+    } else if !is_directory {
+        forget_cached_name(&mut new, &inode, (from.id, old_name));
+    }
+    save(txn, &mut inode, (&old, &new)).await
 }
 
-/// Why the length of a file may have changed.
+/// Keeps a directory of a cache when it is emptied. `penstock.kv` knows its directory by the inode.
+pub(super) async fn keep_directory(
+    txn: &mut dyn Transaction,
+    directory: &Inode,
+) -> Result<(), MetaError> {
+    let old = limit::member(txn, directory).await?;
+    if old.removal == Removal::WhenEmptied {
+        let mut new = old.clone();
+        new.removal = Removal::Never;
+        limit::replace(txn, directory.id, &old, &new);
+    }
+    Ok(())
+}
+
+/// Why the data of a file may have changed. A quota refuses none of them: the data is written already, and a truncate adds none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Resize {
-    /// A writer has reported it. A quota does not refuse that, because the data is written already.
+    /// A writer has reported it.
     Report,
     /// The same at the end of a session. The last one releases the reserved space.
     Close,
@@ -191,7 +359,7 @@ pub(super) enum Resize {
     Truncate,
 }
 
-/// Counts the length that a file has now.
+/// Counts the data that a file has now.
 pub(super) async fn resized(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
@@ -202,25 +370,20 @@ pub(super) async fn resized(
     if !old.is_counted() {
         return Ok(());
     }
-    let mut new = Member {
-        length: inode.length(),
-        ..old.clone()
-    };
+    let mut new = old.clone();
+    new.set_data(limit::data_of(inode));
     let is_last = why == Resize::Close
         && old.reserved > 0
         && !store::session::any(txn, inode.id, None).await?;
     if is_last || why == Resize::Truncate {
         new.reserved = 0;
     }
-    for kind in LimitKind::ALL {
-        // The end of the session of a removed file must not wait, because a cache that removes files can cause it.
-        let is_removed = why == Resize::Close && inode.nlink == 0;
-        if kind == LimitKind::Cache && !is_removed || why == Resize::Truncate {
-            let needed = new.amount(kind).minus(old.amount(kind));
-            grow_by(txn, ctx, (old.tops.get(kind), needed)).await?;
-        }
+    // The end of the session of a removed file must not wait, because a cache that removes files can cause it.
+    if why == Resize::Close && inode.nlink > 0 {
+        count_cached(txn, inode, &mut new).await?;
+        admit(txn, ctx, LimitKind::Cache, (&old, &new)).await?;
     }
-    if new.length != old.length {
+    if new.cached != old.cached {
         touch(txn, ctx, &mut new).await?;
     }
     limit::replace(txn, inode.id, &old, &new);

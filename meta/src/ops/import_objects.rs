@@ -518,7 +518,8 @@ pub(super) async fn remove_file(
     store::directory_times::raise(txn, file.parent, ctx.now_ns);
     let inode = store::inode::load(txn, file.inode, ReadMode::Serializable).await?;
     if let Some(inode) = inode {
-        let _held = unlink::drop_link(txn, ctx, inode, None).await?;
+        let name = (file.parent, last_name(key).as_bytes());
+        let _held = unlink::drop_link(txn, ctx, inode, name, None).await?;
     }
     set.files = set.files.saturating_sub(1);
     set.bytes = set.bytes.saturating_sub(file.length);

@@ -3,7 +3,7 @@
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
-    id::ROOT_INODE,
+    id::{InodeId, ROOT_INODE},
     inode::{FileKind, Inode, InodeData},
     limit::{LimitId, LimitKind, LimitedDirectory, Limits},
     rpc::meta::{
@@ -19,7 +19,7 @@ use crate::{
     resolve,
     store::{
         self,
-        limit::{self, Counter},
+        limit::{self, AT_ONCE_NS, Counter, Member},
     },
 };
 
@@ -85,21 +85,22 @@ async fn set(
     let mut top = resolve::directory(txn, ctx.identity(), request.top, mode).await?;
     let id = LimitId { kind, top: top.id };
     let (before, old) = (limit::load(txn, id).await?, limit::member(txn, &top).await?);
-    let mut tops = old.tops;
+    let mut new = old.clone();
     let Some(wanted) = &request.limits else {
         permission::check_owner(ctx.identity(), &top)?;
         limit::store(txn, id, None);
-        *tops.top_mut(kind) = match top.data {
+        let above = match top.data {
             InodeData::Directory { parent, .. } if parent != top.id && before.is_some() => {
                 *limit::load_member(txn, parent).await?.tops.top_mut(kind)
             }
-            _ => tops.get(kind).map(|id| id.top).filter(|it| *it != top.id),
+            _ => new.tops.top_mut(kind).filter(|it| *it != top.id),
         };
-        let is_taken_over = kind == LimitKind::Cache && tops.cache.is_some();
+        counting::set_top(&mut new, &top, kind, above);
+        let is_taken_over = kind == LimitKind::Cache && above.is_some();
         if is_taken_over && !request.includes_content {
             return Err(MetaError::NotEmpty { inode: top.id });
         }
-        counting::assign(txn, ctx, (&mut top, &old), tops, None).await?;
+        counting::save(txn, &mut top, (&old, &new)).await?;
         return Ok(false);
     };
     check(kind, &top, wanted)?;
@@ -120,14 +121,15 @@ async fn set(
         return Err(MetaError::NotEmpty { inode: top.id });
     }
     limit::store(txn, id, Some(&limits));
-    *tops.top_mut(kind) = Some(top.id);
-    counting::assign(txn, ctx, (&mut top, &old), tops, None).await?;
+    counting::set_top(&mut new, &top, kind, Some(top.id));
+    counting::save(txn, &mut top, (&old, &new)).await?;
     Ok(is_complete)
 }
 
 #[async_trait]
 impl Operation for Recount {
-    const RECORDED: bool = false;
+    /// Otherwise a retry would count the names of a file twice.
+    const RECORDED: bool = true;
 
     async fn run(
         txn: &mut dyn Transaction,
@@ -162,16 +164,41 @@ impl Operation for Recount {
             if is_top || is_foreign && kind == LimitKind::Cache && above.is_some() {
                 continue;
             }
-            *tops.top_mut(kind) = above.map(|id| id.top);
-            let name = match kind {
-                LimitKind::Cache => Some((directory.id, &*name)),
-                LimitKind::Quota => old.name.as_ref().map(|(parent, name)| (*parent, &**name)),
-            };
-            counting::assign(txn, ctx, (&mut inode, &old), tops, name).await?;
+            let location = (directory.id, &*name);
+            recount(txn, ctx, (&mut inode, &old), (kind, above), location).await?;
             reply.directories.extend(is_directory.then_some(inode.id));
         }
         Ok(reply)
     }
+}
+
+/// Makes an inode count for the limits of one kind that the directory of this name has.
+async fn recount(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    (inode, old): (&mut Inode, &Member),
+    (kind, above): (LimitKind, Option<LimitId>),
+    name: (InodeId, &[u8]),
+) -> Result<(), MetaError> {
+    let own = old.tops.get(kind);
+    if let Some(own) = own.filter(|_| above.is_none() && inode.nlink > 1)
+        && limit::load(txn, own).await?.is_some()
+    {
+        // It counts for the directory of another name.
+        return Ok(());
+    }
+    let mut new = old.clone();
+    counting::set_top(&mut new, inode, kind, above.map(|id| id.top));
+    match kind {
+        LimitKind::Quota if own == above => new.names_outside = old.names_outside.saturating_sub(1),
+        LimitKind::Quota => {}
+        LimitKind::Cache => {
+            counting::add_cached_name(txn, ctx, (inode, &mut new), name).await?;
+            // It may have been part of a whole directory before an interrupted count.
+            limit::restore_use(txn, inode.id, old);
+        }
+    }
+    counting::save(txn, inode, (old, &new)).await
 }
 
 async fn shown(
@@ -180,7 +207,9 @@ async fn shown(
     (id, limits): (LimitId, Limits),
 ) -> Result<LimitedDirectory, MetaError> {
     let oldest = match id.kind {
-        LimitKind::Cache => limit::oldest(txn, id.top, 0, 1).await?.pop(),
+        LimitKind::Cache => limit::oldest(txn, id.top, AT_ONCE_NS + 1..u64::MAX, 1)
+            .await?
+            .pop(),
         LimitKind::Quota => None,
     };
     Ok(LimitedDirectory {

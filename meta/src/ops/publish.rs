@@ -63,6 +63,7 @@ impl Operation for CreateUnnamed {
             resolve::directory(txn, ctx.identity(), request.parent, ReadMode::Serializable).await?;
         let (bytes, files) = (0, request.count.into());
         counting::check_quota(txn, ctx, &directory, Amount { bytes, files }).await?;
+        counting::keep_directory(txn, &directory).await?;
         let mut created = Vec::with_capacity(count);
         for id in ids {
             created.push(Create::run(txn, &creating(ctx, *id), &create).await?.inode);

@@ -164,7 +164,7 @@ pub async fn empty(
         match store::inode::load(txn, dentry.inode, mode).await? {
             Some(inode) if inode.kind() == FileKind::Directory => detach(txn, ctx, inode),
             Some(inode) => {
-                let _held = unlink::drop_link(txn, ctx, inode, None).await?;
+                let _held = unlink::drop_link(txn, ctx, inode, (directory, &name), None).await?;
             }
             None => {}
         }

@@ -121,7 +121,12 @@ async fn count(
 ) -> Result<(), MetaError> {
     // An exchange between two quotas would need admissions to both.
     let is_exchange = request.mode == RenameMode::Exchange;
-    let moves = [(from, to, &*request.new_name), (to, from, &*request.name)];
+    if matches!(inodes, [one, other] if one == other) {
+        // Both names belong to one file, and both stay.
+        return Ok(());
+    }
+    let (old, new) = ((from, &*request.name), (to, &*request.new_name));
+    let moves = [[old, new], [new, old]];
     for (inode, way) in inodes.iter().zip(moves).take(1 + usize::from(is_exchange)) {
         let inode = store::inode::require(txn, *inode, ReadMode::Serializable).await?;
         counting::moved(txn, ctx, (inode, is_exchange), way).await?;
@@ -190,8 +195,8 @@ async fn replace(
             None
         }
         [false, false] => {
-            let hold = request.hold.as_ref();
-            unlink::drop_link(txn, ctx, new.inode, hold).await?
+            let name = (request.new_parent, &*request.new_name);
+            unlink::drop_link(txn, ctx, new.inode, name, request.hold.as_ref()).await?
         }
     };
     put(txn, ctx, request, old);

@@ -1,11 +1,11 @@
-//! reserve: takes space in a quota before a client writes beyond the end of a file (protocol QU3).
+//! reserve: takes space in a quota before a client adds data to a file, and gives back what it does not need (protocol QU3, QU5).
 
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
     layout::FILE_LENGTH_MAX,
     limit::{Amount, LimitKind},
-    rpc::meta::{Reserve, ReserveRequest, Reserved},
+    rpc::meta::{Reserve, ReserveRequest, Reserved, Unreserve},
 };
 
 use super::{Context, Operation, counting};
@@ -18,7 +18,7 @@ use crate::{
     },
 };
 
-/// A file gets space to double its length, but at least and at most this much.
+/// A file gets space to double its data, but at least and at most this much.
 const SPARE_MIN: u64 = 64 << 10;
 const SPARE_MAX: u64 = 1 << 30;
 
@@ -41,8 +41,8 @@ impl Operation for Reserve {
         if limits.is_none_or(|limits| limits.bytes.is_none()) {
             return Ok(None);
         }
-        if request.end > FILE_LENGTH_MAX {
-            let length = request.end;
+        if request.bytes > FILE_LENGTH_MAX {
+            let length = request.bytes;
             return Err(MetaError::FileTooLarge { length });
         }
         // Without a session, nothing would release the space. The limit is checked all the same.
@@ -51,23 +51,47 @@ impl Operation for Reserve {
         let growth = Growth {
             id,
             needed: Amount {
-                bytes: request.end.saturating_sub(has),
+                bytes: request.bytes.saturating_sub(has),
                 files: 0,
             },
-            spare_bytes: request.end.clamp(SPARE_MIN, SPARE_MAX) * u64::from(is_open),
+            spare_bytes: request.bytes.clamp(SPARE_MIN, SPARE_MAX) * u64::from(is_open),
+            directory: None,
         };
-        let end = has + counting::grow(txn, ctx, growth).await?.bytes;
-        if is_open && end > has {
+        let bytes = has + counting::grow(txn, ctx, growth).await?.bytes;
+        if is_open && bytes > has {
             let new = Member {
-                reserved: end,
+                reserved: bytes,
                 ..old.clone()
             };
             limit::replace(txn, inode.id, &old, &new);
         }
         let truncate_version = inode.truncate_version();
         Ok(Some(Reserved {
-            end,
+            bytes,
             truncate_version,
         }))
+    }
+}
+
+#[async_trait]
+impl Operation for Unreserve {
+    /// A delayed copy would take away what the client has reserved since.
+    const RECORDED: bool = true;
+
+    async fn run(
+        txn: &mut dyn Transaction,
+        ctx: &Context<'_>,
+        request: &ReserveRequest,
+    ) -> Result<(), MetaError> {
+        let old = limit::load_member(txn, request.inode).await?;
+        let session = ctx.session(txn, request.inode, request.session).await?;
+        if session.is_some() && request.bytes < old.reserved {
+            let new = Member {
+                reserved: request.bytes,
+                ..old.clone()
+            };
+            limit::replace(txn, request.inode, &old, &new);
+        }
+        Ok(())
     }
 }

@@ -90,13 +90,14 @@ impl Operation for Sync {
             }
             Verdict::TooLarge => return Err(MetaError::FileTooLarge { length: report.end }),
         }
-        // An fsync happens often and should not wait for the count. The holes are counted when the last session ends.
-        let count_now = count_holes && !request.durable;
+        // An fsync happens often and should not wait for the count. The holes are counted when the last session ends. But a quota
+        // would take them for data until then.
+        let count_now = count_holes && (!request.durable || inode.is_counted());
         if report.ask_chains || count_now {
             let count = if count_now { Count::Yes } else { Count::No };
             take_asked(ctx, &mut inode, count)?;
         }
-        if count_holes && request.durable {
+        if count_holes && !count_now {
             store::unreported::set(txn, inode.id);
         }
         store::xattr::drop_capability(txn, &inode).await?;

@@ -9,7 +9,7 @@ use types::{
     rpc::meta::{ChangedNames, Hold, Unlink, UnlinkRequest},
 };
 
-use super::{Context, Operation, open, seen_change};
+use super::{Context, Operation, counting, open, seen_change};
 use crate::{error::MetaError, permission, resolve, store};
 
 #[async_trait]
@@ -38,7 +38,7 @@ impl Operation for Unlink {
         }
         store::dentry::clear(txn, *parent, name);
         store::directory_times::raise(txn, *parent, ctx.now_ns);
-        let held = drop_link(txn, ctx, found.inode, hold.as_ref()).await?;
+        let held = drop_link(txn, ctx, found.inode, (*parent, name), hold.as_ref()).await?;
         Ok(ChangedNames {
             directories: vec![store::merge_content(txn, found.directory).await?],
             inodes: vec![inode],
@@ -47,15 +47,17 @@ impl Operation for Unlink {
     }
 }
 
-/// Removes one name of an inode that is not a directory. Returns the inode if `hold` keeps it.
+/// Notes that an inode that is not a directory has lost this name. Returns the inode if `hold` keeps it.
 pub(super) async fn drop_link(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
     mut inode: Inode,
+    name: (InodeId, &[u8]),
     hold: Option<&Hold>,
 ) -> Result<Option<InodeId>, MetaError> {
     inode.nlink = inode.nlink.saturating_sub(1);
     inode.times.changed(ctx.now_ns);
+    counting::unlinked(txn, &mut inode, name).await?;
     if inode.nlink > 0 {
         store::inode::store(txn, &inode);
         return Ok(None);

@@ -101,6 +101,7 @@ uses! {
     Recount(it): false, [it.directory => Use::Change, it.directory => Use::Read];
     GetQuota(it): true, [it.inode => Use::Look];
     Reserve(it): true, [it.inode => Use::Write];
+    Unreserve(it): true, [it.inode => Use::Write];
 }
 
 impl Using for rpc::NoteUses {

@@ -1,7 +1,9 @@
-//! Decides whether an operation may add to a quota or cache that is nearly full, and makes space in a cache (protocol QU2, TR6).
+//! Decides whether an operation may add to a quota or cache that is nearly full, and makes space in it (protocol QU2, QU5, TR6).
+
+use std::collections::BTreeSet;
 
 use common::env::Instant;
-use kv::transact;
+use kv::{ReadMode, transact};
 use types::{
     id::{ClientId, InodeId, RequestId},
     limit::{Amount, LimitId, LimitKind},
@@ -13,8 +15,8 @@ use super::Namespace;
 use crate::{
     error::{MetaError, Need},
     limiters::{Admission, Growth},
-    ops::caches::{self, Evicted},
-    store::limit,
+    ops::eviction::{self, Evicted, Search},
+    store::{self, limit},
 };
 
 /// A cache that is full frees this part of its limit more than is needed, so that not every store has to wait for a removal.
@@ -22,6 +24,8 @@ const SLACK_SHARE: u64 = 100;
 /// If the operations under way add more than this part of the limit, the next one waits for them instead of removing files. Otherwise a
 /// burst could empty a small cache, including the files that are in use.
 const UNDER_WAY_SHARE: u64 = 32;
+/// The clients of this many files are asked at once to give back what they hold in a quota.
+const ASKED_MAX: usize = 256;
 
 impl Namespace {
     /// Waits until an operation can add to a directory.
@@ -38,6 +42,9 @@ impl Namespace {
         let locked = self.env.timeout_at(deadline, limiter.position.lock());
         let mut from_ns = locked.await.map_err(late)?;
         let mut admitted = limiter.admitted.subscribe();
+        let mut search = Search::new(growth.directory);
+        // The last file whose clients were asked. `None` after all of them.
+        let mut asked = Some(InodeId(0));
         loop {
             // Before the counters, so that an operation that ends in between is counted twice rather than not at all.
             let under_way = *admitted.borrow_and_update();
@@ -56,7 +63,8 @@ impl Namespace {
             if id.kind == LimitKind::Cache && under_way.bytes <= most / UNDER_WAY_SHARE {
                 let coming = under_way.plus(growth.needed).bytes;
                 let kept = (most - most / SLACK_SHARE).saturating_sub(coming);
-                let evicted = self.evict(id, (kept, &mut from_ns), deadline).await?;
+                let evicted = self.evict(id, (kept, &mut from_ns), &mut search, deadline);
+                let evicted = evicted.await?;
                 // Files may also have gone through an attempt whose result was unknown, or through other requests.
                 let has_changed = evicted.has_progress || evicted.found_bytes < used.bytes;
                 if has_changed && self.env.now() < deadline {
@@ -64,6 +72,11 @@ impl Namespace {
                 }
             }
             if under_way == Amount::default() {
+                let can_fit = id.kind == LimitKind::Quota && growth.needed.bytes <= most;
+                if let Some(after) = asked.filter(|_| can_fit) {
+                    asked = self.take_back_unused(id.top, after, deadline).await?;
+                    continue;
+                }
                 return match id.kind {
                     LimitKind::Quota => Err(MetaError::QuotaExceeded { top: id.top }),
                     // All files that are left are in use.
@@ -76,11 +89,38 @@ impl Namespace {
         }
     }
 
-    /// Removes files from a cache in one transaction (`caches::evict`). `from_ns` is the value of the locked `Limiter::position`.
+    /// Asks the clients of some files of a quota, from the one after `after` on, to give back their spare bytes, and to end the sessions
+    /// of removed files that they have closed. Returns the last of these files, if there was one.
+    async fn take_back_unused(
+        &self,
+        top: InodeId,
+        after: InodeId,
+        deadline: Instant,
+    ) -> Result<Option<InodeId>, MetaError> {
+        let found = transact(&self.env, &self.kv, deadline, |txn| {
+            Box::pin(async move {
+                let files = limit::held(txn, top, after, ASKED_MAX).await?;
+                let mut holders = BTreeSet::new();
+                for inode in &files {
+                    let others = (ClientId(0), false);
+                    let sessions =
+                        store::session::elsewhere(txn, *inode, others, ReadMode::Snapshot);
+                    holders.extend(sessions.await?.iter().map(|it| (it.client, *inode)));
+                }
+                Ok::<_, MetaError>((files.last().copied(), holders))
+            })
+        });
+        let (last, holders) = found.await?;
+        self.leases.ask_for_unused(holders, deadline).await;
+        Ok(last)
+    }
+
+    /// Removes files from a cache in one transaction (`eviction::evict`). `from_ns` is the value of the locked `Limiter::position`.
     pub(crate) async fn evict(
         &self,
         id: LimitId,
         (kept_bytes, from_ns): (u64, &mut u64),
+        search: &mut Search,
         deadline: Instant,
     ) -> Result<Evicted, MetaError> {
         let caller = Caller {
@@ -91,10 +131,12 @@ impl Namespace {
         };
         let (ctx, wanted) = (&self.context(&caller, InodeId(0)), (kept_bytes, *from_ns));
         let kv = self.kv.on_behalf_of(None, &ctx.open_elsewhere);
+        let before = &*search;
         let evicted = transact(&self.env, &kv, deadline, |txn| {
-            Box::pin(caches::evict(txn, ctx, id, wanted))
+            Box::pin(eviction::evict(txn, ctx, id, wanted, before.clone()))
         });
-        let evicted = evicted.await?;
+        let (evicted, after) = evicted.await?;
+        *search = after;
         *from_ns = evicted.next_ns;
         self.wake_collector(ctx);
         self.end_closed(ctx, deadline).await;

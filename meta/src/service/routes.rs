@@ -5,13 +5,13 @@ use std::sync::Arc;
 use net::Router;
 use types::{
     rpc::meta::{
-        AcceptLoss, AddDataSet, BeginBackup, BindUpload, ChangeDataSet, Close, CloseAll, CountUse,
-        Create, CreateTree, CreateUnnamed, EndBackup, GetAttr, GetLock, GetQuota, GetWriters,
-        GetXattr, GiveBack, ImportObjects, LastBackup, Link, ListDataSets, ListLacking, ListLimits,
-        ListObjects, ListUploaded, ListUploads, ListXattrs, Lookup, MakeNode, Mkdir, NoteBackup,
-        NoteUpload, NoteUses, Open, Poll, PruneDataSet, Publish, ReadBackup, ReadDir, Recount,
-        RemoveSmallTree, RemoveTree, RemoveXattr, Rename, Reserve, Rmdir, Run, SetAttr, SetCache,
-        SetLayout, SetQuota, SetXattr, StatFs, Symlink, Sync, Unlink,
+        AcceptLoss, AddDataSet, Answer, BeginBackup, BindUpload, ChangeDataSet, Close, CloseAll,
+        CountUse, Create, CreateTree, CreateUnnamed, EndBackup, GetAttr, GetLock, GetQuota,
+        GetWriters, GetXattr, GiveBack, ImportObjects, LastBackup, Link, ListDataSets, ListLacking,
+        ListLimits, ListObjects, ListUploaded, ListUploads, ListXattrs, Lookup, MakeNode, Mkdir,
+        NoteBackup, NoteUpload, NoteUses, Open, Poll, PruneDataSet, Publish, ReadBackup, ReadDir,
+        Recount, RemoveSmallTree, RemoveTree, RemoveXattr, Rename, Reserve, Rmdir, Run, SetAttr,
+        SetCache, SetLayout, SetQuota, SetXattr, StatFs, Symlink, Sync, Unlink, Unreserve,
     },
     status::Status,
 };
@@ -100,7 +100,12 @@ fn limit_routes(namespace: &Arc<Namespace>) -> Router {
     let router = on::<ListLimits>(router, namespace);
     let router = on::<GetQuota>(router, namespace);
     let router = on::<Reserve>(router, namespace);
-    on::<NoteUses>(router, namespace)
+    let router = on::<Unreserve>(router, namespace);
+    let leases = namespace.leases.clone();
+    on::<NoteUses>(router, namespace).on::<Answer, _, _>(move |number, incoming| {
+        leases.take_answer(incoming.caller.client, number);
+        std::future::ready(Ok(()))
+    })
 }
 
 /// Routes the changes of one inode, which are made together with others if possible.

@@ -3,16 +3,19 @@
 //! - `LIMS` + top directory + kind -> `Limits`.
 //! - `LNUM` + top directory + kind + counter -> a number. Changes of counters conflict with no other change.
 //! - `MEMB` + inode id -> `Member`, for each inode that `is_counted`.
-//! - `LRUS` + top directory + time of the last use + inode id -> nothing, for each file that a cache may remove.
+//! - `LRUS` + top directory + time of the last use + inode id -> nothing, for the files and whole directories that a cache may remove.
+//! - `LHLD` + top directory + inode id -> nothing, for each file of a quota for which its clients may hold more than they need.
 //!
 //! Invariant: the bytes and files of a directory are the sums over its members, also after its limits were removed. `replace` keeps it.
+
+use std::ops::Range;
 
 use kv::{KeyRange, RangeOptions, ReadMode, Transaction, key};
 use serde::{Deserialize, Serialize};
 use types::{
-    codec::{self, Versioned},
+    codec::{self, DecodeError, Versioned},
     id::InodeId,
-    inode::Inode,
+    inode::{Inode, InodeData},
     limit::{Amount, LimitId, LimitKind, Limits},
 };
 
@@ -24,6 +27,10 @@ pub(super) const LIMITS: [u8; 4] = *b"LIMS";
 pub(super) const COUNTER: [u8; 4] = *b"LNUM";
 pub(super) const MEMBER: [u8; 4] = *b"MEMB";
 pub(super) const LAST_USE: [u8; 4] = *b"LRUS";
+pub(super) const HELD: [u8; 4] = *b"LHLD";
+
+/// The time in the order of uses of what has `Removal::Now`. It is before that of any use.
+pub const AT_ONCE_NS: u64 = 0;
 
 /// The counters of a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,17 +74,43 @@ impl Tops {
     }
 }
 
+/// When a cache removes an inode.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Removal {
+    /// Only with a whole directory above it.
+    #[default]
+    Never,
+    /// A directory goes when the cache has removed the last name in it.
+    WhenEmptied,
+    /// A file, or a directory that got its name by a rename, goes when it was not used for the longest time.
+    InTurn,
+    /// A file is larger than the cache, or a whole directory has lost its name. It goes as soon as it is not in use.
+    Now,
+}
+
+/// A directory and a name in it.
+pub type Name = (InodeId, Vec<u8>);
+
 /// How an inode is counted. An inode that counts for nothing has the default value, which is not stored.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     /// What it counts for.
     pub tops: Tops,
-    /// The length of the inode.
-    pub length: u64,
-    /// The length to which writers may extend the file.
+    /// What `data_of` returns for the inode, or more, up to its length: version 1 of this record had the length.
+    pub data: u64,
+    /// The bytes of data that writers may give the file.
     pub reserved: u64,
-    /// The directory and the name that the cache removes: the last name that the file has got there.
-    pub name: Option<(InodeId, Vec<u8>)>,
+    /// Only sessions keep the file.
+    pub is_unnamed: bool,
+    /// How many of its names are not in its quota.
+    pub names_outside: u32,
+    /// The part of `data` that counts for its cache. A file that is being written counts as it was before, because it may turn out to be
+    /// larger than the cache.
+    pub cached: u64,
+    /// Its names in its cache. It has several only if it had them before its directories became a cache.
+    pub names: Vec<Name>,
+    /// When the cache removes them.
+    pub removal: Removal,
     /// When the last use was noted, in nanoseconds since 1970.
     pub used_ns: u64,
     /// `Counter::Turnover` at that time.
@@ -85,15 +118,33 @@ pub struct Member {
 }
 
 impl Versioned for Member {
-    const VERSION: u16 = 1;
+    const VERSION: u16 = 2;
+
+    fn from_older(version: u16, body: &[u8]) -> Option<Result<Self, DecodeError>> {
+        type First = (Tops, u64, u64, Option<Name>, u64, u64);
+        let first = (version == 1).then(|| codec::decode_body::<First>(body))?;
+        // The bytes stay as they were counted, so the counters remain their sums.
+        let convert = |(tops, length, reserved, name, used_ns, turnover): First| Self {
+            tops,
+            data: length,
+            reserved,
+            cached: length,
+            removal: name.as_ref().map_or(Removal::Never, |_| Removal::InTurn),
+            names: name.into_iter().collect(),
+            used_ns,
+            turnover,
+            ..Self::default()
+        };
+        Some(first.map(convert))
+    }
 }
 
 impl Member {
     /// What the inode adds to the counters of this kind.
     pub fn amount(&self, kind: LimitKind) -> Amount {
         let bytes = match kind {
-            LimitKind::Quota => self.length.max(self.reserved),
-            LimitKind::Cache => self.length,
+            LimitKind::Quota => self.data.max(self.reserved),
+            LimitKind::Cache => self.cached,
         };
         Amount { bytes, files: 1 }
     }
@@ -103,9 +154,36 @@ impl Member {
         self.tops != Tops::default()
     }
 
+    /// Changes the bytes of data. The cache counts no more than before.
+    pub fn set_data(&mut self, data: u64) {
+        (self.data, self.cached) = (data, self.cached.min(data));
+    }
+
+    /// Its time in the order in which its cache removes things. `None` if it is not in this order.
+    pub fn turn_ns(&self) -> Option<u64> {
+        match self.removal {
+            _ if self.names.is_empty() => None,
+            Removal::Never | Removal::WhenEmptied => None,
+            Removal::InTurn => Some(self.used_ns.max(AT_ONCE_NS + 1)),
+            Removal::Now => Some(AT_ONCE_NS),
+        }
+    }
+
     fn use_key(&self, inode: InodeId) -> Option<Vec<u8>> {
-        let top = self.tops.cache.filter(|_| self.name.is_some())?;
-        Some(use_key(top, self.used_ns, inode))
+        Some(use_key(self.tops.cache?, self.turn_ns()?, inode))
+    }
+
+    fn held_key(&self, inode: InodeId) -> Option<Vec<u8>> {
+        let is_held = self.is_unnamed || self.reserved > self.data;
+        Some(held_key(self.tops.quota.filter(|_| is_held)?, inode))
+    }
+}
+
+/// The bytes of an inode without its holes. While a truncate is under way, this is the most that can be left.
+pub fn data_of(inode: &Inode) -> u64 {
+    match inode.data {
+        InodeData::File { length, holes, .. } => length.saturating_sub(holes).min(inode.length()),
+        _ => inode.length(),
     }
 }
 
@@ -133,6 +211,12 @@ fn counter_key(id: LimitId, counter: Counter) -> Vec<u8> {
 fn use_key(top: InodeId, used_ns: u64, inode: InodeId) -> Vec<u8> {
     let mut bytes = inode_key(LAST_USE, top).to_vec();
     key::push_u64(&mut bytes, used_ns);
+    key::push_u64(&mut bytes, inode.0);
+    bytes
+}
+
+fn held_key(top: InodeId, inode: InodeId) -> Vec<u8> {
+    let mut bytes = inode_key(HELD, top).to_vec();
     key::push_u64(&mut bytes, inode.0);
     bytes
 }
@@ -245,6 +329,13 @@ pub fn replace(txn: &mut dyn Transaction, inode: InodeId, old: &Member, new: &Me
     if let Some(key) = new.use_key(inode) {
         txn.set(&key, b"");
     }
+    let (before, after) = (old.held_key(inode), new.held_key(inode));
+    if let Some(key) = before.filter(|key| after.as_ref() != Some(key)) {
+        txn.clear(&key);
+    }
+    if let Some(key) = after {
+        txn.set(&key, b"");
+    }
     match new.is_counted() {
         true => txn.set(&inode_key(MEMBER, inode), &codec::encode(new)),
         false => txn.clear(&inode_key(MEMBER, inode)),
@@ -274,16 +365,49 @@ pub(super) async fn forget(txn: &mut dyn Transaction, inode: &Inode) -> Result<(
     clear_unused(txn, old.tops).await
 }
 
-/// Up to `limit` files of a cache that were last used at `from_ns` or later, with these times. The oldest one comes first. Conflicts with
+/// Counts the data that a truncate has left of a file.
+pub(crate) async fn cut(txn: &mut dyn Transaction, inode: &Inode) -> Result<(), MetaError> {
+    let old = member(txn, inode).await?;
+    if old.is_counted() {
+        let mut new = old.clone();
+        new.set_data(data_of(inode));
+        replace(txn, inode.id, &old, &new);
+    }
+    Ok(())
+}
+
+/// Up to `limit` files of a quota, from the one after `after` on, that have spare bytes or no name. Conflicts with nothing.
+pub async fn held(
+    txn: &mut dyn Transaction,
+    top: InodeId,
+    after: InodeId,
+    limit: usize,
+) -> Result<Vec<InodeId>, MetaError> {
+    let mut range = KeyRange::prefix(&inode_key(HELD, top));
+    range.begin = KeyRange::single(&held_key(top, after)).end;
+    let options = RangeOptions {
+        limit,
+        reverse: false,
+    };
+    let page = txn.get_range(range, options, ReadMode::Snapshot).await?;
+    let split = |bytes: &[u8]| Some(InodeId(key::split_u64(split_inode_key(HELD, bytes)?.1)?.0));
+    let items = page.items.iter();
+    items
+        .map(|(key, _)| split(key).ok_or_else(|| bad_key(key)))
+        .collect()
+}
+
+/// Up to `limit` inodes of a cache whose `Member::turn_ns` lies in a range, with these times. The oldest one comes first. Conflicts with
 /// nothing.
 pub async fn oldest(
     txn: &mut dyn Transaction,
     top: InodeId,
-    from_ns: u64,
+    times_ns: Range<u64>,
     limit: usize,
 ) -> Result<Vec<(u64, InodeId)>, MetaError> {
     let mut range = KeyRange::prefix(&inode_key(LAST_USE, top));
-    range.begin = use_key(top, from_ns, InodeId(0)).into();
+    range.begin = use_key(top, times_ns.start, InodeId(0)).into();
+    range.end = use_key(top, times_ns.end, InodeId(0)).into();
     let options = RangeOptions {
         limit,
         reverse: false,
@@ -302,4 +426,29 @@ pub async fn oldest(
 /// Removes a file from the order of uses, whatever its record says.
 pub fn clear_use(txn: &mut dyn Transaction, top: InodeId, (used_ns, inode): (u64, InodeId)) {
     txn.clear(&use_key(top, used_ns, inode));
+}
+
+/// Puts an inode back into the order of uses after `clear_use`.
+pub fn restore_use(txn: &mut dyn Transaction, inode: InodeId, member: &Member) {
+    if let Some(key) = member.use_key(inode) {
+        txn.set(&key, b"");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_record_of_version_1_counts_as_it_did() {
+        // Quota 5, cache 6, length 300, 400 bytes reserved, the name `a` in directory 7, used at 8, turnover 9.
+        let first = b"\x01\x00\x01\x05\x01\x06\xac\x02\x90\x03\x01\x07\x01a\x08\x09";
+        let member: Member = codec::decode(first).unwrap();
+        assert_eq!(LimitKind::ALL.map(|it| member.amount(it).bytes), [400, 300]);
+        assert_eq!(member.names, [(InodeId(7), b"a".to_vec())]);
+        assert_eq!((member.turn_ns(), member.turnover), (Some(8), 9));
+        let second =
+            b"\x02\x00\x01\x05\x01\x06\xac\x02\x90\x03\x00\x00\xac\x02\x01\x07\x01a\x02\x08\x09";
+        assert_eq!(codec::encode(&member), second);
+    }
 }

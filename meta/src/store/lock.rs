@@ -64,6 +64,16 @@ pub async fn load(txn: &mut dyn Transaction, holder: Holder) -> Result<OwnedLock
     value.map_or_else(|| Ok(OwnedLocks::default()), |value| decode(&key, &value))
 }
 
+/// Whether a file has a lock. Conflicts when that changes.
+pub async fn any(txn: &mut dyn Transaction, inode: InodeId) -> Result<bool, MetaError> {
+    let options = RangeOptions {
+        limit: 1,
+        reverse: false,
+    };
+    let page = txn.get_range(range(inode), options, ReadMode::Serializable);
+    Ok(!page.await?.items.is_empty())
+}
+
 /// Stores the locks of a holder, and removes the key when there are none.
 pub fn store(txn: &mut dyn Transaction, holder: Holder, locks: &OwnedLocks) {
     match locks.ranges() {

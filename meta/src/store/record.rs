@@ -110,6 +110,7 @@ pub fn read(key: &[u8], value: &[u8]) -> Result<Record, MetaError> {
         format::KEY
         | limit::LIMITS
         | limit::LAST_USE
+        | limit::HELD
         | last_backup::KEY
         | leased::PREFIX
         | id_block::PREFIX

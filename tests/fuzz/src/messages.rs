@@ -59,6 +59,7 @@ messages! {
     meta::NoteUpload, meta::ListUploaded, meta::GetWriters, mover::Fetch,
     meta::RemoveSmallTree, meta::CreateUnnamed, meta::Publish,
     meta::SetQuota, meta::SetCache, meta::Recount, meta::ListLimits, meta::GetQuota, meta::Reserve, meta::NoteUses,
+    meta::Unreserve, meta::Answer,
     manager::SendHeartbeat, manager::WatchRouting, manager::FollowRouting, manager::ExtendClientSession,
     manager::ListClientSessions, manager::CreateChains, manager::GetSpace, manager::GetManagers,
     manager::EndClientSession, manager::AppendTable, manager::AddTarget, manager::RemoveTarget,

@@ -33,13 +33,13 @@ fn lengths(directory: &Path) -> Vec<u64> {
 }
 
 /// The first entry of a list of quotas or caches; null if it is empty.
-fn first(cluster: &Cluster, command: &str) -> serde_json::Value {
+pub(super) fn first(cluster: &Cluster, command: &str) -> serde_json::Value {
     let listed = admin(cluster, &format!("{command} --json")).expect_ok(command);
     let all: Vec<serde_json::Value> = serde_json::from_str(&listed.stdout).expect("it prints JSON");
     all.into_iter().next().unwrap_or_default()
 }
 
-/// Each mount fills the directory in another way: one stream, small files, appends, and fallocate(2).
+/// Each mount fills the directory in another way: one stream, small files, appends, and fallocate(2) before each write.
 fn fill(number: u64, directory: &Path) -> io::Result<()> {
     let (path, block) = (directory.join(number.to_string()), [7; 100_000]);
     let mut stream = File::create(&path)?;
@@ -51,12 +51,11 @@ fn fill(number: u64, directory: &Path) -> io::Result<()> {
                 .append(true)
                 .open(&path)?
                 .write_all(&block)?,
-            _ => rustix::fs::fallocate(
-                &stream,
-                rustix::fs::FallocateFlags::empty(),
-                0,
-                round * 100_000,
-            )?,
+            _ => {
+                let (flags, end) = (rustix::fs::FallocateFlags::empty(), round * 100_000);
+                rustix::fs::fallocate(&stream, flags, 0, end)?;
+                stream.write_all(&block)?;
+            }
         }
     }
     Ok(())

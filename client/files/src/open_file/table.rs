@@ -72,17 +72,10 @@ impl OpenFiles {
         files.values().any(|slot| slot.file.is_dirty())
     }
 
-    /// The files that have such writes.
-    pub(crate) fn dirty(&self) -> Vec<Arc<OpenFile>> {
+    /// The files for which a condition holds.
+    pub(crate) fn matching(&self, holds: impl Fn(&OpenFile) -> bool) -> Vec<Arc<OpenFile>> {
         let files = self.files.lock();
         let all = files.values().map(|slot| &slot.file);
-        all.filter(|file| file.is_dirty()).cloned().collect()
-    }
-
-    /// The files whose length on the chains is not reported.
-    pub(crate) fn unreported(&self) -> Vec<Arc<OpenFile>> {
-        let files = self.files.lock();
-        let all = files.values().map(|slot| &slot.file);
-        all.filter(|file| file.has_unreported()).cloned().collect()
+        all.filter(|file| holds(file)).cloned().collect()
     }
 }

@@ -199,14 +199,14 @@ fn reports_are_sent_under_the_session_of_a_writer() {
         ..Identity::default()
     };
     file.add_session(SessionId(8), &identity);
-    assert!(file.has_writers() && files.unreported().is_empty());
+    assert!(file.has_writers() && files.matching(OpenFile::has_unreported).is_empty());
     file.wrote(1, file.truncate_version());
     let draft = file.draft().unwrap();
     assert_eq!(
         (draft.session, draft.identity),
         (Some(SessionId(8)), identity)
     );
-    assert_eq!(files.unreported().len(), 1);
+    assert_eq!(files.matching(OpenFile::has_unreported).len(), 1);
     file.remove_session(SessionId(8));
     assert!(file.has_writers());
 }

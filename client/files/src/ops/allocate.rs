@@ -89,8 +89,8 @@ impl FileSystem {
                 }
             }
             if allocation.extends {
-                self.reserve((&handle, &write), Extent::new(range.end, 0, false))
-                    .await?;
+                let added = Extent::of(range.end - new..range.end);
+                self.reserve((&handle, &write), added).await?;
             }
             // Read after that: a report with a version from before a truncate by another client would not extend the file.
             let began = file.truncate_version();

@@ -265,6 +265,7 @@ impl FileSystem {
                 }
                 Fact::Locks(inode) => self.return_locks(*inode),
                 Fact::Written(inode, session) => self.give_back(*inode, *session),
+                Fact::Unused(inode, number) => self.answer_unused(*inode, *number),
                 Fact::Inode(inode) => self.is_shared(*inode),
                 _ => {}
             }
@@ -275,7 +276,10 @@ impl FileSystem {
     /// A session that keeps a file which another client is about to remove, if it is open here. It ends when the file is closed.
     fn keep_open(&self, inode: InodeId) -> Option<SessionId> {
         let files = &self.shared.files;
-        files.get(inode).filter(|file| file.is_open())?;
+        // A cache asks again and again about a file that stays open.
+        if let Some(session) = files.get(inode).filter(|file| file.is_open())?.hold() {
+            return Some(session);
+        }
         let session = self.new_session();
         let held = files.hold(inode, self.keep_session(inode, session));
         held.is_ok().then_some(session)

@@ -164,6 +164,10 @@ methods! { Meta:
     Reserve = 80, "meta.reserve", ReserveRequest => Option<Reserved>, by CLIENTS;
     /// Notes that files of cache directories were used.
     NoteUses = 81, "meta.note_uses", Vec<(InodeId, CacheUse)> => (), by CLIENTS;
+    /// Gives back what a file has reserved beyond the bytes of the request (protocol QU5).
+    Unreserve = 82, "meta.unreserve", ReserveRequest => (), by CLIENTS;
+    /// Says that the client has done what the notice `Fact::Unused` with this number asks for (protocol LE14).
+    Answer = 83, "meta.answer", u64 => (), by CLIENTS;
 }
 
 /// Confirms notices and asks for the next ones. A client sends one after the other.

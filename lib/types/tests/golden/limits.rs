@@ -54,22 +54,23 @@ fn requests_of_counted_files() {
         },
         "01050161",
     );
-    let (session, end) = (SessionId(6), 300);
+    let (session, bytes) = (SessionId(6), 300);
     on_the_wire(
         &meta::ReserveRequest {
             inode,
             session,
-            end,
+            bytes,
         },
         "0506ac02",
     );
     let truncate_version = TruncateVersion(2);
     on_the_wire(
         &meta::Reserved {
-            end,
+            bytes,
             truncate_version,
         },
         "ac0202",
     );
+    on_the_wire(&Fact::Unused(inode, 300), "0705ac02");
     on_the_wire(&meta::CacheUse { hits: 1, misses: 2 }, "0102");
 }

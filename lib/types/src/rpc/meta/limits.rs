@@ -41,22 +41,22 @@ pub struct RecountReply {
     pub last: Option<Vec<u8>>,
 }
 
-/// Asks whether a file may grow.
+/// Says how much space a file needs in its quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReserveRequest {
     /// The file.
     pub inode: InodeId,
     /// The session of the writer.
     pub session: SessionId,
-    /// The length that the file needs.
-    pub end: u64,
+    /// How many bytes of data the file has after the writes of the client, at most.
+    pub bytes: u64,
 }
 
-/// The space that a file has in its quota, until its last session ends or it is truncated.
+/// The space that a file has in its quota, until its last session ends, it is truncated, or its writer gives the space back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reserved {
-    /// The length to which it may grow.
-    pub end: u64,
+    /// How many bytes of data it may have.
+    pub bytes: u64,
     /// Its truncate version.
     pub truncate_version: TruncateVersion,
 }

@@ -1,0 +1,118 @@
+//! A quota counts the data that is in its directory, and nothing else (protocol QU1, QU3, QU5, DU14).
+
+use std::{
+    fs::{self, File},
+    io::{ErrorKind, Write as _},
+    os::unix::fs::FileExt as _,
+    path::PathBuf,
+    time::Duration,
+};
+
+use rustix::{fs::FallocateFlags, process::Signal};
+use tests::{cluster::Cluster, process, second_mount::SecondMount, wait};
+
+use super::{grants::admin, limits::first};
+
+const MIB: u64 = 1 << 20;
+
+/// A cluster with the empty directory `/team`.
+fn with_team() -> (Cluster, PathBuf) {
+    let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);
+    let team = cluster.mount().join("team");
+    fs::create_dir(&team).expect("a directory can be made");
+    (cluster, team)
+}
+
+fn set_quota(cluster: &Cluster) {
+    admin(cluster, "quota set /team --bytes 8MiB").expect_ok("quota set");
+}
+
+fn until_used(cluster: &Cluster, bytes: u64) {
+    wait::until("the quota counts the data", Duration::from_secs(60), || {
+        let used = first(cluster, "quota list")["used"]["bytes"].as_u64();
+        (used == Some(bytes))
+            .then_some(())
+            .ok_or(format!("{used:?} instead of {bytes}"))
+    });
+}
+
+#[test]
+fn holes_do_not_count_and_data_in_holes_does() {
+    let (cluster, team) = with_team();
+    set_quota(&cluster);
+    let (file, block) = (File::create(team.join("sparse")), vec![7; 1 << 20]);
+    let file = file.expect("a file can be made");
+    file.write_all_at(&block, 1 << 30)
+        .expect("a write far behind the end fits");
+    file.sync_all().expect("a file can be synced");
+    file.set_len(1 << 40).expect("a hole needs no space");
+    let write = |index: u64| file.write_all_at(&block, index * 3 * MIB);
+    (0..7).try_for_each(write).expect("8 MiB fit");
+    let refused = write(7).expect_err("the quota is used up");
+    assert_eq!(refused.kind(), ErrorKind::QuotaExceeded);
+    let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+    rustix::fs::fallocate(&file, punch, 0, 15 * MIB).expect("a hole can be punched");
+    write(7).expect("the hole has freed space");
+    // Its spare bytes return although the file stays open.
+    until_used(&cluster, 4 * MIB);
+}
+
+#[test]
+fn open_files_give_back_their_spare_bytes_before_another_mount_gets_edquot() {
+    let (cluster, team) = with_team();
+    set_quota(&cluster);
+    let second = SecondMount::new(&cluster);
+    let create = |number| File::create(team.join(format!("part-{number}"))).expect("a file fits");
+    let mut parts: Vec<File> = (0..32).map(create).collect();
+    let mut last = File::create(second.path().join("team/last")).expect("a file fits");
+    let block = [7; 64 << 10];
+    for part in &mut parts {
+        part.write_all(&block).expect("2 MiB fit");
+    }
+    last.write_all(&vec![7; 6 << 20]).expect("the rest fits");
+    let refused = parts[0]
+        .write_all(&block)
+        .expect_err("the quota is used up");
+    assert_eq!(refused.kind(), ErrorKind::QuotaExceeded);
+}
+
+#[test]
+fn a_removed_file_that_was_closed_does_not_count() {
+    let (cluster, team) = with_team();
+    set_quota(&cluster);
+    // Its close ends in the background when the chains have the data, which takes as long as the storage node is stopped.
+    let mut next = File::create(team.join("next")).expect("a file fits");
+    let mut old = File::create(team.join("old")).expect("a file fits");
+    old.write_all(&vec![7; 6 << 20]).expect("6 MiB fit");
+    old.sync_all().expect("a file can be synced");
+    let node = cluster.pid("storage-1");
+    process::signal(node, Signal::STOP);
+    old.write_all(b"more").expect("it fits");
+    drop(old);
+    fs::remove_file(team.join("old")).expect("a file can be removed");
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            wait::pause(Duration::from_millis(500));
+            process::signal(node, Signal::CONT);
+        });
+        next.write_all(&vec![7; 6 << 20])
+            .expect("the removed file does not count");
+    });
+}
+
+/// Protocol DU14.
+#[test]
+fn a_file_stops_counting_with_its_last_name_in_the_quota() {
+    let (cluster, team) = with_team();
+    let outside = cluster.mount().join("outside");
+    fs::write(&outside, vec![7; 1 << 20]).expect("a file can be written");
+    fs::hard_link(&outside, team.join("a")).expect("a file can be linked");
+    set_quota(&cluster);
+    fs::hard_link(&outside, cluster.mount().join("beside")).expect("a link in one directory works");
+    fs::hard_link(team.join("a"), team.join("b")).expect("a link in one quota works");
+    for name in ["a", "b"] {
+        until_used(&cluster, MIB);
+        fs::remove_file(team.join(name)).expect("a name can be removed");
+    }
+    until_used(&cluster, 0);
+}
