@@ -26,9 +26,8 @@ use common::{
 };
 use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use types::{
-    id::{InodeId, SessionId},
     lease::{CUT_OFF, Fact, TERM},
-    rpc::meta::{Away, Poll, PollReply, PollRequest},
+    rpc::meta::{Away, Poll, PollReply, PollRequest, StillOpen},
     status::{Status, StatusCode},
     user::Identity,
 };
@@ -130,9 +129,8 @@ impl Answers {
 
 /// Learns what other clients change.
 pub trait Listener: Send + Sync {
-    /// Returns when no program uses any more what these notices name. The result are the files that are about to be removed and that
-    /// programs have open, with sessions that keep their content.
-    fn told<'a>(&'a self, changes: &'a [Fact]) -> BoxFuture<'a, Vec<(InodeId, SessionId)>>;
+    /// Returns when no program uses any more what these notices name. The result are those of the files that programs have open.
+    fn told<'a>(&'a self, changes: &'a [Fact]) -> BoxFuture<'a, Vec<StillOpen>>;
 
     /// The server does not know any more what this client has asked for. It has to be asked again about files that are open, so that
     /// it keeps them if they are removed.
@@ -507,6 +505,10 @@ impl Leases {
         }
         for fact in &reply.notices {
             state.notices[slot(fact)] = number;
+            if let Fact::File(inode) = fact {
+                // The author of a removal gets no other notice, and its programs must not open the file without asking.
+                state.notices[slot(&Fact::Inode(*inode))] = number;
+            }
         }
         state.validity = Validity::Leased(sent + TERM);
     }
@@ -514,7 +516,7 @@ impl Leases {
 
 async fn poll(
     meta: &MetaClient,
-    (last, open): (&PollReply, Vec<(InodeId, SessionId)>),
+    (last, open): (&PollReply, Vec<StillOpen>),
     ends: bool,
     deadline: Instant,
 ) -> Result<PollReply, Status> {
@@ -532,6 +534,8 @@ async fn poll(
 
 #[cfg(test)]
 mod tests {
+    use types::id::InodeId;
+
     use super::*;
 
     const DIRECTORY: InodeId = InodeId(1);

@@ -9,6 +9,7 @@ pub(crate) mod access;
 mod failed_lookups;
 mod last_known;
 mod names;
+mod replaced;
 mod virtual_files;
 mod write_back;
 
@@ -21,12 +22,12 @@ use futures::future::BoxFuture;
 use ring_server::{LeftRings, RingServer, Users};
 use types::{
     acl::Acls,
-    id::{InodeId, LockOwner, SessionId},
+    id::{InodeId, LockOwner},
     inode::{FileKind, Inode},
     lease::Fact,
     limit::LimitedDirectory,
     lock::FileLock,
-    rpc::meta::StatFsReply,
+    rpc::meta::{StatFsReply, StillOpen},
     status::{Status, StatusCode},
     user::Identity,
 };
@@ -34,6 +35,7 @@ use types::{
 pub(crate) use self::failed_lookups::FailedLookup;
 use self::{
     last_known::{Known, LastKnown},
+    replaced::Repeating,
     virtual_files::is_virtual,
 };
 use crate::{
@@ -65,6 +67,7 @@ pub(crate) struct Core {
     /// How long the kernel uses names and attributes if there are no leases.
     cache_time: Duration,
     synchronous: Synchronous,
+    pub(crate) repeating: Repeating,
 }
 
 impl Core {
@@ -99,6 +102,7 @@ impl Core {
             space: LastKnown::default(),
             cache_time: options.cache,
             synchronous: options.synchronous,
+            repeating: Repeating::default(),
         }
     }
 
@@ -308,7 +312,7 @@ impl Core {
             return Err(status);
         }
         if flags::access(flags) == Access::Read
-            && let Err(status) = self.protect(&opened.inode, since).await
+            && let Err(status) = self.protect(inode, since).await
         {
             self.files.close(opened.handle);
             return Err(status);
@@ -340,9 +344,10 @@ impl Core {
     ///
     /// # Errors
     /// `Stale` when the file was removed meanwhile. Then the kernel looks the name up again.
-    async fn protect(&self, opened: &Inode, mut since: Since) -> Result<(), Status> {
-        let (leases, inode) = (self.files.leases(), opened.id);
+    async fn protect(&self, inode: InodeId, mut since: Since) -> Result<(), Status> {
+        let leases = self.files.leases();
         for pause in LEASE_PAUSES_MS {
+            self.files.until_removals_end(inode).await?;
             // A file that only this client writes is protected anyway.
             if !leases.are_granted()
                 || self.files.own_attributes(inode).is_some()
@@ -352,12 +357,7 @@ impl Core {
             }
             let answers = leases.asks();
             let own = Identity::of_client();
-            let found = FileSystem::noting(&answers, self.files.stat(&own, inode));
-            let found = found.await?;
-            if found.nlink == 0 && opened.nlink > 0 {
-                let message = format!("inode {inode} was removed while it was opened");
-                return Err(Status::new(StatusCode::Stale, message));
-            }
+            let found = FileSystem::noting(&answers, self.files.existing(&own, inode)).await?;
             since = answers.since();
             self.cache.inodes.knows(&found, since);
             if leases.left(&Fact::Inode(inode), since).is_zero() {
@@ -586,45 +586,28 @@ impl Core {
 /// Tells the kernel and the file layer what other clients change.
 struct Follower(Arc<Core>);
 
-impl Follower {
+impl Listener for Follower {
+    fn told<'a>(&'a self, changes: &'a [Fact]) -> BoxFuture<'a, Vec<StillOpen>> {
+        let open = self.0.files.told(changes);
+        Box::pin(async move {
+            self.0.cache.told(changes).await;
+            open
+        })
+    }
+
     /// Asks for the attributes of open files again, so that this client has leases on them.
-    fn ask_again(&self, is_concerned: impl Fn(&InodeId) -> bool) {
-        let (core, mut files) = (self.0.clone(), self.0.files.open_files());
-        files.retain(is_concerned);
+    fn term_began(&self) {
+        let (core, files) = (self.0.clone(), self.0.files.open_files());
         if files.is_empty() {
             return;
         }
         self.0.env().spawn_detached("open-files", async move {
             for inode in files {
-                let own = Identity::of_client();
-                if let Ok((found, _)) = core.stat(&own, inode).await {
-                    // The change that has ended the lease may still be under way. If this fails, the file was removed.
-                    let unknown = core.files.leases().asks().since();
-                    let _removed = core.protect(&found, unknown).await.is_err();
-                }
+                let unknown = core.files.leases().asks().since();
+                // If this fails, the file was removed.
+                let _removed = core.protect(inode, unknown).await.is_err();
             }
         });
-    }
-}
-
-impl Listener for Follower {
-    fn told<'a>(&'a self, changes: &'a [Fact]) -> BoxFuture<'a, Vec<(InodeId, SessionId)>> {
-        let open = self.0.files.told(changes);
-        Box::pin(async move {
-            self.0.cache.told(changes).await;
-            let ended: BTreeSet<_> = changes
-                .iter()
-                .filter(|fact| **fact == fact.lease())
-                .collect();
-            if !ended.is_empty() {
-                self.ask_again(|inode| ended.contains(&Fact::Inode(*inode).lease()));
-            }
-            open
-        })
-    }
-
-    fn term_began(&self) {
-        self.ask_again(|_| true);
     }
 
     fn refused(&self) {

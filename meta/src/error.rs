@@ -229,6 +229,8 @@ pub enum Need {
         layout: Layout,
         /// The truncate version that the answer is for.
         truncate_version: TruncateVersion,
+        /// See `AskedChains::content`.
+        content: Option<(i64, u64)>,
         /// Whether the chains must also report how many bytes the chunks hold.
         count: bool,
     },

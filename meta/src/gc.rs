@@ -476,7 +476,9 @@ async fn empty_tree(namespace: &Namespace, entry: Entry) -> Result<(), MetaError
         let is_gone = transact(env, &kv, until, |txn| {
             Box::pin(remove_tree::empty(txn, ctx, entry.inode))
         });
-        if is_gone.await? {
+        let is_gone = is_gone.await?;
+        namespace.end_closed(ctx, until).await;
+        if is_gone {
             return clear_entries(namespace, &[entry]).await;
         }
     }

@@ -89,6 +89,18 @@ pub(crate) struct Announced<'a> {
     leases: &'a Leases,
     author: Option<Author>,
     facts: Vec<Fact>,
+    /// The inodes of files that are removed although the author does not expect it. Like all others, it gets no lease on them. Otherwise
+    /// its programs could open such a file after it has answered that none has it open.
+    unexpected: Vec<Fact>,
+}
+
+fn unexpected(author: Option<Author>, facts: &[Fact]) -> Vec<Fact> {
+    let expected = author.and_then(|author| author.expected);
+    let removed = facts.iter().filter_map(|fact| match fact {
+        Fact::File(inode) if expected != Some(*inode) => Some(Fact::Inode(*inode)),
+        _ => None,
+    });
+    removed.collect()
 }
 
 fn client_of(author: Option<Author>) -> Option<ClientId> {
@@ -110,6 +122,7 @@ impl Drop for Announced<'_> {
     fn drop(&mut self) {
         let mut table = self.leases.table.lock();
         table.recent.end(client_of(self.author), &self.facts);
+        table.recent.end(None, &self.unexpected);
     }
 }
 
@@ -192,8 +205,14 @@ impl Leases {
 
     /// Takes the files that a client has open, from a `Poll`. To be called before `poll`.
     pub(crate) fn has_open(&self, client: (ClientId, Option<&Arc<Grant>>), request: &PollRequest) {
-        for open in &request.open {
-            self.readers.answer(client, *open);
+        if request.open.is_empty() || !self.table.lock().confirms(client.0, request) {
+            return;
+        }
+        for (inode, session) in &request.open {
+            match session {
+                Some(session) => self.readers.answer(client, (*inode, *session)),
+                None => self.table.lock().go_on(request.term, *inode),
+            }
         }
     }
 
@@ -382,11 +401,17 @@ impl Leases {
     /// Tells all other clients what is about to change. Returns when none of them uses it any more.
     pub(crate) async fn announce(&self, author: Option<Author>, facts: Vec<Fact>) -> Announced<'_> {
         let client = client_of(author);
-        self.table.lock().recent.begin(client, &facts);
+        let unexpected = unexpected(author, &facts);
+        {
+            let recent = &mut self.table.lock().recent;
+            recent.begin(client, &facts);
+            recent.begin(None, &unexpected);
+        }
         let announced = Announced {
             leases: self,
             author,
             facts,
+            unexpected,
         };
         self.until_terms_end(client).await;
         let facts = &announced.facts;

@@ -16,6 +16,7 @@ pub mod create_tree;
 pub(crate) mod eviction;
 pub mod get_attr;
 pub mod get_lock;
+pub mod get_writers;
 pub mod get_xattr;
 pub mod import_objects;
 pub mod limits;
@@ -64,7 +65,7 @@ use types::{
     routing::RoutingInfo,
     rpc::{
         Caller,
-        meta::{ChangedNames, NewName},
+        meta::{ChangedNames, Hold, NewName},
     },
     session::FileSession,
     user::Identity,
@@ -91,8 +92,6 @@ pub trait Operation: uses::Using {
     const RECORDED: bool;
     /// Whether the operation may create an inode.
     const MAKES_INODE: bool = false;
-    /// Whether the operation can remove a file without the caller knowing it.
-    const ENDS_SESSION: bool = false;
 
     /// Whether the result of this request is stored.
     fn is_recorded(_request: &Self::Request) -> bool {
@@ -112,6 +111,11 @@ pub trait Operation: uses::Using {
     /// The inodes in this response that a program may open next. A client with a grant gets capabilities for them.
     fn files(_response: &Self::Response) -> Vec<&Inode> {
         Vec::new()
+    }
+
+    /// The hold of a request that may remove the last name of a file.
+    fn hold(_request: &Self::Request) -> Option<&Hold> {
+        None
     }
 
     /// The session with which the operation opens a file that it may create.
@@ -220,6 +224,8 @@ pub struct AskedChains {
     pub inode: InodeId,
     /// The truncate version that the file had when the chains were asked.
     pub truncate_version: TruncateVersion,
+    /// For a final count of the holes: the modification time and the length that it had then. The report of a write changes one of them.
+    pub content: Option<(i64, u64)>,
     /// Its length.
     pub length: u64,
     /// How many bytes the chunks hold, if they were counted.
@@ -322,6 +328,10 @@ fn seen_change(names: &[(InodeId, &[u8])], changed: &ChangedNames) -> Vec<Fact> 
 
 /// An inode that has one name.
 fn new_inode(ctx: &Context<'_>, owner: Ownership, data: InodeData) -> Inode {
+    let flags = match data {
+        InodeData::File { .. } => InodeFlags::HOLES_KNOWN,
+        _ => InodeFlags::NONE,
+    };
     Inode {
         id: ctx.fresh,
         uid: owner.uid,
@@ -331,7 +341,7 @@ fn new_inode(ctx: &Context<'_>, owner: Ownership, data: InodeData) -> Inode {
         times: Times::new(ctx.now_ns),
         acls: owner.acls,
         has_extras: false,
-        flags: InodeFlags::NONE,
+        flags,
         data_set: None,
         data,
         tree: owner.tree,

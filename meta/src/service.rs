@@ -52,6 +52,10 @@ use crate::{
     truncate::Truncates,
 };
 
+/// How often in a row `Namespace::end_closed` ends new sessions. A file without a name is not opened that often, but an attacker could
+/// answer each notice with a session that it ends at once.
+const LATE_ROUNDS_MAX: usize = 16;
+
 /// The result of an operation.
 struct Ran<T> {
     response: T,
@@ -158,7 +162,7 @@ impl Namespace {
         };
         let mut ctx = self.context(caller, fresh);
         let author = Author {
-            is_asked: M::ENDS_SESSION,
+            expected: M::hold(request).and_then(|hold| hold.expected),
             ..author_of(caller, deadline)
         };
         let kv = self.kv.on_behalf_of(Some(author), &ctx.open_elsewhere);
@@ -324,37 +328,57 @@ impl Namespace {
         session: SessionId,
     ) -> Result<(), MetaError> {
         let mut ctx = self.context(caller, InodeId(0));
+        self.end_in(&mut ctx, deadline, (inode, session)).await?;
+        self.end_closed(&ctx, deadline).await;
+        Ok(())
+    }
+
+    /// Ends a session without a report. The caller ends the sessions that this has stored too late (`end_closed`).
+    async fn end_in(
+        &self,
+        ctx: &mut Context<'_>,
+        deadline: Instant,
+        (inode, session): (InodeId, SessionId),
+    ) -> Result<(), MetaError> {
         let kv = self.kv.on_behalf_of(None, &ctx.open_elsewhere);
         loop {
             let result = {
-                let ctx = &ctx;
+                let ctx = &*ctx;
                 transact(&self.env, &kv, deadline, |txn| {
                     Box::pin(end_lost(txn, ctx, inode, session))
                 })
                 .await
             };
             match result {
-                Err(MetaError::Needs(need)) => self.satisfy(&mut ctx, need, deadline).await?,
+                Err(MetaError::Needs(need)) => self.satisfy(ctx, need, deadline).await?,
                 result => {
-                    self.wake_collector(&ctx);
+                    self.wake_collector(ctx);
                     return result;
                 }
             }
         }
     }
 
-    /// Ends the sessions of files that were closed elsewhere while an operation stored these sessions.
-    async fn end_closed(&self, ctx: &Context<'_>, deadline: Instant) {
-        for (inode, (client, session)) in ctx.open_elsewhere.ended() {
-            let caller = Caller {
-                client,
-                request: RequestId(0),
-                identity: Identity::root(),
-                grant: None,
-            };
-            let ended = self.end_lost_session(&caller, deadline, inode, session);
-            if let Err(error) = Box::pin(ended).await {
-                tracing::warn!(%error, %inode, "a removed file is kept until its client ends");
+    /// Ends the sessions of files that were closed elsewhere while an operation stored these sessions (protocol DU9). To be called after
+    /// each transaction that may remove files.
+    pub(crate) async fn end_closed(&self, ctx: &Context<'_>, deadline: Instant) {
+        let mut ended = ctx.open_elsewhere.ended();
+        // The end of the last session asks the clients again, so the same can happen to their new sessions.
+        for _ in 0..LATE_ROUNDS_MAX {
+            for (inode, (client, session)) in std::mem::take(&mut ended) {
+                let caller = Caller {
+                    client,
+                    request: RequestId(0),
+                    identity: Identity::root(),
+                    grant: None,
+                };
+                let mut ctx = self.context(&caller, InodeId(0));
+                if let Err(error) =
+                    Box::pin(self.end_in(&mut ctx, deadline, (inode, session))).await
+                {
+                    tracing::warn!(%error, %inode, "a removed file is kept until its client ends");
+                }
+                ended.extend(ctx.open_elsewhere.ended());
             }
         }
     }
@@ -396,6 +420,7 @@ impl Namespace {
                 inode,
                 layout,
                 truncate_version,
+                content,
                 count,
             } => {
                 let last = self.chunks.last_chunk(inode, &layout).await?;
@@ -406,6 +431,7 @@ impl Namespace {
                 ctx.asked = Some(AskedChains {
                     inode,
                     truncate_version,
+                    content,
                     length: last.map_or(0, |last| last.file_length(&layout)),
                     held,
                 });
@@ -456,7 +482,7 @@ fn author_of(caller: &Caller, deadline: Instant) -> Author {
     Author {
         client: caller.client,
         deadline,
-        is_asked: false,
+        expected: None,
     }
 }
 

@@ -26,7 +26,7 @@ use kv::{Kv as _, KvError, ReadMode, Transaction, transact};
 use tokio::sync::OwnedMutexGuard;
 use types::{
     id::InodeId,
-    inode::{Inode, InodeData, TruncateIntent},
+    inode::{Inode, InodeData, InodeFlags, TruncateIntent},
     layout::Layout,
     status::StatusCode,
     version::TruncateVersion,
@@ -203,6 +203,9 @@ async fn complete(
         *truncate_version = TruncateVersion(truncate_version.0 + 1);
         *truncating = None;
         found.times.changed(now_ns);
+        if now == 0 {
+            found.flags.set(InodeFlags::HOLES_KNOWN, true);
+        }
         store::unreported::clear(txn, inode);
         store::inode::store(txn, &found);
         store::limit::cut(txn, &found).await?;

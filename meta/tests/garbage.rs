@@ -91,7 +91,11 @@ async fn a_reader_holds_what_it_unlinks_or_replaces() {
     file(&world, "c").await;
     let hold = |inode, session| {
         let inodes = vec![InodeId(0), inode];
-        Some(Hold { session, inodes })
+        Some(Hold {
+            session,
+            inodes,
+            expected: None,
+        })
     };
     let mut request = unlink(ROOT, "a");
     request.hold = hold(unlinked, SessionId(1));
@@ -128,6 +132,7 @@ async fn a_hold_of_another_file_or_one_with_more_names_stores_nothing() {
     for name in ["a", "b"] {
         let mut request = unlink(ROOT, name);
         request.hold = Some(Hold {
+            expected: None,
             session: SessionId(3),
             inodes: vec![linked],
         });

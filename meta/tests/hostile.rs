@@ -50,6 +50,7 @@ fn cases(subject: &Subject) -> Vec<Case> {
     cases.extend(lock_cases(subject.file));
     let directory = subject.directory;
     let hold = Some(Hold {
+        expected: None,
         session: subject.session,
         inodes: vec![subject.file],
     });

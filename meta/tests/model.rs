@@ -281,7 +281,11 @@ impl Run {
     fn hold(&self, parent: InodeId, name: &str) -> Option<Hold> {
         let inodes = vec![self.plain.find(parent, name)?];
         let session = self.world.session();
-        (self.draw(4) == 0).then_some(Hold { session, inodes })
+        (self.draw(4) == 0).then_some(Hold {
+            session,
+            inodes,
+            expected: None,
+        })
     }
 
     /// Checks the reply to a request that has changed names. Records the session of an inode that was held and has lost

@@ -105,6 +105,7 @@ async fn a_file_is_replaced_only_on_request() {
     let third = stocked(&world, &Identity::root(), ROOT).await;
     let holding = PublishRequest {
         hold: Some(Hold {
+            expected: None,
             session: world.session(),
             inodes: vec![new.0],
         }),

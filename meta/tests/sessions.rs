@@ -269,7 +269,48 @@ async fn requests_do_not_wait_for_an_unavailable_chain_to_count_holes() {
     let synced = sync(&world, file.id, session, changed).await.unwrap();
     assert_eq!(synced.length(), 100);
     let closed = world.close(file.id, session, Some(changed)).await;
-    assert_eq!(closed.unwrap().length(), 100);
+    let closed = closed.unwrap();
+    assert_eq!((closed.length(), closed.is_dense()), (100, false));
+    // The next writer counts them (protocol DU10).
+    world.set_unavailable(None);
+    world.chunks.set_broken(false);
+    world.chunks.write(file.id, file.layout().unwrap(), 100);
+    let (session, _) = world.open(file.id).await.unwrap();
+    assert!(
+        world
+            .close(file.id, session, None)
+            .await
+            .unwrap()
+            .is_dense()
+    );
+    check(&*world.kv).await;
+}
+
+/// Protocol DU10.
+#[tokio::test]
+async fn a_file_is_dense_again_only_after_a_count_without_writers() {
+    let world = World::new().await;
+    let file = world.file(ROOT, "a").await;
+    assert!(file.is_dense());
+    let (first, opened) = world.open(file.id).await.unwrap();
+    let (second, _) = world.open(file.id).await.unwrap();
+    world.chunks.write(file.id, file.layout().unwrap(), 100);
+    let changed = LengthReport {
+        count_holes: true,
+        ..report(100, &opened)
+    };
+    assert!(
+        !sync(&world, file.id, first, changed)
+            .await
+            .unwrap()
+            .is_dense()
+    );
+    assert!(!world.close(file.id, first, None).await.unwrap().is_dense());
+    // A truncate does not make the server forget that the holes are not known.
+    assert!(!world.truncate(file.id, 50).await.unwrap().is_dense());
+    assert!(world.close(file.id, second, None).await.unwrap().is_dense());
+    assert!(!world.truncate(file.id, 60).await.unwrap().is_dense());
+    assert!(world.truncate(file.id, 0).await.unwrap().is_dense());
     check(&*world.kv).await;
 }
 

@@ -265,7 +265,7 @@ impl Fetches {
             let read = storage.read(file.inode, &file.layout, range.start, buf);
             let (found, buf) = read.await;
             match found {
-                Ok(Found::All) => {}
+                Ok(Found::All | Found::Short) => {}
                 Ok(Found::NotAll) => return None,
                 Err(status) => {
                     if [StatusCode::ChunkCorrupt, StatusCode::ChecksumMismatch]

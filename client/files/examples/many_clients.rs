@@ -15,8 +15,9 @@ use discovery::ClusterConfig;
 use files::{FileSystem, ListContent, NewMode};
 use futures::{StreamExt as _, future::BoxFuture, stream};
 use types::{
-    id::{InodeId, ROOT_INODE, SessionId},
+    id::{InodeId, ROOT_INODE},
     lease::Fact,
+    rpc::meta::StillOpen,
     user::Identity,
 };
 
@@ -29,7 +30,7 @@ const CREATED: u32 = 20;
 struct Confirms;
 
 impl Listener for Confirms {
-    fn told<'a>(&'a self, _changes: &'a [Fact]) -> BoxFuture<'a, Vec<(InodeId, SessionId)>> {
+    fn told<'a>(&'a self, _changes: &'a [Fact]) -> BoxFuture<'a, Vec<StillOpen>> {
         Box::pin(std::future::ready(Vec::new()))
     }
 

@@ -59,6 +59,7 @@ mod ops;
 mod outages;
 mod quotas;
 mod read_ahead;
+mod removals;
 mod reporter;
 mod reports;
 mod resting;
@@ -120,6 +121,7 @@ use self::{
     outages::Outages,
     quotas::KnownQuotas,
     read_ahead::ReadAhead,
+    removals::Removals,
     reporter::Reporter,
     reports::ENDING_MAX,
     resting::Resting,
@@ -139,6 +141,7 @@ pub use self::{
         duplicate::Duplicate,
         file::{Opened, WriteOptions},
         lock::{OnConflict, WHOLE_FILE},
+        names::KeptOpen,
         paths::{LastName, Location},
         publish::{IfTaken, Publisher},
         ranges::FileRange,
@@ -238,6 +241,7 @@ struct Shared {
     closes: Closes,
     closed: Closed,
     closings: Arc<Closings>,
+    removals: Arc<Removals>,
     /// The right to end a session.
     ending: Semaphore,
     /// Whether a close may return before the chains have the data.
@@ -328,6 +332,7 @@ impl FileSystem {
                 closes: Closes::default(),
                 closed: Closed::default(),
                 closings: Arc::default(),
+                removals: Arc::default(),
                 ending: Semaphore::new(ENDING_MAX),
                 closes_early: AtomicBool::new(true),
                 behind: WriteBehind::default(),

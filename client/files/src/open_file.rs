@@ -59,6 +59,8 @@ pub(crate) struct OpenFile {
     pub(crate) progress: Notify,
     /// What `SessionClock::losses` returned when the oldest of these bytes were written.
     pub(crate) buffered_at: AtomicU64,
+    /// The truncate version at that time. `u64::MAX` if a predecessor of this process has buffered them.
+    pub(crate) buffered_version: AtomicU64,
     /// Some of the buffered bytes were written while a program had locked the file.
     pub(crate) was_locked: AtomicBool,
     /// A program has closed the file, and the metadata server may not know of all its writes.
@@ -132,7 +134,7 @@ struct View {
     end: u64,
     /// The same without writes that a truncate by another client may have cut. This is what is reported.
     sure_end: u64,
-    /// A truncate by another client may have cut writes, so only the chains know the length.
+    /// A write has failed, or a truncate by another client may have cut writes. So only the chains know the length.
     unsure: bool,
     /// Writes have left holes or filled some since the last report that was accepted.
     holes: bool,
@@ -206,6 +208,7 @@ impl OpenFile {
             buffer: Mutex::new(WriteBuffer::new(layout.chunk_size)),
             progress: Notify::new(),
             buffered_at: AtomicU64::new(0),
+            buffered_version: AtomicU64::new(u64::MAX),
             was_locked: AtomicBool::new(false),
             owes_report: AtomicBool::new(false),
             had_new_holes: AtomicBool::new(false),
@@ -348,14 +351,32 @@ impl OpenFile {
         self.view.lock().truncate_version
     }
 
-    /// Whether a write at `offset` skips a whole chunk, or may fill a hole. The writer asks before the write, and calls
+    /// Whether a write at `offset` skips the end of a chunk, or may fill a hole. The writer asks before the write, and calls
     /// `changed_holes` after it.
     pub(crate) fn changes_holes(&self, offset: u64) -> bool {
         let end = self.length();
         let view = self.view.lock();
         let known = view.attributes.as_ref();
         let has_holes = known.is_some_and(|inode| inode.used() < inode.length());
-        has_holes || offset >= end + u64::from(self.layout.chunk_size)
+        let size = u64::from(self.layout.chunk_size.max(1));
+        has_holes || offset - offset % size > end
+    }
+
+    /// The same for the buffered writes. Each may skip chunks if another client has truncated the file since it was made.
+    pub(crate) fn buffer_changes_holes(&self) -> bool {
+        let buffer = self.buffer.lock();
+        let version = TruncateVersion(self.buffered_version.load(Ordering::Relaxed));
+        buffer.changes_holes || !buffer.is_empty() && version != self.truncate_version()
+    }
+
+    /// Whether chunks hold all bytes that are not buffered, as far as this client knows (protocol DU10).
+    pub(crate) fn seems_dense(&self) -> bool {
+        let is_dense = !self.buffer_changes_holes() && !self.has_new_holes();
+        let view = self.view.lock();
+        is_dense
+            && !view.holes
+            && !view.unsure
+            && view.attributes.as_ref().is_some_and(Inode::is_dense)
     }
 
     /// With the next report, the metadata server counts how much the chunks hold.
@@ -448,8 +469,9 @@ impl OpenFile {
         view.keep(self.inode);
     }
 
-    /// A predecessor of this process has appended to the file. Only the chains know the length.
-    pub(crate) fn has_grown(&self) {
+    /// A write has failed, maybe in part, or a predecessor of this process has appended to the file. The next report makes the metadata
+    /// server ask the chains for the length, so that no bytes lie behind the end (protocol DU13).
+    pub(crate) fn may_have_grown(&self) {
         let mut view = self.view.lock();
         view.written += 1;
         view.unsure = true;

@@ -366,9 +366,9 @@ impl ReadAhead {
                     metrics::fetched(length);
                     fetch.complete(buf, client.env.now());
                 }
-                // A hole, or chunks that another client removes at this moment to write the file again. A read finds
-                // out which, by asking for the attributes at once.
-                Ok(Found::NotAll) => {}
+                // A hole, lost data, or chunks that another client removes at this moment to write the file again. A read
+                // finds out which, by asking for the attributes at once.
+                Ok(Found::Short | Found::NotAll) => {}
                 Err(status) => {
                     tracing::debug!(inode = file.inode.0, offset = range.start, %status, "read-ahead");
                 }

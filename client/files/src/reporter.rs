@@ -43,7 +43,9 @@ impl Worker for Reporter {
             return Next::Done;
         };
         let files = &FileSystem { shared };
-        let unreported = files.shared.files.matching(OpenFile::has_unreported);
+        let mut unreported = files.shared.files.matching(OpenFile::has_unreported);
+        // Such a report would hold up the next rounds.
+        unreported.retain(|file| !files.report_needs_absent_chain(file));
         self.reported = unreported.len();
         stream::iter(unreported)
             .for_each_concurrent(PARALLEL, |file| async move {

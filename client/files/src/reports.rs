@@ -74,6 +74,10 @@ impl FileSystem {
             _ => SHOWN_WAIT,
         };
         let written = self.env().timeout(limit, self.write_back(file)).await;
+        if self.report_needs_absent_chain(file) {
+            let inode = self.fetch(identity, file).await?;
+            return Ok(file.with_buffered(inode, self.env().wall().0));
+        }
         let inode = self.reported_if_allowed(identity, file).await?;
         match written {
             Ok(Ok(())) => Ok(inode),
@@ -82,7 +86,17 @@ impl FileSystem {
         }
     }
 
-    /// The same without data that is not on the chains yet.
+    /// Whether the next report of a file makes the metadata server ask a chain that has no serving target.
+    pub(crate) fn report_needs_absent_chain(&self, file: &OpenFile) -> bool {
+        file.is_unsure() && {
+            let map = self.shared.client.routing.current();
+            let chains = self.chains_of(&file.layout, &(0..u64::MAX));
+            let mut chains = chains.iter().filter_map(|id| map.chains.get(id));
+            chains.any(|chain| chain.head().is_none())
+        }
+    }
+
+    /// The attributes of an open file, including what was written here and is on the chains.
     pub(crate) async fn reported(
         &self,
         identity: &Identity,
@@ -340,8 +354,13 @@ impl FileSystem {
             self.end_session(identity, file.inode, id, None).await;
             drop(kept);
         }
-        if self.shared.files.get(file.inode).is_none() {
-            let unused = self.shared.locks.end_unused(file.inode);
+        self.release_unused_locks(file.inode);
+    }
+
+    /// Gives back the right to manage the locks of a file after its last use.
+    pub(crate) fn release_unused_locks(&self, inode: InodeId) {
+        if self.shared.files.get(inode).is_none() {
+            let unused = self.shared.locks.end_unused(inode);
             self.release_locks_later(unused.into_iter().collect());
         }
     }
@@ -498,7 +517,7 @@ impl FileSystem {
 }
 
 /// Whether a report was refused because the grant does not allow its writes any more.
-fn is_forbidden(status: &Status) -> bool {
+pub(crate) fn is_forbidden(status: &Status) -> bool {
     matches!(status.code, StatusCode::AccessDenied | StatusCode::ReadOnly)
 }
 

@@ -386,7 +386,7 @@ impl FileSystem {
             self.shared.client.meta.origins().has_taken(*last);
         }
         if run.kept.noted(1) > 0 {
-            file.has_grown();
+            file.may_have_grown();
         }
         let loaded = self.load_run(&run);
         let bytes = loaded.as_ref().map_or(0, |bytes| bytes.len());

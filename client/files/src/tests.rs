@@ -60,6 +60,8 @@ async fn fixture_over(storage: impl FnOnce(&Env, &SharedWorld) -> Router) -> Fix
         },
         other_locks: 0,
         lends: None,
+        flags: types::inode::InodeFlags::NONE,
+        is_written: false,
     }));
     let transports = Transports::with_mem(MemNetwork::new());
     let pool = BufPool::new(1 << 20);

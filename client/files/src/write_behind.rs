@@ -286,6 +286,7 @@ impl FileSystem {
         if check_end(&file.layout, offset, bytes).is_err() || !file.layout.is_valid() {
             return Err(source);
         }
+        let version = file.truncate_version();
         let changes_holes = !appends && file.changes_holes(offset);
         let locks = &self.shared.locks;
         let is_locked = locks.has(file.inode) || is_mapped && locks.manages_any(file.inode);
@@ -310,6 +311,7 @@ impl FileSystem {
             }
             if was_empty {
                 file.buffered_at.store(losses, Ordering::Relaxed);
+                file.buffered_version.store(version.0, Ordering::Relaxed);
             }
             if was_empty || is_locked {
                 file.was_locked.store(is_locked, Ordering::Relaxed);

@@ -90,7 +90,7 @@ impl StorageClient {
             let (read, back) = read.await;
             buf = back;
             match read {
-                Ok(Found::All) => return (Ok(0), buf),
+                Ok(Found::All | Found::Short) => return (Ok(0), buf),
                 Ok(Found::NotAll) => {}
                 Err(status) => {
                     tracing::debug!(chunk = %chunk.chunk, %status, "reading from the bucket");

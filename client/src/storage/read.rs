@@ -5,7 +5,7 @@
 //! parts do not wait for it. A range ends with its last part.
 //!
 //! Missing chunks, and bytes behind the end of a short chunk, read as zeros. The caller limits the range to the
-//! length of the file, and learns when a chunk was missing: that is a hole, unless the file was removed. A transport
+//! length of the file, and learns when bytes were missing, which need not be a hole (`Found`). A transport
 //! may still hold the buffer of a part after a timeout, and so may a replica that was abandoned for a faster one. The
 //! part then continues with a new buffer, and the range is put together at the end.
 
@@ -214,8 +214,8 @@ impl<'a> Reads<'a> {
         let range = &mut self.ranges[index];
         range.parts_read[ended.part_index] = Some(buf);
         range.missing -= 1;
-        if range.result.is_ok() && result != Ok(Found::All) {
-            range.result = result;
+        if let Ok(before) = range.result {
+            range.result = result.map(|found| found.max(before));
         }
         if range.missing > 0 {
             return;

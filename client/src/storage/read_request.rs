@@ -42,13 +42,15 @@ use crate::{
     stripe,
 };
 
-/// Whether the chunks of a range are there.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// Whether the chunks of a range are there. Of several parts, the greatest value counts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Found {
     /// All.
     #[default]
     All,
-    /// Some are missing and read as zeros: the file has a hole there, or it was removed.
+    /// All, but one ends before the range does. The bytes behind its end read as zeros.
+    Short,
+    /// Some are missing and read as zeros: the file has a hole there, was removed, or has lost them.
     NotAll,
 }
 
@@ -180,8 +182,13 @@ impl Shared {
         let mut buf = answer.buf.unwrap_or_else(lost);
         let result = match answer.result {
             Ok(done) => {
-                buf[done.length as usize..].fill(0);
-                Ok(Found::All)
+                let behind = &mut buf[done.length as usize..];
+                behind.fill(0);
+                Ok(if behind.is_empty() {
+                    Found::All
+                } else {
+                    Found::Short
+                })
             }
             Err(status) if status.code == StatusCode::ChunkNotFound => {
                 buf.fill(0);

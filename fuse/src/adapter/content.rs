@@ -20,7 +20,7 @@ impl Adapter {
                         core.close(handle);
                     }
                 }
-                Err(status) => reply.error(errno::of("open", &status)),
+                Err(status) => reply.error(core.failed_use(header.thread, "open", &status)),
             }
         };
         self.run(header, Needs::Metadata, "open", work);

@@ -145,7 +145,7 @@ impl Adapter {
         let work = move |core: Arc<Core>| async move {
             match core.stat(&identity, inode).await {
                 Ok((inode, valid)) => send(reply, &inode, valid),
-                Err(status) => reply.error(errno::of("getattr", &status)),
+                Err(status) => reply.error(core.failed_use(header.thread, "getattr", &status)),
             }
         };
         self.run(header, Needs::Metadata, "getattr", work);
@@ -206,8 +206,10 @@ impl Adapter {
         let (identity, inode) = (self.identity(header), self.inode(header.inode));
         let name = name.to_vec();
         let work = move |core: Arc<Core>| async move {
-            let value = core.get_xattr(&identity, inode, &name).await;
-            replies::xattr("getxattr", value, size, reply);
+            match core.get_xattr(&identity, inode, &name).await {
+                Ok(value) => replies::xattr("getxattr", Ok(value), size, reply),
+                Err(status) => reply.error(core.failed_use(header.thread, "getxattr", &status)),
+            }
         };
         self.run(header, Needs::Metadata, "getxattr", work);
     }

@@ -23,8 +23,10 @@ impl Adapter {
     pub(super) fn lookup(&self, header: Header, name: &[u8], reply: Reply) {
         let parent = self.inode(header.inode);
         let earlier = self.deferred.take(header, parent);
+        let thread = header.thread;
+        let is_repeated = self.core.repeating.has(thread, self.core.env().now());
         let is_checked = earlier.is_none() && self.core.checker == Checker::Kernel;
-        match is_checked
+        match (is_checked && !is_repeated)
             .then(|| self.core.known_name(parent, name))
             .flatten()
         {
@@ -43,6 +45,9 @@ impl Adapter {
             let place = (parent, &*name);
             let found = match earlier {
                 Some(status) => Err(status),
+                None if is_repeated => {
+                    Box::pin(core.lookup_and_keep((&identity, thread), place)).await
+                }
                 None => core.lookup(&identity, place).await,
             };
             let ((inode, since), answers) = match found {
@@ -170,7 +175,9 @@ impl Adapter {
             let created = core.create(&identity, (parent, &name), mode, flags);
             let (created, flags, since) = match created.await {
                 Ok(created) => created,
-                Err(status) => return reply.error(errno::of("create", &status)),
+                Err(status) => {
+                    return reply.error(core.failed_use(header.thread, "create", &status));
+                }
             };
             let answers = match created.is_new {
                 true => Answers::Creation,

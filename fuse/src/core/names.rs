@@ -89,7 +89,7 @@ impl Core {
         let ready = async {
             access::check_flags(&created.inode, flags)?;
             if options.access == Access::Read {
-                self.protect(&created.inode, since).await?;
+                self.protect(created.inode.id, since).await?;
             }
             self.sync_if(Synchronous::Names).await
         };

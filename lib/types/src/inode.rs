@@ -219,6 +219,9 @@ impl InodeFlags {
     pub const APPEND_ONLY: Self = Self(4);
     /// The flags that the superuser can change.
     pub const PROTECTING: Self = Self(Self::IMMUTABLE.0 | Self::APPEND_ONLY.0);
+    /// The holes of the file include those of all reported writes (protocol DU10). A report that may have changed them clears this, and the
+    /// count at the end of the last session sets it again.
+    pub const HOLES_KNOWN: Self = Self(8);
 
     /// Whether all of `flags` are set.
     pub fn contains(self, flags: Self) -> bool {
@@ -335,6 +338,12 @@ impl Inode {
             InodeData::File { holes, .. } => self.length().saturating_sub(holes),
             _ => self.length(),
         }
+    }
+
+    /// Whether chunks hold all bytes of a file, except for what its writers have not reported yet.
+    pub fn is_dense(&self) -> bool {
+        self.flags.contains(InodeFlags::HOLES_KNOWN)
+            && matches!(self.data, InodeData::File { holes: 0, .. })
     }
 
     /// Notes that a client has changed the content of a file.

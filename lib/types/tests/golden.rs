@@ -434,9 +434,10 @@ fn backup_messages() {
             hold: Some(meta::Hold {
                 session: SessionId(2),
                 inodes: vec![InodeId(7), InodeId(300)],
+                expected: Some(InodeId(9)),
             }),
         },
-        "01016101020207ac02",
+        "01016101020207ac020109",
     );
     on_the_wire(
         &meta::ChangedNames {
@@ -454,10 +455,10 @@ fn messages_about_leases() {
         &meta::PollRequest {
             term: 300,
             confirmed: 2,
-            open: vec![(InodeId(7), SessionId(2))],
+            open: vec![(InodeId(7), Some(SessionId(2)))],
             ends: false,
         },
-        "ac020201070200",
+        "ac02020107010200",
     );
     on_the_wire(
         &meta::PollReply {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use kv::Transaction;
 use types::{
     id::InodeId,
-    inode::{Inode, InodeData},
+    inode::{Inode, InodeData, InodeFlags},
 };
 
 use super::{
@@ -90,6 +90,10 @@ impl Rewriter {
         } = &mut inode.data
         {
             *holes += now.saturating_sub(*length);
+            if truncating.is_some() {
+                // The holes belong to the old length.
+                inode.flags.set(InodeFlags::HOLES_KNOWN, false);
+            }
             (*length, *truncating) = (now, None);
             match self.changes.get(&id) {
                 Some(Change::Length {

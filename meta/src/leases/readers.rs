@@ -2,7 +2,9 @@
 //!
 //! The clients answer the notice with sessions. The operation runs again and stores these, so that they keep the content. A client may
 //! close the file before that. Its session would then be stored after it has ended, and stay for ever. So this remembers which of
-//! the sessions have ended while an operation may still store them.
+//! the sessions have ended while an operation may still store them (protocol DU9).
+//!
+//! One stored session is enough: before the last session of a removed file ends, all clients are asked again.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,9 +23,6 @@ use crate::grant::{self, Use};
 /// A client that has a file open, and the session that keeps the content for it.
 pub(crate) type Reader = (ClientId, SessionId);
 
-/// How often the readers of one file can make an operation run again. Clients answer in the first round; an attacker would do so in each.
-const ROUNDS_MAX: u32 = 2;
-
 /// The files that operations are removing now.
 #[derive(Debug, Default)]
 pub(crate) struct Readers(Mutex<BTreeMap<InodeId, Asked>>);
@@ -32,6 +31,7 @@ pub(crate) struct Readers(Mutex<BTreeMap<InodeId, Asked>>);
 struct Asked {
     /// How many operations are removing the file.
     operations: usize,
+    /// The newest session of each client. The end of an older one may be under way.
     readers: BTreeMap<ClientId, SessionId>,
     /// The grants of those readers that have one.
     grants: BTreeMap<ClientId, Arc<Grant>>,
@@ -55,8 +55,7 @@ impl Readers {
         (inode, session): (InodeId, SessionId),
     ) {
         if let Some(asked) = self.0.lock().get_mut(&inode) {
-            // One session for each client is enough.
-            asked.readers.entry(client).or_insert(session);
+            asked.readers.insert(client, session);
             asked
                 .grants
                 .extend(grant.map(|grant| (client, grant.clone())));
@@ -76,8 +75,6 @@ impl Readers {
 pub struct OpenElsewhere {
     all: Arc<Readers>,
     files: Mutex<BTreeMap<InodeId, Vec<Reader>>>,
-    /// How often each file had new readers.
-    rounds: Mutex<BTreeMap<InodeId, u32>>,
     /// The files as the operation has seen them last.
     inodes: Mutex<BTreeMap<InodeId, Inode>>,
     /// The files of `is_open` about which the next commit asks.
@@ -89,7 +86,6 @@ impl OpenElsewhere {
         Self {
             all: all.clone(),
             files: Mutex::default(),
-            rounds: Mutex::default(),
             inodes: Mutex::default(),
             wanted: Mutex::default(),
         }
@@ -115,26 +111,26 @@ impl OpenElsewhere {
         });
     }
 
-    /// Takes the answers. Returns whether there are new ones that count. Others must not make the operation run again and again.
+    /// Takes the answers for the files that had no reader so far. Returns whether the operation has to run again, to store them. So each
+    /// file causes this once, however many clients answer.
     pub(super) fn take_answers(&self) -> bool {
         let (mut files, all, mut has_new) = (self.files.lock(), self.all.0.lock(), false);
-        let (inodes, mut rounds) = (self.inodes.lock(), self.rounds.lock());
+        let inodes = self.inodes.lock();
         for (id, known) in &mut *files {
             let Some(asked) = all.get(id) else {
                 continue;
             };
-            let counts = |(client, _): &&Reader| {
-                inodes
-                    .get(id)
-                    .is_none_or(|inode| asked.allows(*client, inode))
+            let counts = |(client, _): &Reader| {
+                let inode = inodes.get(id);
+                inode.is_none_or(|inode| asked.allows(*client, inode))
             };
-            let readers: Vec<Reader> = asked.readers.iter().map(|(a, b)| (*a, *b)).collect();
-            if readers.iter().filter(counts).count() > known.iter().filter(counts).count() {
-                let rounds = rounds.entry(*id).or_default();
-                *rounds += 1;
-                has_new |= *rounds <= ROUNDS_MAX;
+            if known.iter().any(counts) {
+                continue;
             }
-            *known = readers;
+            let readers = asked.readers.iter().map(|(client, id)| (*client, *id));
+            let open = readers.filter(|(_, session)| !asked.ended.contains(session));
+            *known = open.filter(counts).collect();
+            has_new |= !known.is_empty();
         }
         has_new
     }
@@ -231,7 +227,7 @@ mod tests {
             all.answer((ClientId(*client), None), (FILE, SessionId(9)));
             operation.take_answers()
         });
-        assert_eq!(again.count(), 1);
+        assert_eq!(again.count(), 0);
     }
 
     #[test]
@@ -239,8 +235,8 @@ mod tests {
         let all = Arc::new(Readers::default());
         let operations = [OpenElsewhere::new(&all), OpenElsewhere::new(&all)];
         operations.iter().for_each(|operation| operation.asks(FILE));
-        all.answer((READER.0, None), (FILE, READER.1));
         all.answer((READER.0, None), (FILE, SessionId(8)));
+        all.answer((READER.0, None), (FILE, READER.1));
         all.answer((READER.0, None), (InodeId(6), READER.1));
         for operation in &operations {
             assert!(operation.take_answers() && !operation.take_answers());
@@ -253,5 +249,24 @@ mod tests {
         assert_eq!(second.ended(), [(FILE, READER)]);
         drop(second);
         assert!(all.0.lock().is_empty());
+    }
+
+    /// Protocol DU8 and DU9.
+    #[test]
+    fn a_session_that_has_ended_is_not_stored_again_and_a_newer_one_is() {
+        let all = Arc::new(Readers::default());
+        let removal = OpenElsewhere::new(&all);
+        removal.asks(FILE);
+        all.answer((READER.0, None), (FILE, READER.1));
+        assert!(removal.take_answers());
+        all.ends(FILE, READER.1);
+        // The operation that ends the session which the removal has stored.
+        let end = OpenElsewhere::new(&all);
+        end.asks(FILE);
+        assert!(!end.take_answers());
+        all.answer((READER.0, None), (FILE, SessionId(8)));
+        assert!(end.take_answers() && !removal.take_answers());
+        assert_eq!(end.readers(FILE), [(READER.0, SessionId(8))]);
+        assert_eq!(removal.ended(), [(FILE, READER)]);
     }
 }

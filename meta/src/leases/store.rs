@@ -37,8 +37,8 @@ pub(crate) struct Author {
     pub(crate) client: ClientId,
     /// It waits until then for the reply.
     pub(crate) deadline: Instant,
-    /// It does not know that the change removes a file, which it may have open.
-    pub(crate) is_asked: bool,
+    /// See `Hold::expected`. Before any other file is removed, the author is asked whether it has the file open.
+    pub(crate) expected: Option<InodeId>,
 }
 
 /// See the module documentation. Cheap to clone.

@@ -234,6 +234,23 @@ impl Table {
         Begun { reply, wake: None }
     }
 
+    /// Whether a request confirms notices for the first time. Otherwise its answers are old, because it is a copy.
+    pub(super) fn confirms(&self, client: ClientId, request: &PollRequest) -> bool {
+        let term = self.terms.get(&request.term);
+        let first = term
+            .filter(|term| term.client == client)
+            .and_then(|term| term.notices.front());
+        first.is_some_and(|first| first.number <= request.confirmed)
+    }
+
+    /// Lets a lease go on whose end the client is about to confirm, because the client has one of its files open.
+    pub(super) fn go_on(&mut self, term: TermId, inode: InodeId) {
+        let holders = self.holders.get_mut(&Fact::Inode(inode).lease());
+        if let Some(holder) = holders.and_then(|holders| holders.get_mut(&term)) {
+            *holder = Holder::default();
+        }
+    }
+
     /// What to tell the client in this term.
     pub(super) fn notices(&self, id: TermId) -> PollReply {
         let Some(term) = self.terms.get(&id) else {
@@ -387,9 +404,9 @@ impl Table {
                     return true;
                 };
                 let is_author = author.is_some_and(|author| author.client == term.client);
-                if let Fact::File(_) = fact {
+                if let Fact::File(inode) = fact {
                     // Never replaced by the end of the lease, because the client has to answer it.
-                    if !is_author || author.is_some_and(|author| author.is_asked) {
+                    if !is_author || author.is_some_and(|author| author.expected != Some(*inode)) {
                         told.push((*id, term.tell(fact.clone(), now)));
                     }
                     return true;

@@ -17,7 +17,7 @@ fn author(client: ClientId) -> Option<Author> {
     Some(Author {
         client,
         deadline: Env::real().now() + Duration::from_secs(1000),
-        is_asked: false,
+        expected: None,
     })
 }
 
@@ -311,4 +311,55 @@ async fn a_write_lease_ends_what_others_are_reading() {
     assert!(leases.lend(WRITER, (file, session), false));
     assert!(!leases.grant(READER, reading, &[Fact::Inode(file)]));
     assert!(leases.grant(WRITER, reading, &[Fact::Inode(file)]));
+}
+
+/// Protocol DU8.
+#[tokio::test(start_paused = true)]
+async fn a_client_is_asked_before_it_removes_a_file_that_it_does_not_expect() {
+    let leases = Leases::new(&Env::seeded(1));
+    let mut writer = Client::new(&leases, WRITER).await;
+    let (file, attributes) = (InodeId(7), Fact::Inode(InodeId(7)));
+    let removal = || vec![attributes.clone(), Fact::File(file)];
+    assert!(writer.reads(&attributes));
+    let expects = author(WRITER).map(|author| Author {
+        expected: Some(file),
+        ..author
+    });
+    assert!(leases.announce(expects, removal()).now_or_never().is_some());
+
+    let mut change = pin!(leases.announce(author(WRITER), removal()));
+    assert!(change.as_mut().now_or_never().is_none());
+    assert_eq!(writer.poll().await, [Fact::File(file)]);
+    assert!(writer.poll().now_or_never().is_none());
+    let announced = change.now_or_never().unwrap();
+    assert!(!writer.reads(&attributes));
+    drop(announced);
+    assert!(writer.reads(&attributes));
+}
+
+/// Protocol LE5.
+#[tokio::test(start_paused = true)]
+async fn a_lease_goes_on_while_the_client_has_one_of_its_files_open() {
+    let (file, neighbour) = (InodeId(7), Fact::Inode(InodeId(8)));
+    for is_open in [false, true] {
+        let leases = Leases::new(&Env::seeded(1));
+        let mut reader = Client::new(&leases, READER).await;
+        assert!(reader.reads(&Fact::Inode(file)));
+        let tell = |fact: &Fact| {
+            let change = leases.announce(author(WRITER), vec![fact.clone()]);
+            change.now_or_never().is_none()
+        };
+        // These changes do not wait for their notices to be confirmed.
+        (0..100).for_each(|_| assert!(tell(&neighbour)));
+        assert_eq!(reader.poll().await.last(), Some(&neighbour.lease()));
+        let request = PollRequest {
+            term: reader.last.term,
+            confirmed: reader.last.last,
+            open: Vec::from_iter(is_open.then_some((file, None))),
+            ..PollRequest::default()
+        };
+        leases.has_open((READER, None), &request);
+        assert!(leases.poll(READER, request).now_or_never().is_none());
+        assert_eq!([tell(&neighbour), tell(&Fact::File(file))], [is_open; 2]);
+    }
 }

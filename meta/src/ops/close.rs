@@ -4,12 +4,15 @@
 //! unknown then. The last session to end asks the chains for it; an earlier one leaves a mark (`store::unreported`). A
 //! usual close reads neither other sessions nor chains. A close of a session that does not exist is a retry: it changes
 //! no times and ends nothing twice.
+//!
+//! The last session also counts the holes if a report may have changed them. Only this count sets `InodeFlags::HOLES_KNOWN`, because no
+//! client writes meanwhile.
 
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
     id::SessionId,
-    inode::{Inode, InodeData},
+    inode::{Inode, InodeData, InodeFlags},
     layout::Layout,
     lease::Fact,
     rpc::meta::{Close, CloseRequest, LengthReport},
@@ -33,7 +36,6 @@ use crate::{
 impl Operation for Close {
     /// A retry may arrive after another client has removed the file, which the session no longer keeps.
     const RECORDED: bool = true;
-    const ENDS_SESSION: bool = true;
 
     fn is_recorded(request: &CloseRequest) -> bool {
         request.keeps_removed
@@ -115,8 +117,8 @@ async fn report(
     let known = ctx.session(txn, inode.id, session).await?;
     if !apply(ctx, &mut inode, ending, known.is_some())? {
         store::unreported::set(txn, inode.id);
-        count_for_limits(ctx, &mut inode, ending)?;
     }
+    count_for_limits(ctx, &mut inode, ending)?;
     store::xattr::drop_capability(txn, &inode).await?;
     counting::resized(txn, ctx, &inode, Resize::Report).await?;
     if inode != before {
@@ -136,38 +138,43 @@ pub async fn end(
     let before = inode.clone();
     let found = ctx.session(txn, inode.id, session).await?;
     let known = found.is_some();
+    let writes = found.as_ref().is_some_and(|session| !session.runs);
     let ending = match found {
         // It wrote nothing, also if its client was lost.
         Some(session) if session.runs => Ending::NothingWritten,
         _ => ending,
     };
     let usable = apply(ctx, &mut inode, ending, known)?;
+    let mut uncertain = false;
     if known {
         if matches!(ending, Ending::Report(_)) {
             store::xattr::drop_capability(txn, &inode).await?;
         }
         store::session::clear(txn, inode.id, session);
         let unreported = store::unreported::is_set(txn, inode.id).await?;
-        let uncertain = !usable || unreported;
-        if inode.nlink == 0 || uncertain {
-            let last = !store::session::any(txn, inode.id, Some(session)).await?;
-            match (last, inode.nlink) {
-                (true, 0) => {
-                    store::unreported::clear(txn, inode.id);
-                    // Readers on other clients may keep the file.
-                    counting::resized(txn, ctx, &inode, Resize::Close).await?;
-                    ctx.discard(txn, &inode).await?;
-                    return Ok(inode);
-                }
-                (true, _) => {
-                    take_asked(ctx, &mut inode, Count::Yes)?;
-                    store::unreported::clear(txn, inode.id);
-                }
-                (false, _) if !usable => {
+        uncertain = !usable || unreported;
+    }
+    let is_writer = writes || matches!(ending, Ending::Report(_));
+    let must_count = is_writer && inode.nlink > 0 && wants_count(ctx, &inode);
+    if known && inode.nlink == 0 || uncertain || must_count {
+        let last = !store::session::any(txn, inode.id, Some(session)).await?;
+        match (last, inode.nlink) {
+            (true, 0) => {
+                store::unreported::clear(txn, inode.id);
+                // Readers on other clients may keep the file.
+                counting::resized(txn, ctx, &inode, Resize::Close).await?;
+                ctx.discard(txn, &inode).await?;
+                return Ok(inode);
+            }
+            (true, _) => {
+                take_asked(ctx, &mut inode, Count::Final(content_of(&before)))?;
+                store::unreported::clear(txn, inode.id);
+            }
+            (false, _) => {
+                if known && !usable {
                     store::unreported::set(txn, inode.id);
-                    count_for_limits(ctx, &mut inode, ending)?;
                 }
-                (false, _) => {}
+                count_for_limits(ctx, &mut inode, ending)?;
             }
         }
     }
@@ -178,8 +185,21 @@ pub async fn end(
     Ok(inode)
 }
 
-/// Applies a report to the inode. Returns false when the length or the holes remain uncertain.
+/// Applies the end of a session to the inode. Returns false when the length remains uncertain.
 fn apply(
+    ctx: &Context<'_>,
+    inode: &mut Inode,
+    ending: Ending,
+    known: bool,
+) -> Result<bool, MetaError> {
+    let usable = apply_report(ctx, inode, ending, known)?;
+    if known && !usable {
+        inode.flags.set(InodeFlags::HOLES_KNOWN, false);
+    }
+    Ok(usable)
+}
+
+fn apply_report(
     ctx: &Context<'_>,
     inode: &mut Inode,
     ending: Ending,
@@ -199,7 +219,6 @@ fn apply(
         length,
         truncate_version,
         truncating,
-        layout,
         ..
     } = &mut inode.data
     else {
@@ -207,7 +226,6 @@ fn apply(
             reason: "only files have a length to report",
         });
     };
-    let count_holes = report.count_holes && can_count(ctx, layout);
     if truncating.is_some() {
         return Err(MetaError::Needs(Need::FinishTruncate(inode.id)));
     }
@@ -221,14 +239,28 @@ fn apply(
         inode.times.reported(report.modified, ctx.now_ns);
         inode.written_by(ctx.caller.client, ctx.now_ns);
     }
-    Ok(!report.ask_chains && !count_holes)
+    note_holes(inode, report);
+    Ok(!report.ask_chains)
+}
+
+/// Notes whether the writes of a report may have changed the holes.
+pub(super) fn note_holes(inode: &mut Inode, report: LengthReport) {
+    if report.count_holes || report.ask_chains {
+        inode.flags.set(InodeFlags::HOLES_KNOWN, false);
+    }
+}
+
+/// Whether the holes of a file have to be counted, and can be. Otherwise a later writer does it.
+fn wants_count(ctx: &Context<'_>, inode: &Inode) -> bool {
+    let is_known = inode.flags.contains(InodeFlags::HOLES_KNOWN) || inode.data_set.is_some();
+    !is_known && inode.layout().is_some_and(|layout| can_count(ctx, layout))
 }
 
 /// Counts the holes that a report has changed although other sessions continue, because a quota or cache would take them for data.
 fn count_for_limits(ctx: &Context<'_>, inode: &mut Inode, ending: Ending) -> Result<(), MetaError> {
     let has_changed = matches!(ending, Ending::Report(report) if report.count_holes);
     match has_changed && inode.is_counted() && inode.layout().is_some_and(|it| can_count(ctx, it)) {
-        true => take_asked(ctx, inode, Count::Yes),
+        true => take_asked(ctx, inode, Count::Estimate),
         false => Ok(()),
     }
 }
@@ -248,8 +280,16 @@ pub(super) fn can_count(ctx: &Context<'_>, layout: &Layout) -> bool {
 /// Whether the data in the chunks is counted, which gives the size of the holes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Count {
-    Yes,
     No,
+    /// While clients may write, so that the result can be a little too high or too low.
+    Estimate,
+    /// No client writes. The argument is `content_of` the stored inode: a count from before another writer's report is repeated.
+    Final((i64, u64)),
+}
+
+/// See `AskedChains::content`.
+pub(super) fn content_of(inode: &Inode) -> (i64, u64) {
+    (inode.times.mtime_ns, inode.length())
 }
 
 /// Applies what the chains said about the length and the holes, or requests to ask them.
@@ -272,23 +312,32 @@ pub(super) fn take_asked(
     if truncating.is_some() {
         return Err(MetaError::Needs(Need::FinishTruncate(inode.id)));
     }
-    let count = count == Count::Yes;
+    let content = match count {
+        Count::Final(content) => Some(content),
+        Count::No | Count::Estimate => None,
+    };
+    let count = count != Count::No;
     let fits = |asked: &AskedChains| {
         asked.inode == inode.id
             && asked.truncate_version == *truncate_version
             && (asked.held.is_some() || !count)
+            && content.is_none_or(|content| asked.content == Some(content))
     };
     let Some(asked) = ctx.asked.filter(fits) else {
         return Err(MetaError::Needs(Need::AskChains {
             inode: inode.id,
             layout: layout.clone(),
             truncate_version: *truncate_version,
+            content,
             count,
         }));
     };
     *length = (*length).max(asked.length);
     if let Some(held) = asked.held {
         *holes = length.saturating_sub(held);
+    }
+    if content.is_some() {
+        inode.flags.set(InodeFlags::HOLES_KNOWN, true);
     }
     Ok(())
 }

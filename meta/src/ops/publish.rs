@@ -13,8 +13,8 @@ use types::{
     limit::Amount,
     rpc::meta::{
         ChangedNames, Close, CloseRequest, Create, CreateRequest, CreateUnnamed,
-        CreateUnnamedRequest, Link, LinkRequest, Publish, PublishRequest, UNNAMED_MAX, Unlink,
-        UnlinkRequest,
+        CreateUnnamedRequest, Hold, Link, LinkRequest, Publish, PublishRequest, UNNAMED_MAX,
+        Unlink, UnlinkRequest,
     },
 };
 
@@ -91,6 +91,10 @@ pub(super) fn creating<'a>(ctx: &Context<'a>, fresh: InodeId) -> Context<'a> {
 #[async_trait]
 impl Operation for Publish {
     const RECORDED: bool = true;
+
+    fn hold(request: &PublishRequest) -> Option<&Hold> {
+        request.hold.as_ref()
+    }
 
     fn first_reads(request: &PublishRequest) -> Vec<Vec<u8>> {
         let mut keys = resolve::keys_to_change(request.parent, &request.name);

@@ -11,7 +11,7 @@ use types::{
     id::{InodeId, ROOT_INODE},
     inode::{FileKind, Inode, InodeData, SpecialKind},
     lease::Fact,
-    rpc::meta::{ChangedNames, MakeNode, MakeNodeRequest, Rename, RenameMode, RenameRequest},
+    rpc::meta::{ChangedNames, Hold, MakeNode, MakeNodeRequest, Rename, RenameMode, RenameRequest},
     user::Identity,
 };
 
@@ -30,6 +30,10 @@ pub const DEPTH_MAX: usize = 4096;
 #[async_trait]
 impl Operation for Rename {
     const RECORDED: bool = true;
+
+    fn hold(request: &RenameRequest) -> Option<&Hold> {
+        request.hold.as_ref()
+    }
 
     fn first_reads(request: &RenameRequest) -> Vec<Vec<u8>> {
         let mut keys = resolve::keys_to_change(request.parent, &request.name);

@@ -13,7 +13,7 @@ use types::{
 
 use super::{
     Context, Operation,
-    close::{Count, can_count, take_asked},
+    close::{Count, can_count, note_holes, take_asked},
     counting::{self, Resize},
     shown,
 };
@@ -94,12 +94,14 @@ impl Operation for Sync {
         // would take them for data until then.
         let count_now = count_holes && (!request.durable || inode.is_counted());
         if report.ask_chains || count_now {
-            let count = if count_now { Count::Yes } else { Count::No };
+            let count = if count_now {
+                Count::Estimate
+            } else {
+                Count::No
+            };
             take_asked(ctx, &mut inode, count)?;
         }
-        if count_holes && !count_now {
-            store::unreported::set(txn, inode.id);
-        }
+        note_holes(&mut inode, report);
         store::xattr::drop_capability(txn, &inode).await?;
         counting::resized(txn, ctx, &inode, Resize::Report).await?;
         store::inode::store(txn, &inode);

@@ -16,6 +16,10 @@ use crate::{error::MetaError, permission, resolve, store};
 impl Operation for Unlink {
     const RECORDED: bool = true;
 
+    fn hold(request: &UnlinkRequest) -> Option<&Hold> {
+        request.hold.as_ref()
+    }
+
     fn first_reads(request: &UnlinkRequest) -> Vec<Vec<u8>> {
         resolve::keys_to_change(request.parent, &request.name)
     }

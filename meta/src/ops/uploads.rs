@@ -1,19 +1,17 @@
-//! The operations on uploads, which are short: bind_upload, list_uploads, note_upload, list_uploaded and get_writers.
+//! The operations on uploads, which are short: bind_upload, list_uploads, note_upload and list_uploaded.
 
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
-    inode::{FileKind, Inode, InodeData},
+    inode::FileKind,
     rpc::meta::{
-        BindUpload, BindUploadRequest, GetWriters, InodeRequest, LISTED_MAX, ListUploaded,
-        ListUploadedReply, ListUploadedRequest, ListUploads, NoteUpload, NoteUploadRequest,
+        BindUpload, BindUploadRequest, LISTED_MAX, ListUploaded, ListUploadedReply,
+        ListUploadedRequest, ListUploads, NoteUpload, NoteUploadRequest,
     },
     upload::Upload,
 };
 
-use super::{
-    Context, Operation, add_data_set::check_url, check_superuser, open::check_whole, shown,
-};
+use super::{Context, Operation, add_data_set::check_url, check_superuser};
 use crate::{error::MetaError, store};
 
 #[async_trait]
@@ -152,31 +150,5 @@ impl Operation for ListUploaded {
         let listed = store::upload::list_files(txn, request.directory, which, LISTED_MAX);
         let (files, more) = listed.await?;
         Ok(ListUploadedReply { files, more })
-    }
-}
-
-#[async_trait]
-impl Operation for GetWriters {
-    const RECORDED: bool = false;
-
-    async fn run(
-        txn: &mut dyn Transaction,
-        ctx: &Context<'_>,
-        request: &InodeRequest,
-    ) -> Result<(Inode, bool), MetaError> {
-        check_superuser(ctx)?;
-        let inode = store::inode::require(txn, request.inode, ReadMode::Snapshot).await?;
-        check_whole(txn, &inode).await?;
-        let (writers, mode) = ((ctx.caller.client, false), ReadMode::Snapshot);
-        let writers = store::session::elsewhere(txn, inode.id, writers, mode).await?;
-        // While a file is cut, it has its old length, but not all of its content.
-        let is_cut = matches!(
-            inode.data,
-            InodeData::File {
-                truncating: Some(_),
-                ..
-            }
-        );
-        Ok((shown(txn, inode).await?, is_cut || !writers.is_empty()))
     }
 }

@@ -67,6 +67,7 @@ fn when(condition: bool, used: Use) -> Use {
 uses! {
     Lookup(it): true, [it.parent => Use::Search];
     GetAttr(it): true, [it.inode => Use::Look];
+    GetWriters(it): true, [it.inode => Use::Look];
     // With a session, the operation checks no permission.
     SetAttr(it): false, [it.inode => Use::Change, it.inode => when(it.session.is_some(), Use::Write)];
     Create(it): false, [it.parent => Use::Change];
@@ -126,7 +127,7 @@ macro_rules! not_for_grants {
 }
 
 not_for_grants! {
-    AcceptLoss, AddDataSet, BindUpload, ChangeDataSet, CreateTree, GetWriters, ImportObjects, LastBackup, ListDataSets, ListLacking,
+    AcceptLoss, AddDataSet, BindUpload, ChangeDataSet, CreateTree, ImportObjects, LastBackup, ListDataSets, ListLacking,
     ListObjects, ListUploaded, ListUploads, NoteBackup, NoteUpload, PruneDataSet, RemoveTree, SetLayout,
     ListLimits, SetQuota
 }

@@ -24,7 +24,6 @@ use types::{
 use super::{Namespace, Ran, author_of};
 use crate::{
     error::MetaError,
-    leases::Author,
     merge::{self, Change, Merged, Part, Waiting},
     metrics,
     ops::Context,
@@ -129,10 +128,7 @@ impl Namespace {
         let is_author = changes
             .iter()
             .all(|(other, _)| other.client == caller.client);
-        let author = is_author.then(|| Author {
-            is_asked: true,
-            ..author_of(caller, deadline)
-        });
+        let author = is_author.then(|| author_of(caller, deadline));
         let kv = self.kv.on_behalf_of(author, &open);
         let changed: Result<Vec<Inode>, MetaError> = {
             let contexts = &contexts;

@@ -3,6 +3,7 @@
 use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
+use client::Found;
 use common::buf::SharedBuf;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use types::{
@@ -293,9 +294,26 @@ impl Uploads {
         let buf = client.endpoint.buffers().allocate(length);
         let read = client.storage.read(version.inode, layout, range.start, buf);
         let (found, buf) = read.await;
-        // Missing chunks are holes: the caller checks that the file still exists.
-        found?;
+        // The caller checks that the file has not changed.
+        if found? != Found::All && self.is_dense(version).await? {
+            let message = "a chunk of the file is lost; restore the file, or run `penstock admin file accept-loss`";
+            return Err(Status::new(StatusCode::DataLost, message));
+        }
         Ok(Bytes::from_owner(Owner(buf.freeze())))
+    }
+
+    /// Whether a file still has this version, and no holes (protocol DU10).
+    async fn is_dense(&self, version: FileVersion) -> Result<bool, Status> {
+        let request = InodeRequest {
+            inode: version.inode,
+        };
+        match self.duty.ask::<GetWriters>(&request).await {
+            Ok((inode, is_written)) => {
+                Ok(!is_written && inode.is_dense() && FileVersion::of(&inode) == Some(version))
+            }
+            Err(status) if status.code == StatusCode::Stale => Ok(false),
+            Err(status) => Err(status),
+        }
     }
 }
 

@@ -63,6 +63,50 @@ for number in map(int, sys.argv[2:]):
     assert found == b'%05d' % number * (LENGTH // 5), (number, len(found))
 ";
 
+/// Each file has a chunk. When the cluster is full, a write can still add to it, but finds no space for the next chunk. After that, the
+/// file grows in one of several ways.
+const FAILED_IN_PART: &str = r"
+import errno, os, sys
+here, there = sys.argv[1:]
+CHUNK, KEPT = 1 << 20, (1 << 20) - 8192
+def is_refused(file, data, offset):
+    try:
+        os.pwrite(file, data, offset)
+        os.fsync(file)
+    except OSError as error:
+        assert error.errno == errno.ENOSPC, error
+        return True
+names = ['open', 'closed', 'elsewhere']
+files = [os.open(os.path.join(here, name), os.O_RDWR | os.O_CREAT) for name in names]
+assert not any(is_refused(file, b'k' * KEPT, 0) for file in files)
+filler, offset, refusals = os.open(os.path.join(here, 'filler'), os.O_WRONLY | os.O_CREAT), 0, 0
+while refusals < 8:
+    refusals = refusals + 1 if is_refused(filler, b'f' * CHUNK, offset) else 0
+    offset += CHUNK
+    assert offset < 400 * CHUNK, 'the cluster is never full'
+partial = 0
+for name, file in zip(names, files):
+    assert is_refused(file, b'x' * (CHUNK // 2), KEPT), name
+    path = os.path.join(there if name == 'elsewhere' else here, name)
+    if name != 'open':
+        os.close(file)
+    length = os.stat(path).st_size
+    os.truncate(path, 2 * CHUNK)
+    found = open(path, 'rb').read()
+    assert found[:KEPT] == b'k' * KEPT and found[length:] == bytes(2 * CHUNK - length), (name, length, found.count(b'x'))
+    partial += length > KEPT
+assert partial, 'no write has failed in part'
+";
+
+/// Protocol DU13.
+#[test]
+fn a_write_that_fails_in_part_leaves_no_bytes_behind_the_end() {
+    let cluster = small_cluster();
+    let second = SecondMount::new(&cluster);
+    let [here, there] = [&cluster.mount(), second.path()].map(|mount| mount.display().to_string());
+    run::ok("python3", ["-c", FAILED_IN_PART, &here, &there]);
+}
+
 /// A cluster whose disks are soon full.
 fn small_cluster() -> Cluster {
     let cluster = Cluster::up(&["--storage", "3", "--replicas", "3"]);

@@ -1,6 +1,6 @@
 //! Holes and zeroed ranges read as zeros on every mount, and the data around them does not change.
 
-use tests::{cluster::Cluster, run};
+use tests::{cluster::Cluster, run, second_mount::SecondMount};
 
 /// The same changes are made to a file on the mount and to a file on a local disk.
 const PUNCH: &str = r"
@@ -83,4 +83,29 @@ fn programs_find_data_and_holes() {
     let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);
     let file = cluster.mount().join("sparse").display().to_string();
     run::ok("python3", ["-c", SEEK, &file]);
+}
+
+/// One host has written behind the end that the metadata server knows: direct writes are reported only once a second.
+const ZEROED: &str = r"
+import ctypes, mmap, os, sys
+here, there = (os.path.join(mount, 'zeroed') for mount in sys.argv[1:])
+KEEP, PUNCH, ZERO, LENGTH = 1, 2, 16, 1 << 17
+zeroing = os.open(here, os.O_RDWR | os.O_CREAT)
+writing = os.open(there, os.O_WRONLY | os.O_DIRECT)
+memory = mmap.mmap(-1, LENGTH)
+memory[:] = b'x' * LENGTH
+for number, mode in enumerate([ZERO, ZERO | KEEP, PUNCH | KEEP] * 2):
+    offset = number * LENGTH
+    os.pwrite(writing, memory, offset)
+    assert ctypes.CDLL(None).fallocate(zeroing, mode, ctypes.c_long(offset + 10), ctypes.c_long(LENGTH - 20)) == 0
+    os.fsync(writing)
+    assert open(here, 'rb').read()[offset:] == b'x' * 10 + bytes(LENGTH - 20) + b'x' * 10, mode
+";
+
+#[test]
+fn a_zeroed_range_includes_what_another_host_has_not_reported() {
+    let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);
+    let second = SecondMount::new(&cluster);
+    let [here, there] = [&cluster.mount(), second.path()].map(|mount| mount.display().to_string());
+    run::ok("python3", ["-c", ZEROED, &here, &there]);
 }

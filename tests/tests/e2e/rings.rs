@@ -26,7 +26,7 @@ const MIB: usize = 1 << 20;
 const MEMORY: usize = 16 * MIB;
 
 /// A program that uses rings.
-struct Program {
+pub(super) struct Program {
     session: Session,
     memory: Memory,
     reads: Ring,
@@ -34,7 +34,7 @@ struct Program {
 }
 
 impl Program {
-    fn new(mount: &Path) -> Self {
+    pub(super) fn new(mount: &Path) -> Self {
         Self::connect(mount).expect("the mount has rings")
     }
 
@@ -51,12 +51,17 @@ impl Program {
         })
     }
 
-    fn register(&self, file: &File) -> ring::File {
+    pub(super) fn register(&self, file: &File) -> ring::File {
         self.session.register(file.as_fd()).expect("a file")
     }
 
     /// Reads from `offset` on into the start of the memory, and returns the bytes.
-    fn read(&self, file: &ring::File, offset: u64, length: usize) -> Result<Vec<u8>, i64> {
+    pub(super) fn read(
+        &self,
+        file: &ring::File,
+        offset: u64,
+        length: usize,
+    ) -> Result<Vec<u8>, i64> {
         let read = perform(&self.reads, (&self.memory, 0), (file, offset), length);
         let mut bytes = vec![0; usize::try_from(read).map_err(|_| read)?];
         self.memory.read(0, &mut bytes).expect("it fits");

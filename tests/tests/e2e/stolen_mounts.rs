@@ -402,7 +402,7 @@ fn the_notices_of_leases_give_a_stolen_mount_no_names_and_no_files() {
         open = Vec::from_iter(
             last.notices
                 .contains(&Fact::File(secret))
-                .then_some((secret, SessionId(7))),
+                .then_some((secret, Some(SessionId(7)))),
         );
         notices.extend(last.notices.clone());
     };

@@ -13,6 +13,12 @@ impl OpenFiles {
         (open.len() <= max).then_some(open)
     }
 
+    /// The first of these files that a program has open here.
+    pub(crate) fn first_open(&self, mut inodes: impl Iterator<Item = InodeId>) -> Option<InodeId> {
+        let files = self.files.lock();
+        inodes.find(|inode| files.get(inode).is_some_and(|slot| slot.file.is_open()))
+    }
+
     /// Adds a session that ends after the last use of the file: `release` returns it.
     ///
     /// # Errors

@@ -62,6 +62,7 @@ impl OpenFiles {
     }
 
     /// Whether no file is open here.
+    #[cfg(test)]
     pub(crate) fn is_empty(&self) -> bool {
         self.files.lock().is_empty()
     }

@@ -140,11 +140,11 @@ fn a_close_beside_other_writers_does_not_settle_the_length() {
 }
 
 #[test]
-fn writes_that_skip_a_chunk_or_may_fill_a_hole_are_noted() {
+fn writes_that_skip_the_end_of_a_chunk_or_may_fill_a_hole_are_noted() {
     let (_, file) = open(&inode(100, 0));
     let chunk = u64::from(file.layout.chunk_size);
-    assert!(!file.changes_holes(0) && !file.changes_holes(99 + chunk));
-    assert!(file.changes_holes(100 + chunk));
+    assert!(!file.changes_holes(0) && !file.changes_holes(chunk - 1));
+    assert!(file.changes_holes(chunk));
     file.changed_holes();
     file.wrote(200 + chunk, file.truncate_version());
     let draft = file.draft().unwrap();

@@ -10,7 +10,7 @@ use types::{
     user::Identity,
 };
 
-use crate::{FileSystem, handles::HandleId, open_file::OpenFile, quotas::Extent};
+use crate::{FileSystem, handles::HandleId, open_file::OpenFile, quotas::Extent, reports::Durable};
 
 /// Zeros written at a time, at the borders of a hole.
 const ZEROS_BYTES: u64 = 1 << 20;
@@ -95,21 +95,38 @@ impl FileSystem {
             // Read after that: a report with a version from before a truncate by another client would not extend the file.
             let began = file.truncate_version();
             if allocation.zeroes {
-                let hole = Hole::new(&range, file_length, file.layout.chunk_size);
-                self.punch(file, hole).await?;
+                let end = self.end_of_data(file, file_length, range.end).await?;
+                let hole = Hole::new(&range, end, file.layout.chunk_size);
+                // Also before, so that reads here do not take the removed chunks for lost ones.
+                file.changed_holes();
+                let punched = self.punch(file, hole).await;
                 file.changed_holes();
                 // The times change as after any write.
                 self.note_time(file);
                 file.wrote(0, began);
+                punched?;
             }
             if allocation.extends && file_length < range.end {
                 // A report only raises the length. Setting the length would cut what other clients have written meanwhile.
                 self.note_time(file);
+                file.changed_holes();
                 file.wrote(range.end, began);
-                self.settled(identity, file).await?;
+                // After a durable report, the holes are counted only at the last close. A program that fills the range until then does
+                // not cause a count with each report.
+                let _exchange = self.lock_exchange(file).await?;
+                self.report(file, Durable::Yes).await?;
             }
             Ok(())
         })
+    }
+
+    /// Where the data of a file ends, if that matters for a range up to `wanted`. Other clients may have written behind the known `length`.
+    async fn end_of_data(&self, file: &OpenFile, length: u64, wanted: u64) -> Result<u64, Status> {
+        if wanted <= length || file.is_alone(self.leases()) {
+            return Ok(length);
+        }
+        let last = self.storage()?.last_chunk(file.inode, &file.layout).await?;
+        Ok(last.map_or(length, |last| length.max(last.file_length(&file.layout))))
     }
 
     async fn punch(&self, file: &OpenFile, hole: Hole) -> Result<(), Status> {

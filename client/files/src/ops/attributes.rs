@@ -39,19 +39,24 @@ impl FileSystem {
     }
 
     /// The attributes of an inode that still exists.
-    pub(crate) async fn existing(
-        &self,
-        identity: &Identity,
+    ///
+    /// # Errors
+    /// `Stale` when the inode was removed, also if it is open here.
+    pub fn existing<'a>(
+        &'a self,
+        identity: &'a Identity,
         inode: InodeId,
-    ) -> Result<Inode, Status> {
-        match self.shared.files.get(inode) {
-            Some(file) if file.has_writers() => self.shown(identity, &file).await,
-            Some(file) => self.fetch(identity, &file).await,
-            None => {
-                let request = InodeRequest { inode };
-                self.ask::<GetAttr>(identity, &request).await
+    ) -> BoxFuture<'a, Result<Inode, Status>> {
+        Box::pin(async move {
+            match self.shared.files.get(inode) {
+                Some(file) if file.has_writers() => self.shown(identity, &file).await,
+                Some(file) => self.fetch(identity, &file).await,
+                None => {
+                    let request = InodeRequest { inode };
+                    self.ask::<GetAttr>(identity, &request).await
+                }
             }
-        }
+        })
     }
 
     /// Changes the attributes that are set in `change`, and returns the new ones. `handle` is the open file through

@@ -84,7 +84,7 @@ impl FileSystem {
                 layout: None,
             };
             let answers = time_limit::answers().unwrap_or_else(|| self.leases().asks());
-            let closes = self.shared.closes.count();
+            let before = self.before_open();
             let asked = self.ask::<Create>(identity, &request);
             let CreateReply { inode, directory } = Self::noting(&answers, asked).await?;
             let id = inode.id;
@@ -112,7 +112,7 @@ impl FileSystem {
                 self.close(opened.handle);
                 return Err(status);
             }
-            let newer = self.after_closes(identity, opened.handle, id, closes);
+            let newer = self.after_open(identity, opened.handle, before);
             // Buffered data may make the file longer than the server knows.
             let newer = newer
                 .await?

@@ -50,6 +50,13 @@ pub struct Opened {
     pub handle: HandleId,
 }
 
+/// How many closes and removals of this client had ended before a file was opened.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct BeforeOpen {
+    closes: u64,
+    removals: u64,
+}
+
 /// How to write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WriteOptions {
@@ -70,6 +77,16 @@ pub(crate) struct Appended {
     pub(crate) result: Result<(), Status>,
 }
 
+/// Notes a failed write of which a part may be on the chains.
+fn note_unknown(file: &OpenFile, written: &Result<(), Status>) {
+    if written
+        .as_ref()
+        .is_err_and(|status| status.outcome != Outcome::Refused)
+    {
+        file.may_have_grown();
+    }
+}
+
 impl FileSystem {
     /// Opens a file.
     ///
@@ -85,7 +102,7 @@ impl FileSystem {
             let needs_session = access.writes() || access == Access::Execute;
             let session = needs_session.then(|| self.new_session());
             let answers = time_limit::answers().unwrap_or_else(|| self.leases().asks());
-            let asked = self.shared.closes.count();
+            let asked = self.before_open();
             let opened = match (access, session) {
                 (Access::Execute, Some(session)) => {
                     // The kernel asks for its capabilities next.
@@ -108,7 +125,7 @@ impl FileSystem {
                     let opened = self.opened(identity, inode, access, session)?;
                     self.lent(&opened, session, &answers);
                     let Opened { inode, handle } = opened;
-                    let newer = self.after_closes(identity, handle, inode.id, asked).await?;
+                    let newer = self.after_open(identity, handle, asked).await?;
                     let inode = newer.unwrap_or(inode);
                     Ok(Opened { inode, handle })
                 }
@@ -125,30 +142,40 @@ impl FileSystem {
         })
     }
 
-    /// Asks for the attributes of a file that was just opened if a close in the background has ended since the request was sent. The answer
-    /// can be from before the close, and reads would not find what the program had written. `asked` is what `Closes::count` returned before
-    /// the request.
+    /// To be called before the request that opens a file. `after_open` takes the result.
+    pub(crate) fn before_open(&self) -> BeforeOpen {
+        BeforeOpen {
+            closes: self.shared.closes.count(),
+            removals: self.shared.removals.changed.count(),
+        }
+    }
+
+    /// Asks for the attributes of a file that was just opened if the answer can be outdated by another request of this client. After a close
+    /// in the background, reads would not find what the program had written. After a removal, they would find nothing.
     ///
     /// # Errors
-    /// When the server does not answer. The file is closed then.
-    pub(crate) async fn after_closes(
+    /// `Stale` when the file was removed; when the server does not answer. The file is closed then.
+    pub(crate) async fn after_open(
         &self,
         identity: &Identity,
         handle: HandleId,
-        inode: InodeId,
-        asked: u64,
+        before: BeforeOpen,
     ) -> Result<Option<Inode>, Status> {
-        if !self.shared.closes.includes(inode, asked) {
-            return Ok(None);
-        }
-        let file = self.shared.handles.file(handle)?.file.clone();
-        match self.fetch(identity, &file).await {
-            Ok(inode) => Ok(Some(inode)),
-            Err(status) => {
-                self.close(handle);
-                Err(status)
+        let open = self.shared.handles.file(handle)?;
+        let (shared, inode) = (&self.shared, open.file.inode);
+        let newer = async {
+            let mut is_outdated = false;
+            // A session keeps the file anyway.
+            if !open.can_write && open.runs.is_none() {
+                self.until_removals_end(inode).await?;
+                is_outdated = shared.removals.changed.includes(inode, before.removals);
             }
-        }
+            match is_outdated || shared.closes.includes(inode, before.closes) {
+                true => self.fetch(identity, &open.file).await.map(Some),
+                false => Ok(None),
+            }
+        };
+        newer.await.inspect_err(|_| self.close(handle))
     }
 
     /// Opens a file for reading whose attributes the caller has known since `since`. No server is asked. The caller has checked the rights.
@@ -356,6 +383,7 @@ impl FileSystem {
         let written = written.await;
         let range = offset..offset.saturating_add(length as u64);
         self.note_space(file, &range, before, written.as_ref().copied());
+        note_unknown(file, &written);
         written?;
         if changes_holes {
             file.changed_holes();
@@ -387,7 +415,7 @@ impl FileSystem {
         }
         self.note_time(&handle.file);
         if done > 0 {
-            handle.file.has_grown();
+            handle.file.may_have_grown();
             self.invalidate_later(&handle.file);
         }
         if done == length {
@@ -426,6 +454,7 @@ impl FileSystem {
         let position = (&mut written, &mut end);
         let result = self.append_parts(identity, (&data, record), position, &mut border);
         let result = result.await;
+        note_unknown(file, &result);
         drop(border);
         Appended {
             written,

@@ -1,5 +1,7 @@
 //! Names in directories: lookup, link, symlink, unlink, rename.
 
+use std::sync::{Arc, atomic::Ordering};
+
 use futures::future::BoxFuture;
 use types::{
     id::{InodeId, SessionId},
@@ -9,7 +11,7 @@ use types::{
         Rpc,
         meta::{
             ChangedNames, GetAttr, Hold, InodeRequest, Link, LinkRequest, Lookup, NameRequest,
-            NewName, Rename, RenameMode, RenameRequest, Symlink, SymlinkRequest, Unlink,
+            NewName, Rename, RenameMode, RenameRequest, StillOpen, Symlink, SymlinkRequest, Unlink,
             UnlinkRequest,
         },
     },
@@ -17,12 +19,40 @@ use types::{
     user::Identity,
 };
 
-use crate::FileSystem;
+use crate::{
+    FileSystem,
+    open_file::OpenFile,
+    removals::{Removal, Scope},
+    time_limit,
+};
 
 /// How many open files a request that may remove a name lists. With more, the client first asks which file it is.
 const OPEN_FILES_MAX: usize = 128;
 /// With more open files, they are not protected when another host removes them after a new term has begun.
 const OPEN_FILES_ASKED: usize = 10_000;
+
+/// A request that may remove the last name of a file.
+#[derive(Debug)]
+pub(super) struct Removing {
+    /// For the request.
+    pub(super) hold: Option<Hold>,
+    _under_way: Removal,
+}
+
+/// A file that counts as open until this is dropped, so that it keeps its content if it is removed. Must be dropped on the runtime.
+#[derive(Debug)]
+pub struct KeptOpen(FileSystem, Arc<OpenFile>);
+
+impl Drop for KeptOpen {
+    fn drop(&mut self) {
+        let Self(files, file) = self;
+        file.handles.fetch_sub(1, Ordering::SeqCst);
+        for session in files.shared.files.release(file.inode) {
+            files.end_kept_later(&Identity::of_client(), file.inode, session);
+        }
+        files.release_unused_locks(file.inode);
+    }
+}
 
 impl FileSystem {
     /// The inode that a name leads to. Symlinks are not followed.
@@ -40,9 +70,19 @@ impl FileSystem {
                 parent,
                 name: name.to_vec(),
             };
-            let asked = self.shared.closes.count();
-            let inode = self.ask::<Lookup>(identity, &request).await?;
-            self.freshen(identity, inode, asked).await
+            let mut removed = None;
+            loop {
+                let asked = self.shared.closes.count();
+                let inode = self.ask::<Lookup>(identity, &request).await?;
+                let id = inode.id;
+                match self.freshen(identity, inode, asked).await {
+                    // The file was removed after the answer, so the name may lead to another one.
+                    Err(status) if status.code == StatusCode::Stale && removed != Some(id) => {
+                        removed = Some(id);
+                    }
+                    found => return found,
+                }
+            }
         })
     }
 
@@ -129,14 +169,14 @@ impl FileSystem {
         name: &'a [u8],
     ) -> BoxFuture<'a, Result<ChangedNames, Status>> {
         Box::pin(async move {
-            let hold = self.hold(identity, parent, name).await;
+            let removing = self.removing(identity, parent, name).await;
             let request = UnlinkRequest {
                 parent,
                 name: name.to_vec(),
-                hold: hold.clone(),
+                hold: removing.hold.clone(),
             };
-            let changed = self.ask_holding::<Unlink>(identity, request, hold);
-            self.outdate(changed.await)
+            self.change_names::<Unlink>(identity, request, Some(removing))
+                .await
         })
     }
 
@@ -184,8 +224,8 @@ impl FileSystem {
                 );
                 return Err(Status { message, ..status });
             }
-            let hold = match mode.replaces() {
-                true => self.hold(identity, new_parent, new_name).await,
+            let removing = match mode.replaces() {
+                true => Some(self.removing(identity, new_parent, new_name).await),
                 false => None,
             };
             let request = RenameRequest {
@@ -194,10 +234,10 @@ impl FileSystem {
                 new_parent,
                 new_name: new_name.to_vec(),
                 mode,
-                hold: hold.clone(),
+                hold: removing.as_ref().and_then(|it| it.hold.clone()),
             };
-            let changed = self.ask_holding::<Rename>(identity, request, hold);
-            self.outdate(changed.await)
+            self.change_names::<Rename>(identity, request, removing)
+                .await
         })
     }
 
@@ -220,18 +260,7 @@ impl FileSystem {
             mode: RenameMode::NoReplace,
             hold: None,
         };
-        let changed = self.ask_holding::<Rename>(identity, request, None);
-        self.outdate(changed.await)
-    }
-
-    /// Notes that the attributes of the inodes have changed that had one of the names.
-    pub(super) fn outdate(
-        &self,
-        changed: Result<ChangedNames, Status>,
-    ) -> Result<ChangedNames, Status> {
-        let inodes = changed.iter().flat_map(|changed| &changed.inodes);
-        inodes.for_each(|inode| self.is_outdated(*inode));
-        changed
+        self.change_names::<Rename>(identity, request, None).await
     }
 
     /// Another request than a report has changed the attributes of a file.
@@ -254,14 +283,22 @@ impl FileSystem {
         }
     }
 
-    /// Takes notices of what other clients change (`client::Listener::told`). Returns the files that are about to be removed and that are
-    /// open here, with sessions that keep their content.
-    pub fn told(&self, changes: &[Fact]) -> Vec<(InodeId, SessionId)> {
+    /// Takes notices of what other clients change (`client::Listener::told`). Returns those of the files that are open here.
+    pub fn told(&self, changes: &[Fact]) -> Vec<StillOpen> {
         let mut open = Vec::new();
         for fact in changes {
             match fact {
                 Fact::File(inode) => {
-                    open.extend(self.keep_open(*inode).map(|session| (*inode, session)));
+                    // First, so that a program that opens the file from now on asks the server.
+                    self.is_shared(*inode);
+                    open.extend(
+                        self.keep_open(*inode)
+                            .map(|session| (*inode, Some(session))),
+                    );
+                }
+                Fact::Inodes(_) => {
+                    let first = self.shared.files.first_open(fact.inodes());
+                    open.extend(first.map(|inode| (inode, None)));
                 }
                 Fact::Locks(inode) => self.return_locks(*inode),
                 Fact::Written(inode, session) => self.give_back(*inode, *session),
@@ -285,66 +322,109 @@ impl FileSystem {
         held.is_ok().then_some(session)
     }
 
-    /// The hold for a request that may remove the last name of a file: if the file is open here, its content must stay
-    /// readable (protocol N6). `None` if it is not open.
-    pub(super) async fn hold(
+    /// Lets a file count as open, although no program has opened it yet. `None` if the inode is no file.
+    pub fn keep(&self, inode: &Inode) -> Option<KeptOpen> {
+        let file = self.shared.files.acquire(&self.as_stored(inode))?;
+        file.handles.fetch_add(1, Ordering::SeqCst);
+        Some(KeptOpen(self.clone(), file))
+    }
+
+    /// Waits for the requests of this client that can remove a file which has just been opened (protocol DU8). If one of them has removed
+    /// it, this client has no lease on its attributes any more.
+    ///
+    /// # Errors
+    /// `DeadlineExceeded` when the operation reaches its time limit first.
+    pub async fn until_removals_end(&self, inode: InodeId) -> Result<(), Status> {
+        time_limit::wait(self.env(), self.shared.removals.until_ended(inode)).await
+    }
+
+    /// Prepares a request that may remove the last name of a file: if the file is open here, its content must stay readable (protocol N6).
+    pub(super) async fn removing(
         &self,
         identity: &Identity,
         parent: InodeId,
         name: &[u8],
-    ) -> Option<Hold> {
-        let files = &self.shared.files;
-        if files.is_empty() {
-            return None;
-        }
-        let inodes = match files.ids(OPEN_FILES_MAX) {
-            Some(inodes) if inodes.is_empty() => return None,
+    ) -> Removing {
+        let cache = self.shared.page_cache.as_ref();
+        let (expected, scope) = match self.leases().are_granted() {
+            true => {
+                let expected = cache.and_then(|cache| cache.name(parent, name)).flatten();
+                (expected, Scope::Expected(expected))
+            }
+            false => (None, Scope::Any),
+        };
+        let under_way = self.shared.removals.begin(scope);
+        let inodes = match self.shared.files.ids(OPEN_FILES_MAX) {
             Some(inodes) => inodes,
             None => {
-                let request = NameRequest {
-                    parent,
-                    name: name.to_vec(),
-                };
                 // If the lookup fails, the operation itself returns the error.
-                let inode = self.ask::<Lookup>(identity, &request).await.ok()?;
-                vec![files.get(inode.id).filter(|file| file.is_open())?.inode]
+                let found = self.find(identity, parent, name).await;
+                Vec::from_iter(
+                    self.shared
+                        .files
+                        .first_open(found.into_iter().chain(expected)),
+                )
             }
         };
-        let session = self.new_session();
-        Some(Hold { session, inodes })
+        let hold = (expected.is_some() || !inodes.is_empty()).then(|| Hold {
+            session: self.new_session(),
+            inodes,
+            expected,
+        });
+        Removing {
+            hold,
+            _under_way: under_way,
+        }
     }
 
-    /// Sends a request that may remove the last name of a file. If the metadata server then holds the file, the hold
-    /// ends when the file is closed here.
-    pub(super) async fn ask_holding<M: Rpc<Response = ChangedNames>>(
+    /// Sends a request that changes names. If the metadata server then holds a file, the hold ends when the file is closed here.
+    pub(super) async fn change_names<M: Rpc<Response = ChangedNames>>(
         &self,
         identity: &Identity,
         request: M::Request,
-        hold: Option<Hold>,
+        removing: Option<Removing>,
     ) -> Result<ChangedNames, Status> {
-        let Some(hold) = hold else {
-            return self.ask::<M>(identity, &request).await;
-        };
+        let hold = removing.as_ref().and_then(|it| it.hold.as_ref());
+        let can_hold = hold.is_some_and(|hold| !hold.inodes.is_empty());
         let (files, identity) = (self.clone(), identity.clone());
         let work = async move {
             let result = files.ask::<M>(&identity, &request).await;
-            let held = match &result {
-                Ok(changed) => changed.held.into_iter().collect(),
-                Err(status) if is_refusal(status) => Vec::new(),
-                // The request may have taken effect, so any of the files may be held.
-                Err(_) => hold.inodes,
-            };
-            for inode in held {
-                let session = files.keep_session(inode, hold.session);
-                if let Err(session) = files.shared.files.hold(inode, session) {
-                    // The file was closed meanwhile. In the background, because this operation may have no time left.
-                    files.end_kept_later(&identity, inode, session);
-                }
+            for inode in result.iter().flat_map(|changed| &changed.inodes) {
+                files.is_outdated(*inode);
+                files.shared.removals.changed.add(*inode);
             }
+            if let Some(hold) = removing.as_ref().and_then(|it| it.hold.as_ref()) {
+                files.held(&identity, hold, &result);
+            }
+            // Last, because opens wait for it.
+            drop(removing);
             result
         };
-        // If the caller stopped this halfway, the hold would last as long as this client.
-        self.run_to_end("remove-name", work).await
+        match can_hold {
+            // If the caller stopped this halfway, the hold would last as long as this client.
+            true => self.run_to_end("remove-name", work).await,
+            false => work.await,
+        }
+    }
+
+    /// Takes the result of a request with a hold.
+    fn held(&self, identity: &Identity, hold: &Hold, result: &Result<ChangedNames, Status>) {
+        if let Some(expected) = hold.expected {
+            self.leases().changed(&Fact::Inode(expected));
+        }
+        let held = match result {
+            Ok(changed) => changed.held.as_slice(),
+            Err(status) if is_refusal(status) => &[],
+            // The request may have taken effect, so any of the files may be held.
+            Err(_) => &hold.inodes[..],
+        };
+        for inode in held {
+            let session = self.keep_session(*inode, hold.session);
+            if let Err(session) = self.shared.files.hold(*inode, session) {
+                // The file was closed meanwhile. In the background, because this operation may have no time left.
+                self.end_kept_later(identity, *inode, session);
+            }
+        }
     }
 }
 

@@ -118,8 +118,8 @@ impl FileSystem {
         let file = time_limit::run(self.deadline()?, self.take_unnamed(publisher)).await?;
         let published = async {
             self.write_whole(&file.inode, content).await?;
-            let hold = match if_taken {
-                IfTaken::Replace => self.hold(identity, parent, name).await,
+            let removing = match if_taken {
+                IfTaken::Replace => Some(self.removing(identity, parent, name).await),
                 IfTaken::Fail => None,
             };
             let request = PublishRequest {
@@ -135,9 +135,10 @@ impl FileSystem {
                 parent,
                 name: name.to_vec(),
                 replaces: if_taken == IfTaken::Replace,
-                hold: hold.clone(),
+                hold: removing.as_ref().and_then(|it| it.hold.clone()),
             };
-            self.outdate(self.ask_holding::<Publish>(identity, request, hold).await)
+            self.change_names::<Publish>(identity, request, removing)
+                .await
         };
         let published = published.await.map(drop);
         // If the request has taken effect after all, the session has ended, and this changes nothing.

@@ -1,15 +1,50 @@
 //! Reading from open files.
+//!
+//! **Bytes that no chunk holds read as zeros only if they can be a hole** (protocol DU10). Otherwise they are lost, and the read fails.
 
 use client::Found;
 use common::buf::RegisteredBuf;
 use futures::future::BoxFuture;
-use types::status::{Status, StatusCode};
+use types::{
+    rpc::meta::{GetWriters, InodeRequest},
+    status::{Status, StatusCode},
+};
 
 use crate::{
     FileSystem,
     handles::{FileHandle, HandleId},
     open_file::OpenFile,
 };
+
+/// How often a range with missing bytes is read while other clients keep changing the file.
+const READS_MAX: usize = 64;
+
+/// What one attempt has read.
+struct Attempt {
+    buf: Option<RegisteredBuf>,
+    found: Found,
+    /// Bytes are missing, and this client knows no reason for it.
+    is_suspect: bool,
+}
+
+impl Attempt {
+    fn complete(buf: Option<RegisteredBuf>) -> Self {
+        Self {
+            buf,
+            found: Found::All,
+            is_suspect: false,
+        }
+    }
+
+    /// The same without the bytes behind the first `length`.
+    fn within(mut self, length: usize) -> Self {
+        if let Some(buf) = &mut self.buf {
+            buf.truncate(length);
+        }
+        self.buf.take_if(|buf| buf.is_empty());
+        self
+    }
+}
 
 /// How old the bytes may be that a read returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,7 +66,8 @@ impl FileSystem {
     /// none.
     ///
     /// # Errors
-    /// `BadSession` when the handle is not open; `Stale` when the file was removed and its content is gone.
+    /// `BadSession` when the handle is not open; `Stale` when the file was removed and its content is gone; `DataLost` when
+    /// the file has lost a chunk of the range.
     pub fn read<'a>(
         &'a self,
         handle: HandleId,
@@ -104,23 +140,79 @@ impl FileSystem {
         if has_appended && offset + u64::from(length) > file.length() {
             Box::pin(self.write_back(file)).await?;
         }
+        let mut read = self.attempt(&handle, offset, length, freshness).await?;
+        if read.is_suspect {
+            read = Box::pin(self.read_again(&handle, (offset, length), read)).await?;
+        }
+        Ok((read.buf, read.found))
+    }
+
+    /// Finds out whether the missing bytes of an attempt are lost. They may also have been a hole that a writer has filled since. So they
+    /// must be missing between two answers of the metadata server that show the same file without holes and without other writers.
+    async fn read_again(
+        &self,
+        handle: &FileHandle,
+        (offset, length): (u64, u32),
+        mut read: Attempt,
+    ) -> Result<Attempt, Status> {
+        let (file, mut before) = (&handle.file, None);
+        let request = InodeRequest { inode: file.inode };
+        for _ in 0..READS_MAX {
+            let (inode, is_written) = self.ask::<GetWriters>(&handle.identity, &request).await?;
+            file.learn(&inode);
+            if is_written || !inode.is_dense() || !file.seems_dense() {
+                return Ok(read.within(left(file, offset)));
+            }
+            let now = Some((
+                inode.truncate_version(),
+                inode.length(),
+                inode.times.ctime_ns,
+            ));
+            if std::mem::replace(&mut before, now) == now {
+                break;
+            }
+            read = self
+                .attempt(handle, offset, length, Freshness::Current)
+                .await?;
+            if !read.is_suspect {
+                return Ok(read);
+            }
+        }
+        let name = self.describe(file.inode);
+        tracing::error!(file = name, offset, length, "a file has lost data");
+        let message = format!(
+            "{name} has lost data in the {length} bytes at offset {offset}: it has no holes, but its chains do not have these bytes; restore \
+             the file, or run `penstock admin file accept-loss` to read zeros there"
+        );
+        Err(Status::new(StatusCode::DataLost, message))
+    }
+
+    async fn attempt(
+        &self,
+        handle: &FileHandle,
+        offset: u64,
+        length: u32,
+        freshness: Freshness,
+    ) -> Result<Attempt, Status> {
+        let file = &handle.file;
         let length = left(file, offset).min(usize::try_from(length).unwrap_or(usize::MAX));
         if length == 0 {
-            return Ok((None, Found::All));
+            return Ok(Attempt::complete(None));
         }
         // Before the chains are read, because bytes leave the buffer only once they are on the chains.
+        let is_sent = file.buffer.lock().end() <= offset;
         let buffered = self.buffered(file, offset, length);
         let buffered = match buffered {
             Some((bytes, parts)) if parts.first() == Some(&(0..length)) => {
-                return Ok((Some(bytes), Found::All));
+                return Ok(Attempt::complete(Some(bytes)));
             }
             buffered => buffered,
         };
         let began = self.env().now();
-        let read = self.read_chains(&handle, offset, length, freshness);
+        let read = self.read_chains(handle, offset, length, freshness);
         let (mut buf, found) = read.await?;
         if found == Found::NotAll {
-            // Missing chunks are a hole if the file still exists with this length. Otherwise they were removed, and
+            // Missing chunks can be a hole only if the file still exists with this length. Otherwise they were removed, and
             // their bytes were not zeros.
             Box::pin(self.fetch(&handle.identity, file)).await?;
         } else if file.was_changed(self.leases(), began) {
@@ -140,7 +232,13 @@ impl FileSystem {
                 buf[part.clone()].copy_from_slice(&bytes[part]);
             }
         }
-        Ok((Some(buf).filter(|buf| !buf.is_empty()), found))
+        let buf = Some(buf).filter(|buf| !buf.is_empty());
+        let is_suspect = found != Found::All && is_sent && buf.is_some() && file.seems_dense();
+        Ok(Attempt {
+            buf,
+            found,
+            is_suspect,
+        })
     }
 
     /// Reads a range of the chunks of a file.

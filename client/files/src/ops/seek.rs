@@ -53,8 +53,8 @@ impl FileSystem {
                 let message = format!("inode {inode} is no file");
                 return Err(Status::new(StatusCode::InvalidArgument, message));
             };
-            if file.data_set.is_some() {
-                // Missing chunks are fetched when a program reads them.
+            if file.data_set.is_some() || file.is_dense() {
+                // A missing chunk is fetched when a program reads it, or it is lost. Then a program that copies the file must get the error.
                 return Ok(Some(match target {
                     SeekTarget::Data => offset,
                     SeekTarget::Hole => length,

@@ -1,7 +1,7 @@
 //! Many ranges of a file that are read with one call.
 
 use test_peers::nodes::{self, Disk};
-use types::{chunk::ChunkId, id::NodeId};
+use types::{chunk::ChunkId, id::NodeId, inode::InodeFlags};
 
 use super::*;
 use crate::FileRange;
@@ -19,8 +19,12 @@ fn content() -> Vec<u8> {
 }
 
 async fn file() -> (Fixture, Vec<u8>) {
-    let (disk, content) = (Arc::new(Mutex::new(Disk::default())), content());
-    let fixture = fixture_over(|env, _| nodes::router(env, STORAGE, &disk)).await;
+    file_on(&Arc::default()).await
+}
+
+async fn file_on(disk: &Arc<Mutex<Disk>>) -> (Fixture, Vec<u8>) {
+    let content = content();
+    let fixture = fixture_over(|env, _| nodes::router(env, STORAGE, disk)).await;
     fixture.world.lock().length = LENGTH as u64;
     let mut disk = disk.lock();
     disk.slow.insert(STORAGE, READ_TAKES);
@@ -129,4 +133,47 @@ async fn a_range_that_fails_does_not_affect_the_others() {
     assert_eq!(read[0], Ok(10));
     assert_eq!(read[1].as_ref().unwrap_err().code, StatusCode::BadSession);
     assert_eq!(memory[0], content[5..15]);
+}
+
+/// Protocol DU10.
+#[tokio::test(start_paused = true)]
+async fn missing_bytes_are_an_error_unless_they_can_be_a_hole() {
+    let disk = Arc::default();
+    let (fixture, content) = file_on(&disk).await;
+    let chunk = |index| ChunkId { inode: FILE, index };
+    disk.lock().chunks.remove(&chunk(1));
+    disk.lock().chunks.insert(chunk(2), vec![7; 5]);
+    let lost = Err(StatusCode::DataLost);
+    for (flags, is_written, expected) in [
+        (InodeFlags::NONE, false, Ok(10)),
+        (InodeFlags::HOLES_KNOWN, true, Ok(10)),
+        (InodeFlags::HOLES_KNOWN, false, lost),
+    ] {
+        {
+            let mut world = fixture.world.lock();
+            (world.flags, world.is_written) = (flags, is_written);
+        }
+        let handle = fixture.open(Access::Read).await;
+        let mut memory = [[0; 10]; 3];
+        let ranges = (0..).zip(&mut memory).map(|(index, into)| FileRange {
+            handle,
+            offset: index * CHUNK as u64,
+            into,
+        });
+        let read = fixture.files.read_ranges(ranges.collect()).await;
+        let read = read
+            .into_iter()
+            .map(|read| read.map_err(|status| status.code));
+        assert_eq!(read.collect::<Vec<_>>(), [Ok(10), expected, expected]);
+    }
+    // Another client fills a hole and closes the file, between the read and the question whether it has holes.
+    let handle = fixture.open(Access::Read).await;
+    let fill = async {
+        fixture.files.env().sleep(READ_TAKES * 3 / 2).await;
+        disk.lock()
+            .chunks
+            .insert(chunk(1), content[..CHUNK].to_vec());
+    };
+    let (read, ()) = tokio::join!(fixture.files.read(handle, CHUNK as u64, 2000), fill);
+    assert_eq!(read.unwrap().as_deref(), Some(&content[..2000]));
 }

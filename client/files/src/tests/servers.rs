@@ -22,12 +22,12 @@ use types::{
         meta::{
             AttrChange, AwaitLock, ChangedNames, Close, CloseAll, CloseRequest, Create,
             CreateReply, CreateRequest, CreateUnnamed, CreateUnnamedRequest, GetAttr,
-            GetLockRequest, GiveBack, GiveBackRequest, InodeRequest, LengthReport, LockChange,
-            Lookup, NameRequest, Open, OpenRequest, Publish, PublishRequest, SetAttr,
+            GetLockRequest, GetWriters, GiveBack, GiveBackRequest, InodeRequest, LengthReport,
+            LockChange, Lookup, NameRequest, Open, OpenRequest, Publish, PublishRequest, SetAttr,
             SetAttrRequest, SetLock, SetLockRequest, SetTime, StatFs, StatFsReply, Sync,
             SyncRequest, Unlink, UnlinkRequest,
         },
-        storage::{UpdateChunks, UpdateDone, UpdateReply, UpdateRequest},
+        storage::{QueryLastChunk, UpdateChunks, UpdateDone, UpdateReply, UpdateRequest},
     },
     status::{Status, StatusCode},
     target::{PublicState, Target},
@@ -91,6 +91,9 @@ pub(super) struct World {
     pub(super) other_locks: u32,
     /// Follows the reply to an open: `ALONE` if the client gets the write lease.
     pub(super) lends: Option<u8>,
+    pub(super) flags: InodeFlags,
+    /// Another client has the file open for writing.
+    pub(super) is_written: bool,
 }
 
 /// The root directory, which has the one file.
@@ -128,7 +131,7 @@ impl World {
             },
             acls: Acls::default(),
             has_extras: false,
-            flags: InodeFlags::NONE,
+            flags: self.flags,
             data_set: None,
             data: InodeData::File {
                 length: self.length,
@@ -198,6 +201,7 @@ pub(super) fn meta(env: &Env, world: &SharedWorld) -> Router {
     );
     changes(env, world)
         .merge(publishing(world))
+        .merge(writers(world))
         .on::<GetAttr, _, _>(move |_: InodeRequest, _| {
             let mut world = get.lock();
             world.asked.push(Asked::GetAttr);
@@ -255,6 +259,14 @@ pub(super) fn meta(env: &Env, world: &SharedWorld) -> Router {
                 false => Err(truncated()),
             })
         })
+}
+
+fn writers(world: &SharedWorld) -> Router {
+    let world = world.clone();
+    Router::new().on::<GetWriters, _, _>(move |_: InodeRequest, _| {
+        let world = world.lock();
+        ready(Ok((world.inode(), world.is_written)))
+    })
 }
 
 /// All files without names are the one file.
@@ -400,7 +412,8 @@ fn changes(env: &Env, world: &SharedWorld) -> Router {
 
 pub(super) fn storage(env: &Env, world: &SharedWorld) -> Router {
     let (env, world) = (env.clone(), world.clone());
-    Router::new().on::<UpdateChunks, _, _>(move |request: UpdateRequest, _| {
+    let router = Router::new().on::<QueryLastChunk, _, _>(|_, _| ready(Ok(None)));
+    router.on::<UpdateChunks, _, _>(move |request: UpdateRequest, _| {
         let (env, world) = (env.clone(), world.clone());
         async move {
             let takes = world.lock().write_takes;

@@ -19,6 +19,7 @@ use super::SEND_LIMIT;
 use crate::{
     FileSystem,
     open_file::OpenFile,
+    reports::is_forbidden,
     time_limit,
     write_buffer::{Batch, Reason, SegmentId},
 };
@@ -188,7 +189,7 @@ impl FileSystem {
                 }
             }
             if let Some(end) = ends.into_iter().max() {
-                if file.buffer.lock().changes_holes {
+                if file.buffer_changes_holes() {
                     file.changed_holes();
                 }
                 // Before the bytes leave the buffer, so that the file never looks shorter.
@@ -254,6 +255,10 @@ impl FileSystem {
             "data that a program has written is lost"
         );
         self.note_space(file, &range, 0, Err(&status));
+        // Also if none of these bytes were written: other bytes behind them leave a hole. But a client that may not write cannot report.
+        if status.outcome != Outcome::Refused || !is_forbidden(&status) {
+            file.may_have_grown();
+        }
         self.shared.errors.add(file.inode, status);
     }
 

@@ -100,7 +100,7 @@ methods! { Meta:
     /// A page of the files that have lost chunks, found when the namespace was restored from a backup. Only for the
     /// superuser.
     ListLacking = 33, "meta.list_lacking", ListLackingRequest => LackingReply, by ADMINS;
-    /// Allows reading a file that has lost chunks. Only for the superuser.
+    /// Makes holes of the chunks that a file has lost, so that it can be read. Only for the superuser.
     AcceptLoss = 34, "meta.accept_loss", InodeRequest => Inode, by ADMINS;
     /// Records that a backup is complete. The argument is the time of its version, in nanoseconds since 1970. Only for
     /// the superuser.
@@ -118,6 +118,8 @@ methods! { Meta:
     CloseAll = 42, "meta.close_all", Vec<CloseRequest> => Option<Vec<Inode>>, by CLIENTS;
     /// A capability with all rights that the caller's grant has to the chunks of a file (protocol AU12). `None` if the caller has no grant.
     GetCapability = 43, "meta.get_capability", CapabilityRequest => Option<Capability>, by CLIENTS;
+    /// The attributes of a file, and whether another client has it open for writing or a truncate is under way.
+    GetWriters = 64, "meta.get_writers", InodeRequest => (Inode, bool), by CLIENTS;
     /// Binds a new directory to a bucket, or changes the options of a data set that exists (protocol DS1). This and the following
     /// methods are only for the superuser.
     AddDataSet = 50, "meta.add_data_set", AddDataSetRequest => DataSet, by ADMINS;
@@ -141,8 +143,6 @@ methods! { Meta:
     NoteUpload = 62, "meta.note_upload", NoteUploadRequest => (), by MOVERS;
     /// A page of what was uploaded.
     ListUploaded = 63, "meta.list_uploaded", ListUploadedRequest => ListUploadedReply, by MOVERS.and(ADMINS);
-    /// The attributes of a file, and whether another client has it open for writing.
-    GetWriters = 64, "meta.get_writers", InodeRequest => (Inode, bool), by MOVERS;
     /// Does the same as `RemoveTree` if the user could remove each name in the tree (protocol TR4). Returns false and changes nothing if
     /// the tree has too many names to check them.
     RemoveSmallTree = 70, "meta.remove_small_tree", NameRequest => bool, by CLIENTS;
@@ -177,11 +177,15 @@ pub struct PollRequest {
     pub term: u64,
     /// The client uses nothing any more that the notices up to this number have named.
     pub confirmed: u64,
-    /// The files that the notices have named and that the client has open, each with a new session that keeps its content.
-    pub open: Vec<(InodeId, SessionId)>,
+    /// The files that the notices have named and that the client has open.
+    pub open: Vec<StillOpen>,
     /// The client asks for no further term: it uses nothing any more that it knows.
     pub ends: bool,
 }
+
+/// A file that a client has open. If it is about to be removed, a new session keeps its content. Without a session, the notice has ended
+/// the lease to which the file belongs, and the client still has to be told before the file is removed (protocol LE5).
+pub type StillOpen = (InodeId, Option<SessionId>);
 
 /// Gives back a write lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -462,8 +466,8 @@ pub struct LengthReport {
     pub end: u64,
     /// The truncate version that the writer has seen.
     pub truncate_version: TruncateVersion,
-    /// There may be data beyond `end`, but the writer does not know it, because a truncate by another client may have
-    /// cut that data. The chains are asked for the length.
+    /// There may be data beyond `end`, but the writer does not know it, because a write has failed, or a truncate by another client may
+    /// have cut that data. The chains are asked for the length.
     pub ask_chains: bool,
     /// The writes may have created or filled holes, so the data in the chunks has to be counted.
     pub count_holes: bool,
@@ -560,6 +564,9 @@ pub struct Hold {
     pub session: SessionId,
     /// Files that the client has open.
     pub inodes: Vec<InodeId>,
+    /// The file that the client expects to remove. Its programs cannot open this file until the reply has arrived. Before another file is
+    /// removed, the client is asked like all others (protocol DU8).
+    pub expected: Option<InodeId>,
 }
 
 /// Removes a name.
@@ -569,7 +576,7 @@ pub struct UnlinkRequest {
     pub parent: InodeId,
     /// The name.
     pub name: Vec<u8>,
-    /// Keeps the removed file if the client has it open. `None` if the client has no file open.
+    /// Keeps the removed file if the client has it open. `None` if the client has no file open, and expects none.
     pub hold: Option<Hold>,
 }
 
@@ -613,7 +620,7 @@ pub struct RenameRequest {
     pub new_name: Vec<u8>,
     /// How the new name is treated.
     pub mode: RenameMode,
-    /// Keeps the replaced file if the client has it open. `None` if the client has no file open.
+    /// Keeps the replaced file if the client has it open. `None` if the client has no file open, and expects none.
     pub hold: Option<Hold>,
 }
 

@@ -7,10 +7,10 @@ use common::{env::Env, shutdown::Shutdown, sync::Mutex};
 use files::{Access, CreateOptions, FileSystem, HandleId, NewMode, OnConflict, WHOLE_FILE};
 use futures::future::BoxFuture;
 use types::{
-    id::{InodeId, LockOwner, SessionId},
+    id::{InodeId, LockOwner},
     lease::Fact,
     lock::{FileLock, LockMode},
-    rpc::meta::{AttrChange, RenameMode},
+    rpc::meta::{AttrChange, RenameMode, StillOpen},
     status::{Status, StatusCode},
     user::Identity,
 };
@@ -34,7 +34,7 @@ pub(crate) fn is_locked(file: u32) -> bool {
 struct Follower(FileSystem);
 
 impl Listener for Follower {
-    fn told<'a>(&'a self, changes: &'a [Fact]) -> BoxFuture<'a, Vec<(InodeId, SessionId)>> {
+    fn told<'a>(&'a self, changes: &'a [Fact]) -> BoxFuture<'a, Vec<StillOpen>> {
         Box::pin(std::future::ready(self.0.told(changes)))
     }
 
