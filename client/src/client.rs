@@ -24,6 +24,7 @@ use types::{
     rpc::mgmtd::{EndClientSession, ExtendClientSession},
     session::ClientSession,
     status::{Status, StatusCode},
+    timeouts::SESSION_RENEWAL,
     version::RoutingVersion,
 };
 
@@ -35,8 +36,6 @@ use crate::{
     unreachable::Unreachable,
 };
 
-/// How often the session is renewed (protocol M7).
-const RENEW_EVERY: Duration = Duration::from_secs(10);
 /// Pause after a failed renewal, so that several attempts fit into the 60 s of a session.
 const RENEW_AGAIN: Duration = Duration::from_secs(2);
 /// How long the manager may take to end a session.
@@ -303,7 +302,7 @@ impl Worker for SessionRenewal {
     }
 
     async fn step(&mut self) -> Next {
-        let deadline = self.renewals.env.now() + RENEW_EVERY;
+        let deadline = self.renewals.env.now() + SESSION_RENEWAL;
         match self.renewals.renew(&self.session, deadline).await {
             Ok(()) => {
                 self.failures = 0;

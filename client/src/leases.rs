@@ -8,6 +8,8 @@
 //!
 //! If the servers grant no leases, answers are valid for a fixed time, and changes by other clients are seen after this time.
 
+mod cuts;
+
 use std::{
     hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
     pin::pin,
@@ -26,12 +28,15 @@ use common::{
 };
 use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use types::{
-    lease::{CUT_OFF, Fact, TERM},
-    rpc::meta::{Away, Poll, PollReply, PollRequest, StillOpen},
+    lease::{Fact, MARGIN, TERM},
+    rpc::meta::{Poll, PollReply, PollRequest, StillOpen},
     status::{Status, StatusCode},
+    timeouts::exceeds,
     user::Identity,
 };
 
+pub use self::cuts::MaySend;
+use self::cuts::{Cuts, Moment};
 use crate::MetaClient;
 
 /// Facts share this number of slots by their hashes. A change makes all facts of its slot invalid, which only costs requests.
@@ -40,10 +45,9 @@ const SLOTS: usize = 1 << 16;
 const PAUSE: Duration = Duration::from_millis(100);
 /// How long programs may use what a notice names, before this client gives up its term. By then, the server gives it another one.
 const TOLD_LIMIT: Duration = TERM.saturating_add(Duration::from_millis(200));
+const _: () = assert!(exceeds(TOLD_LIMIT, &[TERM, MARGIN]));
 /// When the servers grant no leases, they are asked again after this time.
 const ASK_AGAIN: Duration = Duration::from_secs(60);
-/// So many interruptions are remembered. Earlier ones are taken for one.
-const CUTS_MAX: usize = 16;
 /// How long the end of the leases may take. After that, other clients wait until the term is over.
 const END_LIMIT: Duration = Duration::from_secs(1);
 
@@ -133,7 +137,7 @@ pub trait Listener: Send + Sync {
     fn told<'a>(&'a self, changes: &'a [Fact]) -> BoxFuture<'a, Vec<StillOpen>>;
 
     /// The server does not know any more what this client has asked for. It has to be asked again about files that are open, so that
-    /// it keeps them if they are removed.
+    /// it keeps them if they are removed. It may also wait for `Leases::has_reported`.
     fn term_began(&self);
 
     /// The server grants no leases, so it has to manage all locks.
@@ -153,33 +157,6 @@ enum Validity {
     Timed(Duration),
 }
 
-/// A time during which no server had heard this client.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Cut {
-    /// When the client came back.
-    ended: Instant,
-    /// When the cut began, or earlier, on the clock of the server.
-    since_ns: u64,
-}
-
-/// Whether data may be sent that programs have written some time ago (protocol LE12).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MaySend {
-    /// It may.
-    Always,
-    /// It may until this time. Then ask again.
-    Until(Instant),
-    /// Only if no other client has changed the file since the client was cut off.
-    IfUnchanged {
-        /// The number of the last interruption. After another one, the server has to be asked again.
-        cut: u64,
-        /// When the first interruption began after the data was written, in nanoseconds since 1970 on the clock of the server.
-        since_ns: u64,
-    },
-    /// Not yet: a server has to say first whether this client was cut off.
-    Later,
-}
-
 #[derive(Debug)]
 struct State {
     /// The number of events so far: notices, own changes and new terms.
@@ -191,34 +168,12 @@ struct State {
     /// The number with which the term began.
     term_began: u64,
     validity: Validity,
-    /// Interruptions in the order of time.
-    cuts: Vec<Cut>,
-    /// How many there were so far.
-    cut_count: u64,
+    cuts: Cuts,
+    /// The value of `term_began` for which `Leases::has_reported` was called.
+    reported: Option<u64>,
 }
 
 impl State {
-    /// Notes how long a server had not heard this client before a request that was sent at `sent`.
-    fn note_away(&mut self, away: Away, (sent, now): (Instant, Instant)) {
-        let heard = Duration::from_millis(away.ms);
-        // If the server was restarted, it does not know the whole time.
-        let known = match self.validity {
-            Validity::Leased(until) => sent.saturating_duration_since(until) + TERM,
-            _ => Duration::ZERO,
-        };
-        let length = u64::try_from(heard.max(known).as_nanos()).unwrap_or(u64::MAX);
-        self.cut_count += 1;
-        self.cuts.push(Cut {
-            // Until now, programs have written without knowing of the cut.
-            ended: now,
-            since_ns: away.now_ns.saturating_sub(length),
-        });
-        if self.cuts.len() > CUTS_MAX {
-            let first = self.cuts.remove(0);
-            self.cuts[0].since_ns = first.since_ns;
-        }
-    }
-
     fn next(&mut self) -> u64 {
         self.number += 1;
         self.number
@@ -247,8 +202,8 @@ impl Leases {
             changes: vec![0; SLOTS],
             term_began: 0,
             validity: Validity::None,
-            cuts: Vec::new(),
-            cut_count: 0,
+            cuts: Cuts::default(),
+            reported: None,
         };
         Self {
             env: env.clone(),
@@ -274,7 +229,7 @@ impl Leases {
             notices,
             ..PollReply::default()
         };
-        self.take(&reply, 0, self.env.now());
+        self.take(&reply, 0, Moment::now(&self.env));
     }
 
     /// The time that counts for them.
@@ -367,22 +322,34 @@ impl Leases {
     /// **Other clients may have written the same bytes since, if this client was cut off.** So old data waits until a server has answered.
     /// New data does not, so that programs can write while no metadata server runs.
     pub fn may_send(&self, written: Instant) -> MaySend {
-        let (state, now) = (self.state.lock(), self.env.now());
-        let until = match state.validity {
-            Validity::None | Validity::Timed(_) => return MaySend::Always,
-            Validity::Expected => return MaySend::Later,
-            Validity::Leased(until) => until,
-        };
-        let is_old = written + CUT_OFF <= now;
-        // What was written shortly before the client came back is as new as if it had only been delayed.
-        match state.cuts.iter().find(|cut| cut.ended >= written + CUT_OFF) {
-            _ if until <= now && is_old => MaySend::Later,
-            Some(cut) => MaySend::IfUnchanged {
-                cut: state.cut_count,
-                since_ns: cut.since_ns,
-            },
-            None => MaySend::Until(until.max(written + CUT_OFF)),
+        let state = self.state.lock();
+        match state.validity {
+            Validity::None | Validity::Timed(_) => MaySend::Now,
+            Validity::Expected => MaySend::Later,
+            Validity::Leased(_) => state.cuts.may_send(written, Moment::now(&self.env)),
         }
+    }
+
+    /// The time for `may_send` of changes through a mapping, which programs have made at some time since `clean`.
+    pub fn mapped_at(&self, clean: Instant) -> Instant {
+        self.state.lock().cuts.mapped_at(clean, self.env.now())
+    }
+
+    /// Whether this client has returned from a cut since this time.
+    pub fn was_cut_since(&self, time: Instant) -> bool {
+        self.state.lock().cuts.first_since(time).is_some()
+    }
+
+    /// The number of the last term, also if it is over.
+    pub fn last_term(&self) -> u64 {
+        self.state.lock().term_began
+    }
+
+    /// Notes that the server knows of everything that was written before `last_term` returned this number. Until then, a server that has
+    /// just started makes other clients wait for all files that only this client has open for writing (protocol DU1).
+    pub fn has_reported(&self, term: u64) {
+        let reported = &mut self.state.lock().reported;
+        *reported = Some(term).max(*reported);
     }
 
     /// Notes that this client has changed something, or may have.
@@ -428,9 +395,9 @@ impl Leases {
         // Notices that take longer than a term.
         let mut late = FuturesUnordered::new();
         loop {
-            let sent = self.env.now();
+            let (sent, request) = (Moment::now(&self.env), self.request(&last, open.clone()));
             let polled = {
-                let mut polled = pin!(poll(&meta, (&last, open.clone()), false, sent + TERM));
+                let mut polled = pin!(poll(&meta, request, sent.at + TERM));
                 loop {
                     tokio::select! {
                         biased;
@@ -484,25 +451,45 @@ impl Leases {
                 () = self.env.sleep(pause) => {}
             }
         }
+        self.end(&meta, &last).await;
+    }
+
+    /// Ends the leases. Otherwise other clients would wait until they are over.
+    async fn end(&self, meta: &MetaClient, last: &PollReply) {
         self.state.lock().validity = Validity::None;
         if last.term != 0 {
-            // Otherwise other clients would wait until the term is over.
-            let _ended = poll(&meta, (&last, Vec::new()), true, self.env.now() + END_LIMIT)
+            let request = PollRequest {
+                ends: true,
+                ..self.request(last, Vec::new())
+            };
+            let _ended = poll(meta, request, self.env.now() + END_LIMIT)
                 .await
                 .is_ok();
         }
     }
 
+    /// The `Poll` that follows this reply.
+    fn request(&self, last: &PollReply, open: Vec<StillOpen>) -> PollRequest {
+        let state = self.state.lock();
+        PollRequest {
+            term: last.term,
+            confirmed: last.last,
+            open,
+            ends: false,
+            has_reported: state.reported == Some(state.term_began),
+        }
+    }
+
     /// Takes the answer to a `Poll` that was sent at `sent`.
-    fn take(&self, reply: &PollReply, last_term: u64, sent: Instant) {
+    fn take(&self, reply: &PollReply, last_term: u64, sent: Moment) {
         let mut state = self.state.lock();
         let number = state.next();
         if reply.term != last_term || !matches!(state.validity, Validity::Leased(_)) {
             state.term_began = number;
         }
-        if let Some(away) = reply.away {
-            state.note_away(away, (sent, self.env.now()));
-        }
+        // A new client has no old data.
+        let away = reply.away.filter(|_| state.validity != Validity::None);
+        state.cuts.answered(sent, away, Moment::now(&self.env));
         for fact in &reply.notices {
             state.notices[slot(fact)] = number;
             if let Fact::File(inode) = fact {
@@ -510,22 +497,15 @@ impl Leases {
                 state.notices[slot(&Fact::Inode(*inode))] = number;
             }
         }
-        state.validity = Validity::Leased(sent + TERM);
+        state.validity = Validity::Leased(sent.at + TERM);
     }
 }
 
 async fn poll(
     meta: &MetaClient,
-    (last, open): (&PollReply, Vec<StillOpen>),
-    ends: bool,
+    request: PollRequest,
     deadline: Instant,
 ) -> Result<PollReply, Status> {
-    let request = PollRequest {
-        term: last.term,
-        confirmed: last.last,
-        open,
-        ends,
-    };
     let own = Identity::of_client();
     let asked = meta.call_until::<Poll>(&own, &request, deadline);
     // It usually waits, and so it would be reported as slow.
@@ -562,20 +542,20 @@ mod tests {
         let leases = Leases::new(&env);
         let left = |fact: &Fact, since| leases.left(fact, since);
         assert_eq!(left(&name("a"), known(&leases)), Duration::ZERO);
-        leases.take(&reply(7, &[]), 0, env.now());
+        leases.take(&reply(7, &[]), 0, Moment::now(&env));
         let since = known(&leases);
         assert_eq!(left(&name("a"), since), TERM);
-        leases.take(&reply(7, &[name("a")]), 7, env.now());
+        leases.take(&reply(7, &[name("a")]), 7, Moment::now(&env));
         assert_eq!(
             (left(&name("a"), since), left(&name("b"), since)),
             (Duration::ZERO, TERM)
         );
         assert_eq!(left(&name("a"), known(&leases)), TERM);
-        leases.take(&reply(7, &[Fact::Names(DIRECTORY)]), 7, env.now());
+        leases.take(&reply(7, &[Fact::Names(DIRECTORY)]), 7, Moment::now(&env));
         assert_eq!(left(&name("b"), since), Duration::ZERO);
         // A new term, and the end of one.
         let since = known(&leases);
-        leases.take(&reply(8, &[]), 7, env.now());
+        leases.take(&reply(8, &[]), 7, Moment::now(&env));
         assert_eq!(left(&name("b"), since), Duration::ZERO);
         let since = known(&leases);
         env.sleep(TERM).await;
@@ -583,50 +563,36 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn old_data_is_sent_only_if_no_one_else_has_written_during_a_cut() {
+    async fn the_data_of_a_predecessor_waits_for_a_server() {
         let env = Env::seeded(1);
         let leases = Leases::new(&env);
-        let written = env.now();
-        assert_eq!(leases.may_send(written), MaySend::Always);
+        assert_eq!(leases.may_send(env.now()), MaySend::Now);
         leases.expect();
-        assert_eq!(leases.may_send(written), MaySend::Later);
-        leases.take(&reply(7, &[]), 0, env.now());
-        assert_eq!(leases.may_send(written), MaySend::Until(written + CUT_OFF));
-        env.sleep(CUT_OFF).await;
-        // New data may be sent although no server answers.
-        assert_eq!(leases.may_send(written), MaySend::Later);
-        let new = env.now();
-        assert_eq!(leases.may_send(new), MaySend::Until(new + CUT_OFF));
-        let back = |ms: Option<u64>| PollReply {
-            away: ms.map(|ms| Away {
-                ms,
-                now_ns: 60 << 30,
-            }),
-            ..reply(8, &[])
-        };
-        // No client was heard.
-        leases.take(&back(None), 7, env.now());
-        assert_eq!(leases.may_send(written), MaySend::Until(env.now() + TERM));
-        env.sleep(CUT_OFF * 2).await;
-        leases.take(&back(Some(25_000)), 8, env.now());
-        let since = (60 << 30) - (CUT_OFF * 2).as_nanos();
-        let expected = MaySend::IfUnchanged {
-            cut: 1,
-            since_ns: u64::try_from(since).unwrap(),
-        };
-        assert_eq!(
-            (leases.may_send(written), leases.may_send(new)),
-            (expected, expected)
-        );
-        let new = env.now();
-        assert_eq!(leases.may_send(new), MaySend::Until(new + CUT_OFF));
+        assert_eq!(leases.may_send(env.now()), MaySend::Later);
+        leases.take(&reply(7, &[]), 0, Moment::now(&env));
+        assert_eq!(leases.may_send(env.now()), MaySend::Now);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_report_counts_only_for_its_term() {
+        let env = Env::seeded(1);
+        let leases = Leases::new(&env);
+        let says_so = || leases.request(&reply(7, &[]), Vec::new()).has_reported;
+        leases.take(&reply(7, &[]), 0, Moment::now(&env));
+        let first = leases.last_term();
+        leases.take(&reply(8, &[]), 7, Moment::now(&env));
+        leases.has_reported(first);
+        assert!(!says_so());
+        leases.has_reported(leases.last_term());
+        leases.has_reported(first);
+        assert!(says_so());
     }
 
     #[tokio::test(start_paused = true)]
     async fn an_answer_counts_only_if_all_may_be_kept() {
         let env = Env::seeded(1);
         let leases = Leases::new(&env);
-        leases.take(&reply(7, &[]), 0, env.now());
+        leases.take(&reply(7, &[]), 0, Moment::now(&env));
         for (notes, expected) in [(&[][..], false), (&[true], true), (&[true, false], false)] {
             let answers = leases.asks();
             notes.iter().for_each(|kept| answers.note(*kept));
@@ -639,7 +605,7 @@ mod tests {
     async fn the_reply_to_a_change_counts_unless_another_change_ended_meanwhile() {
         let env = Env::seeded(1);
         let leases = Leases::new(&env);
-        leases.take(&reply(7, &[]), 0, env.now());
+        leases.take(&reply(7, &[]), 0, Moment::now(&env));
         let (fact, before) = (name("a"), known(&leases));
         let after = leases.changed_to(&fact, before);
         assert_eq!(leases.left(&fact, before), Duration::ZERO);
@@ -653,7 +619,7 @@ mod tests {
         }
         // A notice that arrived before the reply.
         let since = known(&leases);
-        leases.take(&reply(7, std::slice::from_ref(&fact)), 7, env.now());
+        leases.take(&reply(7, std::slice::from_ref(&fact)), 7, Moment::now(&env));
         let after = leases.changed_to(&fact, since);
         assert_eq!(leases.left(&fact, after), Duration::ZERO);
     }

@@ -27,6 +27,7 @@ use types::{
         meta::{CapabilityRequest, GetCapability},
     },
     status::{Detail, Status, StatusCode},
+    timeouts::META_ATTEMPT_LIMIT,
     user::Identity,
 };
 
@@ -36,8 +37,6 @@ use crate::{
     origin::{Origin, Origins, What},
 };
 
-/// Another server is asked after this long without an answer. A truncate may have to remove many chunks first.
-const ATTEMPT_LIMIT: Duration = Duration::from_secs(10);
 /// If the owner of an inode did not answer, it is not asked again for this long.
 const SILENT_FOR: Duration = Duration::from_secs(30);
 /// After that, one request tries the owner again, with this time limit. The same applies to a server that the managers do not hear.
@@ -341,7 +340,7 @@ impl Shared {
                 *until = now + SILENT_FOR;
                 Some((address, TRIAL_LIMIT))
             }
-            None => Some((address, ATTEMPT_LIMIT)),
+            None => Some((address, META_ATTEMPT_LIMIT)),
         }
     }
 
@@ -368,9 +367,9 @@ fn servers(map: &RoutingInfo) -> Vec<(&str, Duration)> {
     let limit = if has_alive {
         TRIAL_LIMIT
     } else {
-        ATTEMPT_LIMIT
+        META_ATTEMPT_LIMIT
     };
-    let alive = servers(true).map(|address| (address.as_str(), ATTEMPT_LIMIT));
+    let alive = servers(true).map(|address| (address.as_str(), META_ATTEMPT_LIMIT));
     let others = servers(false).map(|address| (address.as_str(), limit));
     alive.chain(others).collect()
 }
@@ -424,14 +423,17 @@ mod tests {
             .extend([node(1, NodeKind::Storage, NodeStatus::Alive)]);
         map.nodes
             .extend([node(2, NodeKind::Meta, NodeStatus::Failed)]);
-        assert_eq!(pick(&map, None), Some(("node-2", ATTEMPT_LIMIT)));
+        assert_eq!(pick(&map, None), Some(("node-2", META_ATTEMPT_LIMIT)));
         map.nodes
             .extend([node(3, NodeKind::Meta, NodeStatus::Alive)]);
         map.nodes
             .extend([node(4, NodeKind::Meta, NodeStatus::Alive)]);
-        assert_eq!(pick(&map, None), Some(("node-3", ATTEMPT_LIMIT)));
+        assert_eq!(pick(&map, None), Some(("node-3", META_ATTEMPT_LIMIT)));
         // A server that answers stays the chosen one, also if the managers do not hear it.
-        assert_eq!(pick(&map, Some("node-4")), Some(("node-4", ATTEMPT_LIMIT)));
+        assert_eq!(
+            pick(&map, Some("node-4")),
+            Some(("node-4", META_ATTEMPT_LIMIT))
+        );
         assert_eq!(pick(&map, Some("node-2")), Some(("node-2", TRIAL_LIMIT)));
         let following = ["node-3", "node-4", "node-2", "gone"].map(|failed| next(&map, failed));
         assert_eq!(
@@ -520,19 +522,19 @@ mod tests {
         };
         let (dead, alive) = (owned_by(1), owned_by(2));
         let asked = |inode| client.shared.owner(&map, inode);
-        assert_eq!(asked(dead), Some(("mem://1", ATTEMPT_LIMIT)));
+        assert_eq!(asked(dead), Some(("mem://1", META_ATTEMPT_LIMIT)));
         for inode in [dead, alive] {
             let client = client.about(inode);
             client.call::<StatFs>(&Identity::root(), &()).await.unwrap();
         }
         assert_eq!(asked(dead), None);
-        assert_eq!(asked(alive), Some(("mem://2", ATTEMPT_LIMIT)));
+        assert_eq!(asked(alive), Some(("mem://2", META_ATTEMPT_LIMIT)));
         env.sleep(SILENT_FOR).await;
         // One request tries it again, and the others do so after that succeeded.
         for expected in [Some(("mem://1", TRIAL_LIMIT)), None] {
             assert_eq!(asked(dead), expected);
         }
         client.shared.note_owner("mem://1", false);
-        assert_eq!(asked(dead), Some(("mem://1", ATTEMPT_LIMIT)));
+        assert_eq!(asked(dead), Some(("mem://1", META_ATTEMPT_LIMIT)));
     }
 }

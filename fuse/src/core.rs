@@ -597,6 +597,7 @@ impl Listener for Follower {
 
     /// Asks for the attributes of open files again, so that this client has leases on them.
     fn term_began(&self) {
+        self.0.files.term_began();
         let (core, files) = (self.0.clone(), self.0.files.open_files());
         if files.is_empty() {
             return;

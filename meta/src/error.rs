@@ -306,6 +306,7 @@ fn kv_code(error: &KvError) -> StatusCode {
         | KvError::Io { .. }
         | KvError::Corrupt { .. }
         | KvError::Closed => StatusCode::StoreFailed,
+        KvError::Busy { .. } => StatusCode::Recalling,
         KvError::TooLarge => StatusCode::TransactionTooLarge,
         KvError::Full => StatusCode::NoSpace,
         KvError::KeyTooLarge

@@ -2,7 +2,8 @@
 //! (protocol LE1 to LE8).
 //!
 //! `table` knows who may know what. `recent` knows which changes a reply may lack. `store` finds out what a transaction
-//! changes, and makes its commit wait until all others have been told. So no operation can forget to tell them.
+//! changes, and makes its commit wait until all others have been told. So no operation can forget to tell them. `recall` has the
+//! write leases, for which it waits in the same way.
 //!
 //! **Only one server may use the store.** Another one would change what the clients of this one know. If several servers share a store, one
 //! of them serves (`succession`).
@@ -10,8 +11,10 @@
 mod earlier;
 mod questions;
 mod readers;
+mod recall;
 mod recent;
 mod serving;
+mod silence;
 mod store;
 mod table;
 #[cfg(test)]
@@ -36,31 +39,30 @@ use tokio::sync::Notify;
 use types::{
     grant::Grant,
     id::{ClientId, InodeId, SessionId},
-    lease::{Fact, TERM},
+    lease::{Fact, MARGIN, TERM},
     rpc::meta::{PollReply, PollRequest},
+    timeouts::exceeds,
 };
 
 pub use self::readers::OpenElsewhere;
-pub(crate) use self::{
-    earlier::EARLIER_LIMIT,
-    recent::Ticket,
-    serving::{SILENT, Serving},
-    store::{Author, LeasedKv},
-};
 use self::{
-    earlier::{Earlier, Written},
+    earlier::Earlier,
     questions::Questions,
     readers::Readers,
     table::{Table, Told},
 };
+pub(crate) use self::{
+    recall::Patience,
+    recent::Ticket,
+    serving::{SILENT, Serving},
+    store::{Author, LeasedKv},
+};
 
-/// How much later than the client this server considers a term as over. It covers different speeds of the clocks.
-pub(crate) const MARGIN: Duration = Duration::from_millis(100);
 /// How long a `Poll` without notices waits. A client whose polls are answered this late still has two thirds of its term.
 const POLL_WAIT: Duration = Duration::from_millis(600);
 
-/// How long others wait for a write lease if the client has a term. It may have to wait for chains that are away.
-const RECALL_LIMIT: Duration = Duration::from_secs(5);
+// The client sends its next poll when this one is answered, and that one waits as long.
+const _: () = assert!(exceeds(TERM, &[POLL_WAIT, POLL_WAIT]));
 
 /// See the module documentation.
 #[derive(Debug)]
@@ -69,7 +71,7 @@ pub struct Leases {
     ending: Shutdown,
     env: Env,
     table: Mutex<Table>,
-    /// Notified when clients have confirmed notices.
+    /// Notified when clients have confirmed notices, have begun a term, or have given back write leases.
     confirmed: Notify,
     /// False if the configuration does not allow it.
     are_granted: AtomicBool,
@@ -274,119 +276,6 @@ impl Leases {
     pub(crate) fn tell(&self, client: ClientId, fact: Fact) -> bool {
         let now = self.env.now();
         self.table.lock().tell_client(client, &[fact], now)
-    }
-
-    /// To be called before a transaction reads. See `was_written`.
-    pub(crate) fn ended_leases(&self) -> u64 {
-        self.table.lock().writers.ended()
-    }
-
-    /// Whether another client has the write lease of a file, or had it when `ended_leases` returned this number.
-    pub(crate) fn was_written(&self, inode: InodeId, client: ClientId, number: u64) -> bool {
-        let table = self.table.lock();
-        table.writers.has_other(inode, client)
-            || table.writers.has_ended_since(inode, client, number)
-    }
-
-    /// Whether another client has the write lease of a file.
-    pub(crate) fn has_other_writer(&self, inode: InodeId, client: ClientId) -> bool {
-        self.table.lock().writers.has_other(inode, client)
-    }
-
-    /// Gives a client the write lease of a file that it opens with this session. See `Table::lend`.
-    pub(crate) fn lend(
-        &self,
-        client: ClientId,
-        opened: (InodeId, SessionId),
-        is_new: bool,
-    ) -> bool {
-        let now = self.env.now();
-        self.table.lock().lend(client, opened, is_new, now)
-    }
-
-    /// Whether a client has got a write lease with this session.
-    pub(crate) fn has_lent(
-        &self,
-        client: ClientId,
-        (inode, session): (InodeId, SessionId),
-    ) -> bool {
-        self.table.lock().writers.has(inode, client, session)
-    }
-
-    /// Ends a write lease that a client has got with this session.
-    pub(crate) fn take_back(&self, client: ClientId, (inode, session): (InodeId, SessionId)) {
-        self.table.lock().writers.end(inode, client, session);
-        self.confirmed.notify_waiters();
-    }
-
-    /// Returns when no other client than this one has the write lease of these files any more.
-    pub(crate) async fn recall(&self, client: ClientId, inodes: &[InodeId]) {
-        if self.env.makes_mistake("skip-recall") {
-            return;
-        }
-        let limit = self.env.now() + RECALL_LIMIT;
-        loop {
-            let mut confirmed = std::pin::pin!(self.confirmed.notified());
-            confirmed.as_mut().enable();
-            let now = self.env.now();
-            let Some(until) = self.table.lock().recall(client, inodes, now) else {
-                return;
-            };
-            if now >= limit {
-                break;
-            }
-            let _confirmed = self
-                .env
-                .timeout_at(until.min(limit), confirmed)
-                .await
-                .is_ok();
-        }
-        let mut table = self.table.lock();
-        let others = inodes.iter();
-        let others: Vec<_> = others
-            .filter(|inode| table.writers.has_other(**inode, client))
-            .collect();
-        others
-            .into_iter()
-            .for_each(|inode| table.writers.remove(*inode));
-    }
-
-    /// Whether other clients may have written files before this server began, and have not reported the lengths yet.
-    pub(crate) fn may_have_earlier(&self, client: ClientId) -> bool {
-        let now = self.env.now();
-        self.table.lock().earlier.may_have_written(client, now)
-    }
-
-    /// Asks other clients than this one for what they have written before this server began. Returns whether they have reported something since
-    /// `ended_leases` returned this number.
-    pub(crate) async fn recall_earlier(
-        &self,
-        client: ClientId,
-        written: &[Written],
-        number: u64,
-    ) -> bool {
-        loop {
-            let mut confirmed = std::pin::pin!(self.confirmed.notified());
-            confirmed.as_mut().enable();
-            let (now, fresh) = (self.env.now(), SessionId(self.env.random_u128()));
-            let (lent, next) = self.table.lock().lend_earlier(written, fresh, now);
-            if !lent.is_empty() {
-                let inodes: Vec<InodeId> = lent.iter().map(|(_, inode, _)| *inode).collect();
-                self.recall(client, &inodes).await;
-                let table = &mut *self.table.lock();
-                let number = table.writers.ended_earlier();
-                for written in lent {
-                    table.earlier.reported(written, number);
-                }
-            } else if let Some(until) = next {
-                // The clients come back soon.
-                let _confirmed = self.env.timeout_at(until, confirmed).await.is_ok();
-            } else {
-                let earlier = &self.table.lock().earlier;
-                let mut written = written.iter();
-                return written.any(|written| earlier.was_reported_since(*written, number));
-            }
-        }
     }
 
     /// Waits until other clients use nothing any more that the previous server has told them.

@@ -92,6 +92,8 @@ pub trait Operation: uses::Using {
     const RECORDED: bool;
     /// Whether the operation may create an inode.
     const MAKES_INODE: bool = false;
+    /// Whether the operation opens a file, so that it waits for write leases even if it changes nothing (protocol DU2).
+    const OPENS: bool = false;
 
     /// Whether the result of this request is stored.
     fn is_recorded(_request: &Self::Request) -> bool {

@@ -15,17 +15,17 @@ use futures::{StreamExt, stream};
 use kv::{KeyRange, Kv as _, RangeOptions, ReadMode, transact};
 use types::{
     id::{ClientId, RequestId},
-    lease::TERM,
+    lease::{SILENCE_LIMIT, TERM},
     lock::OwnedLocks,
     rpc::Caller,
     session::{CLIENT_GONE_AFTER, FileSession},
+    timeouts::{OPERATION_LIMIT, STALL_MAX, exceeds},
     user::Identity,
 };
 
 use crate::{
     duty,
     error::MetaError,
-    leases::EARLIER_LIMIT,
     metrics,
     service::Namespace,
     store::{self, lock::Holder},
@@ -35,6 +35,7 @@ use crate::{
 const SESSIONS_EVERY: Duration = Duration::from_secs(20);
 /// How long the result of a client's last change is kept.
 pub const RESULT_KEPT: Duration = Duration::from_secs(30 * 60);
+const _: () = assert!(exceeds(RESULT_KEPT, &[OPERATION_LIMIT, STALL_MAX]));
 /// How often results are pruned. Each time all of them are read.
 const RESULTS_EVERY: Duration = Duration::from_secs(10 * 60);
 /// Records per transaction.
@@ -325,7 +326,7 @@ impl Worker for LeaseForgetter {
 
     async fn step(&mut self) -> Next {
         if !std::mem::replace(&mut self.are_over, true) {
-            return Next::Wait(EARLIER_LIMIT);
+            return Next::Wait(SILENCE_LIMIT);
         }
         match self.namespace.forget_leased(&self.clients).await {
             Ok(()) => Next::Done,

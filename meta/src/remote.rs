@@ -18,6 +18,7 @@ use types::{
     },
     session::ClientSession,
     status::{Status, StatusCode},
+    timeouts::{OPERATION_LIMIT, exceeds},
     version::RoutingVersion,
 };
 
@@ -25,6 +26,7 @@ use crate::{chunks::Chunks, cluster::Cluster};
 
 /// How long a request waits for unavailable storage. This is shorter than clients wait for a metadata server.
 pub(crate) const CHUNKS_LIMIT: Duration = Duration::from_secs(30);
+const _: () = assert!(exceeds(OPERATION_LIMIT, &[CHUNKS_LIMIT]));
 
 #[async_trait]
 impl Chunks for StorageClient {

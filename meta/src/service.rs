@@ -41,7 +41,7 @@ use crate::{
     error::{MetaError, Need},
     free_space,
     inode_ids::InodeIds,
-    leases::{Author, LeasedKv, Leases},
+    leases::{Author, LeasedKv, Leases, Patience},
     limiters::Limiters,
     merge,
     ops::{self, AskedChains, Context, Operation, close},
@@ -163,6 +163,7 @@ impl Namespace {
         let mut ctx = self.context(caller, fresh);
         let author = Author {
             expected: M::hold(request).and_then(|hold| hold.expected),
+            opens: M::OPENS,
             ..author_of(caller, deadline)
         };
         let kv = self.kv.on_behalf_of(Some(author), &ctx.open_elsewhere);
@@ -186,7 +187,8 @@ impl Namespace {
                     let is_new = !ctx.replayed.load(Ordering::Relaxed) && !kv.has_old();
                     if let Err(MetaError::ProgramWritten { inode }) = &result {
                         // Its client may have closed it, and is about to end the session. The caller asks again.
-                        self.leases.recall(caller.client, &[*inode]).await;
+                        let (inodes, patience) = ([*inode], Patience::Looks);
+                        self.leases.recall(caller.client, &inodes, patience).await?;
                         // Until then, it cannot end sessions of the previous server.
                         self.leases.until_terms_end(Some(caller.client)).await;
                     }
@@ -483,6 +485,7 @@ fn author_of(caller: &Caller, deadline: Instant) -> Author {
         client: caller.client,
         deadline,
         expected: None,
+        opens: false,
     }
 }
 

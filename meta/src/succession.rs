@@ -18,7 +18,10 @@ use common::{
 };
 use kv::{Kv, transact};
 use net::{Endpoint, protection::Protection};
-use types::id::ClientId;
+use types::{
+    id::ClientId,
+    timeouts::{OPERATION_LIMIT, exceeds},
+};
 
 use crate::{
     error::MetaError,
@@ -32,6 +35,13 @@ use crate::{
 const INTERVAL: Duration = Duration::from_millis(500);
 /// The time limit for this.
 const LIMIT: Duration = Duration::from_secs(1);
+// One renewal may fail without a takeover.
+const _: () = assert!(exceeds(SILENT, &[INTERVAL, LIMIT, INTERVAL]));
+// A takeover is a pause, also if a writer dies with the server.
+const _: () = assert!(exceeds(
+    OPERATION_LIMIT,
+    &[SILENT, INTERVAL, LIMIT, types::lease::SILENCE_LIMIT]
+));
 
 /// See the module documentation.
 #[derive(Debug)]

@@ -77,6 +77,7 @@ impl World {
                 confirmed: last.last,
                 open: Vec::new(),
                 ends: false,
+                has_reported: false,
             };
             let polled = server.poll(&caller, self.deadline(), request);
             last = polled.await.expect("the store works");

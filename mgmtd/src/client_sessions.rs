@@ -12,6 +12,7 @@ use types::{
     rpc::access::Keyless,
     session::ClientSession,
     status::{Status, StatusCode},
+    timeouts::{SESSION_RENEWAL, exceeds},
 };
 
 /// The most sessions. More clients are refused, so that memory stays bounded.
@@ -23,6 +24,8 @@ const DESCRIPTION_BYTES_MAX: usize = 1024;
 
 /// A leader has heard from every running client after this time, because they renew their sessions every 10 s.
 const HEARD_AFTER: Duration = Duration::from_secs(12);
+const _: () = assert!(exceeds(HEARD_AFTER, &[SESSION_RENEWAL]));
+const _: () = assert!(exceeds(types::session::CLIENT_GONE_AFTER, &[HEARD_AFTER]));
 
 /// The sessions that one leader knows.
 #[derive(Debug)]

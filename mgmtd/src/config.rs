@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use types::{
     access::{Principal, PublicKey, Role, split_address},
     id::NodeId,
+    timeouts::{HEARTBEAT_INTERVAL, HEARTBEAT_LIMIT, OPERATION_LIMIT, SESSION_RENEWAL, exceeds},
 };
 
 use crate::{
@@ -180,17 +181,50 @@ impl MgmtdConfig {
             );
             return Err(wrong(reason));
         }
-        if self.lease_ms == 0 || self.margin_ms == 0 {
-            return Err(wrong(
-                "`lease_ms` and `margin_ms` must be above 0".to_owned(),
-            ));
-        }
+        self.check_timeouts(members.len()).map_err(wrong)?;
         if self.jobs.moves_max == 0 {
             let reason =
                 "`jobs.moves_max` must be above 0; `penstock admin job pause` stops all moves";
             return Err(wrong(reason.to_owned()));
         }
         Ok(members)
+    }
+
+    /// Checks the order of the timeouts in a group with so many members (protocol TO1).
+    fn check_timeouts(&self, members: usize) -> Result<(), String> {
+        let ms = Duration::from_millis;
+        let (lease, margin) = (ms(self.lease_ms), ms(self.margin_ms));
+        let longer = |name: &str, value: Duration, others: &[Duration], why: &str| {
+            let (value, least) = (
+                value.as_millis(),
+                others.iter().sum::<Duration>().as_millis(),
+            );
+            match value > least {
+                true => Ok(()),
+                false => Err(format!(
+                    "`{name}` is {value}; it must be above {least}, {why}"
+                )),
+            }
+        };
+        longer("margin_ms", margin, &[], "because clocks differ")?;
+        let heartbeat = [HEARTBEAT_INTERVAL, HEARTBEAT_LIMIT];
+        let why = "so that a node keeps its lease if one heartbeat is late";
+        longer("lease_ms", lease, &heartbeat, why)?;
+        if members > 1 {
+            let (election, beat) = (ms(self.raft.election_ms_max), ms(self.raft.heartbeat_ms));
+            let others = [HEARTBEAT_INTERVAL, election, election, beat * 3 / 2];
+            let why =
+                "so that nodes keep their leases during an election with these `raft` settings";
+            longer("lease_ms", lease, &others, why)?;
+        }
+        if !exceeds(OPERATION_LIMIT, &[lease, margin]) {
+            return Err(format!(
+                "`lease_ms` and `margin_ms` together must be below {}, so that programs can wait until a dead node is replaced",
+                OPERATION_LIMIT.as_millis()
+            ));
+        }
+        let (session, why) = (ms(self.client_session_ms), "the time between two renewals");
+        longer("client_session_ms", session, &[SESSION_RENEWAL], why)
     }
 
     /// The first list of those who may connect: `access`, the managers in `members`, and this manager, whose key is `own`.
@@ -368,6 +402,30 @@ mod tests {
             common::config::parse::<MgmtdConfig>(&text).unwrap(),
             MgmtdConfig::default()
         );
+    }
+
+    /// Protocol TO1.
+    #[test]
+    fn settings_that_break_the_order_of_the_timeouts_are_refused() {
+        let group = "[members]\n1 = \"h:1\"\n2 = \"h:2\"\n3 = \"h:3\"";
+        let slow_elections = "[raft]\nelection_ms_max = 700";
+        for (text, refusal) in [
+            (group, None),
+            ("margin_ms = 0", Some("`margin_ms` is 0")),
+            ("lease_ms = 1500", Some("must be above 1500")),
+            ("lease_ms = 1501", None),
+            ("lease_ms = 59500", Some("must be below 60000")),
+            ("client_session_ms = 10000", Some("must be above 10000")),
+            (slow_elections, None),
+            (&format!("{group}\n{slow_elections}"), Some("above 2125")),
+        ] {
+            let config = common::config::parse::<MgmtdConfig>(text).unwrap();
+            match (config.checked_members(), refusal) {
+                (Ok(_), None) => {}
+                (Err(error), Some(refusal)) if error.to_string().contains(refusal) => {}
+                (checked, _) => panic!("{text}: {checked:?}"),
+            }
+        }
     }
 
     #[test]

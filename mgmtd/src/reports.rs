@@ -11,12 +11,15 @@ use types::{
     report::{Measurements, ServerReport},
     routing::RoutingInfo,
     setting::Effect,
+    timeouts::{REPORT_INTERVAL, SESSION_RENEWAL, exceeds},
 };
 
 /// A report of a server counts for this long. Servers send one every 2 s.
 const SERVER_EXPIRY: Duration = Duration::from_secs(7);
+const _: () = assert!(exceeds(SERVER_EXPIRY, &[REPORT_INTERVAL, REPORT_INTERVAL]));
 /// The same for a client, which sends one every 10 s.
 const CLIENT_EXPIRY: Duration = Duration::from_secs(25);
+const _: () = assert!(exceeds(CLIENT_EXPIRY, &[SESSION_RENEWAL, SESSION_RENEWAL]));
 /// The most entries of each list in the report of a server.
 const ENTRIES_MAX: usize = 256;
 /// The most clients whose reports are kept, and the most servers in each.

@@ -14,13 +14,12 @@ use types::{
     rpc::mgmtd::{Heartbeat, ResyncReport, SendHeartbeat, TargetReport},
     status::{Status, StatusCode},
     target::LocalState,
+    timeouts::HEARTBEAT_LIMIT,
     version::RoutingVersion,
 };
 
 use crate::{deletion, leaving, metrics, node::Node, reach};
 
-/// The timeout of one heartbeat: half of the lease, so that a second one can still renew it.
-const LIMIT: Duration = Duration::from_millis(1000);
 /// How long one manager may take to answer.
 const ATTEMPT: Duration = Duration::from_millis(500);
 
@@ -75,7 +74,7 @@ impl Reporter for Heartbeats {
     async fn send(&mut self, heartbeat: &Heartbeat, sent: Instant) {
         let node = &*self.node;
         self.newest = RoutingVersion(0);
-        let limit = sent + LIMIT;
+        let limit = sent + HEARTBEAT_LIMIT;
         let call = self
             .mgmtd
             .call_within::<SendHeartbeat>(heartbeat, limit, ATTEMPT);

@@ -37,6 +37,7 @@ mod mounts;
 mod new_keys;
 mod old_map;
 mod outage;
+mod paused_writers;
 mod permissions;
 mod protecting;
 mod quotas;

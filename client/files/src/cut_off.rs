@@ -1,98 +1,167 @@
-//! Data that programs have written before this client was cut off from the cluster, or suspended (protocol LE12).
+//! Data that programs have written before this client was cut off from the cluster, or suspended (protocol LE12 and DU3).
 //!
-//! **Other hosts may have written the same bytes meanwhile, so the old data would replace newer data.** The metadata server tells a client
-//! how long it was away, and the inode of a file says whether others have written it since.
+//! **Other hosts may have written the same bytes meanwhile, so the old data would replace newer data.** The leases say whether this client
+//! was away, and the inode of a file says whether others have written it since. Data that was written under a write lease gets the lease
+//! again with this check, so that no other client begins to write before it is on the chains.
 
-use std::{future, pin::pin, time::Duration};
+use std::{
+    future,
+    pin::pin,
+    sync::{Arc, atomic::Ordering},
+    task::Poll,
+    time::Duration,
+};
 
 use client::MaySend;
 use common::env::Instant;
 use types::{
     id::InodeId,
-    inode::InodeData,
-    lease::TERM,
-    rpc::meta::{GetAttr, InodeRequest},
+    rpc::{
+        Rpc,
+        meta::{GetAttr, InodeRequest, Reclaim, ReclaimRequest},
+    },
     status::{Status, StatusCode},
     user::Identity,
 };
 
-use super::{FileSystem, open_file::OpenFile};
+use super::{
+    FileSystem,
+    open_file::{KeptSession, OpenFile},
+};
 
 /// The pause between two questions to the leases or to a server.
 const PAUSE: Duration = Duration::from_millis(50);
 
-impl FileSystem {
-    /// Sends data that programs have written at `written`. Gives up if the data is older than what others have written, or if it was
-    /// written under a lock that has ended.
-    pub(crate) async fn while_current(
-        &self,
-        file: &OpenFile,
-        written: Instant,
-        sending: impl Future<Output = Result<(), Status>>,
-    ) -> Result<(), Status> {
-        let mut sending = pin!(self.while_locked(file, sending));
-        // The interruption after which no other client had written the file.
-        let mut unchanged = None;
-        loop {
-            let until = match self.leases().may_send(written) {
-                MaySend::Always => return sending.await,
-                MaySend::Until(until) => until,
-                MaySend::IfUnchanged { cut, .. } if unchanged == Some(cut) => {
-                    self.env().now() + TERM
-                }
-                MaySend::IfUnchanged { cut, since_ns } => {
-                    if self.was_written_since(file.inode, since_ns).await? {
-                        return Err(written_elsewhere(file.inode));
-                    }
-                    unchanged = Some(cut);
-                    continue;
-                }
-                MaySend::Later => {
-                    self.check_connected()?;
-                    self.env().sleep(PAUSE).await;
-                    continue;
-                }
-            };
-            // The process may have been suspended, and then its timers are late.
-            let in_time = future::poll_fn(|context| match self.env().now() < until {
-                true => sending.as_mut().poll(context).map(Some),
-                false => std::task::Poll::Ready(None),
-            });
-            if let Ok(Some(sent)) = self.env().timeout_at(until, in_time).await {
-                return sent;
-            }
-        }
-    }
+/// No other client has changed a file. If its data needs the write lease, this client has it until this is dropped.
+#[derive(Debug)]
+pub(crate) struct Unchanged<'a> {
+    files: &'a FileSystem,
+    inode: InodeId,
+    session: Option<KeptSession>,
+}
 
-    /// Whether another client has changed the content of a file since this time.
-    async fn was_written_since(&self, inode: InodeId, since_ns: u64) -> Result<bool, Status> {
-        let (own, request) = (Identity::of_client(), InodeRequest { inode });
-        loop {
-            match self.ask::<GetAttr>(&own, &request).await {
-                Ok(found) => {
-                    let client = self.shared.client.id;
-                    return Ok(match found.data {
-                        InodeData::File { written_by, .. } => {
-                            written_by.others_since(client, since_ns)
-                        }
-                        _ => false,
-                    });
-                }
-                Err(status) if matches!(status.code, StatusCode::Stale | StatusCode::NotFound) => {
-                    return Err(status);
-                }
-                Err(_) => {
-                    self.check_connected()?;
-                    self.env().sleep(PAUSE).await;
-                }
-            }
+impl Drop for Unchanged<'_> {
+    fn drop(&mut self) {
+        if let Some(session) = self.session.take() {
+            let own = Identity::of_client();
+            self.files.end_kept_later(&own, self.inode, session);
         }
     }
 }
 
-fn written_elsewhere(inode: InodeId) -> Status {
-    let message = format!(
-        "this client was cut off from the cluster or suspended, and another one has written inode {inode} meanwhile; what was written here before is older"
-    );
-    Status::new(StatusCode::DataLost, message)
+impl FileSystem {
+    /// Sends data that programs have written at `written`. Gives up if the data is older than what others have written.
+    pub(crate) async fn while_current<T>(
+        &self,
+        file: &OpenFile,
+        written: Instant,
+        sending: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
+        let mut sending = pin!(sending);
+        // The answer of the leases after which no other client had written the file.
+        let mut checked: Option<(MaySend, Unchanged<'_>)> = None;
+        loop {
+            let allowed = checked.as_ref().map_or(MaySend::Now, |(answer, _)| *answer);
+            // Before each step, because the process can be suspended at any time.
+            let step = future::poll_fn(|context| match self.leases().may_send(written) {
+                answer if answer == allowed => sending.as_mut().poll(context).map(Ok),
+                answer => Poll::Ready(Err(answer)),
+            });
+            match step.await {
+                Ok(sent) => return sent,
+                Err(answer @ MaySend::IfUnchanged { since_ns, .. }) => {
+                    let unchanged = Box::pin(self.check_unchanged(file, since_ns)).await?;
+                    checked = Some((answer, unchanged));
+                }
+                Err(MaySend::Now) => checked = None,
+                Err(MaySend::Later) => self.env().sleep(PAUSE).await,
+            }
+            self.check_connected()?;
+        }
+    }
+
+    /// # Errors
+    /// `DataLost` if another client has changed the content of a file since this time; `Stale` if the file was removed.
+    pub(crate) async fn check_unchanged(
+        &self,
+        file: &OpenFile,
+        since_ns: u64,
+    ) -> Result<Unchanged<'_>, Status> {
+        let inode = file.inode;
+        let mut unchanged = Unchanged {
+            files: self,
+            inode,
+            session: None,
+        };
+        let is_unchanged = if self.env().makes_mistake("send-old-data") {
+            true
+        } else if file.was_lent.load(Ordering::Relaxed) {
+            let session = self.new_session();
+            unchanged.session = Some(self.keep_session(inode, session));
+            let request = ReclaimRequest {
+                inode,
+                session,
+                since_ns,
+            };
+            self.until_answered::<Reclaim>(&request).await?
+        } else {
+            let request = InodeRequest { inode };
+            let found = self.until_answered::<GetAttr>(&request).await?;
+            !found.was_written_by_others(self.shared.client.id, since_ns)
+        };
+        if !is_unchanged {
+            let message = format!(
+                "data of inode {inode} had to wait, because this client was suspended or could not reach the cluster; another one writes the file or has written it meanwhile, so the older data is discarded"
+            );
+            return Err(Status::new(StatusCode::DataLost, message));
+        }
+        Ok(unchanged)
+    }
+
+    /// Sends a request about a file until a server answers it.
+    ///
+    /// # Errors
+    /// When the file was removed, or this client may not use it any more, or has disconnected.
+    pub(crate) async fn until_answered<M: Rpc>(
+        &self,
+        request: &M::Request,
+    ) -> Result<M::Response, Status> {
+        use StatusCode::{AccessDenied, NotFound, NotPermitted, ProgramRuns, ReadOnly, Stale};
+        let own = Identity::of_client();
+        loop {
+            let status = match self.ask::<M>(&own, request).await {
+                Ok(response) => return Ok(response),
+                Err(status) => status,
+            };
+            let is_final = [
+                Stale,
+                NotFound,
+                AccessDenied,
+                NotPermitted,
+                ReadOnly,
+                ProgramRuns,
+            ];
+            if is_final.contains(&status.code) {
+                return Err(status);
+            }
+            // Also fails at the time limit of an operation.
+            self.deadline()?;
+            self.env().sleep(PAUSE).await;
+        }
+    }
+
+    /// The time for `while_current` of bytes that the page cache writes back from a mapping now.
+    pub(crate) fn mapped_at(&self, file: &OpenFile) -> Instant {
+        self.leases().mapped_at(*file.pages_clean.lock())
+    }
+
+    /// Makes the page cache write back what programs may have changed through mappings before a cut. Later changes count as new again.
+    pub(crate) async fn write_old_pages(&self, file: &Arc<OpenFile>) {
+        let clean = *file.pages_clean.lock();
+        if self.leases().was_cut_since(clean) {
+            let begun = self.env().now();
+            self.write_mapped_of(file.user(), file.inode).await;
+            *file.pages_clean.lock() = begun;
+        }
+    }
 }

@@ -58,6 +58,7 @@ pub fn errno(code: StatusCode) -> i32 {
         | StatusCode::NoCapability
         | StatusCode::TruncateVersionMismatch
         | StatusCode::DataLost
+        | StatusCode::Recalling
         | StatusCode::StoreFailed
         | StatusCode::TransactionTooLarge
         | StatusCode::BucketRefused

@@ -51,6 +51,7 @@ mod dir_stream;
 mod endings;
 mod errno;
 mod free_space;
+mod giving_back;
 mod handles;
 mod lock_table;
 mod metrics;
@@ -103,6 +104,7 @@ use types::{
         meta::{GetAttr, InodeRequest},
     },
     status::{Status, StatusCode},
+    timeouts::SEND_LIMIT,
     user::Identity,
 };
 
@@ -114,6 +116,7 @@ use self::{
     data_sets::Uses,
     endings::Closed,
     free_space::FreeSpace,
+    giving_back::UnusedRights,
     handles::Handles,
     lock_table::LockTable,
     open_file::{OpenFile, OpenFiles},
@@ -127,7 +130,7 @@ use self::{
     resting::Resting,
     resume::Resuming,
     unused::Closings,
-    write_behind::{SEND_LIMIT, WriteBehind},
+    write_behind::WriteBehind,
     write_errors::WriteErrors,
 };
 pub use self::{
@@ -357,7 +360,9 @@ impl FileSystem {
     pub fn start_reports(&self) {
         let reporter = Reporter::new(Arc::downgrade(&self.shared));
         let shutdown = self.shared.reports.0.signal();
-        let _reporter = Workers::default().start(self.env(), shutdown, reporter);
+        let _reporter = Workers::default().start(self.env(), shutdown.clone(), reporter);
+        let rights = UnusedRights::new(Arc::downgrade(&self.shared));
+        let _rights = Workers::default().start(self.env(), shutdown, rights);
     }
 
     /// Disconnects from the cluster: closes all handles, releases all locks, and ends the session of the client.

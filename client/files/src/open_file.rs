@@ -63,6 +63,12 @@ pub(crate) struct OpenFile {
     pub(crate) buffered_version: AtomicU64,
     /// Some of the buffered bytes were written while a program had locked the file.
     pub(crate) was_locked: AtomicBool,
+    /// Some of the buffered bytes were written or closed under the write lease.
+    pub(crate) was_lent: AtomicBool,
+    /// When a program has last used the write lease, or has taken a lock.
+    pub(crate) used: Mutex<Instant>,
+    /// Programs have changed no page through a mapping before this time that the page cache has not written back.
+    pub(crate) pages_clean: Mutex<Instant>,
     /// A program has closed the file, and the metadata server may not know of all its writes.
     pub(crate) owes_report: AtomicBool,
     /// Writes have left holes or filled some since the file was opened here.
@@ -142,6 +148,8 @@ struct View {
     unended_truncate: Option<u32>,
     /// Set while this client has the write lease.
     alone: Option<Box<Lent>>,
+    /// The sessions with which the server has given it. They count there until they end or are given back, also in later terms.
+    lent_sessions: Vec<SessionId>,
     /// The truncate version and the length that the metadata server has on stable storage.
     durable: Option<(TruncateVersion, u64)>,
     /// The modification time for the next report. `Before` if nothing was written since the last one.
@@ -198,7 +206,7 @@ impl Draft {
 }
 
 impl OpenFile {
-    fn new(inode: &Inode, layout: Layout, handover: &Handover) -> Self {
+    fn new(inode: &Inode, layout: Layout, handover: &Handover, now: Instant) -> Self {
         Self {
             inode: inode.id,
             data_set: inode.data_set,
@@ -210,6 +218,9 @@ impl OpenFile {
             buffered_at: AtomicU64::new(0),
             buffered_version: AtomicU64::new(u64::MAX),
             was_locked: AtomicBool::new(false),
+            was_lent: AtomicBool::new(false),
+            used: Mutex::new(now),
+            pages_clean: Mutex::new(now),
             owes_report: AtomicBool::new(false),
             had_new_holes: AtomicBool::new(false),
             wants_report: AtomicBool::new(false),
@@ -233,6 +244,7 @@ impl OpenFile {
                 holes: false,
                 unended_truncate: None,
                 alone: None,
+                lent_sessions: Vec::new(),
                 durable: None,
                 modified: Modified::Before,
                 modifications: 0,
@@ -612,7 +624,9 @@ impl OpenFile {
     }
 
     pub(crate) fn remove_session(&self, session: SessionId) {
-        self.view.lock().sessions.remove(&session);
+        let mut view = self.view.lock();
+        view.sessions.remove(&session);
+        view.lent_sessions.retain(|lent| *lent != session);
     }
 
     pub(crate) fn add_hold(&self, session: KeptSession) {

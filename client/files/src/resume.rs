@@ -23,6 +23,7 @@ use types::{
     id::{InodeId, SessionId},
     lease::CUT_OFF,
     status::{Outcome, Retry, Status, StatusCode},
+    timeouts::SEND_LIMIT,
     user::Identity,
 };
 
@@ -32,7 +33,6 @@ use crate::{
     dir_stream::DirStream,
     handles::{FileHandle, HandleId, KeptDirectory, KeptFile, Writer, WriterNote},
     open_file::{KeptLength, KeptSession, OpenFile},
-    write_behind::SEND_LIMIT,
     write_buffer::{Batch, KeptRun, Memory, Reason, RunNote, SegmentId, Source},
     write_errors::WriteErrors,
 };
@@ -86,13 +86,16 @@ struct Left {
     closed: Vec<Arc<FileHandle>>,
     updates: Vec<BegunUpdate>,
     runs: Vec<Found<KeptRun>>,
+    /// When their data counts as written. This is from before the first term, so that it lies before a cut that the server reports then.
+    written: Instant,
     _resuming: Option<OwnedRwLockWriteGuard<()>>,
     truncation: Option<OwnedRwLockWriteGuard<()>>,
 }
 
 impl Left {
-    fn new(file: Arc<OpenFile>) -> Self {
+    fn new(file: Arc<OpenFile>, written: Instant) -> Self {
         Self {
+            written,
             _resuming: file.resuming.clone().try_write_owned().ok(),
             truncation: file.truncation.clone().try_write_owned().ok(),
             file,
@@ -178,7 +181,7 @@ impl FileSystem {
             if repeated.contains(&open.origin) {
                 continue;
             }
-            let Some(file) = self.shared.files.acquire(&open.inode) else {
+            let Some(file) = self.shared.files.acquire(&open.inode, self.old()) else {
                 continue;
             };
             let errors = WriteErrors::resumed(open.failures);
@@ -187,7 +190,7 @@ impl FileSystem {
             let Ok(open) = added else { continue };
             let left = left
                 .entry(file.inode)
-                .or_insert_with(|| Left::new(file.clone()));
+                .or_insert_with(|| Left::new(file.clone(), self.old()));
             let others = duplicates.iter().filter(|(_, first)| *first == handle);
             for (other, _) in others {
                 self.shared.handles.add_number(*other, &open);
@@ -288,13 +291,16 @@ impl FileSystem {
         // Unknown if this client manages the locks.
         let was_locked = self.shared.locks.manages_any(file.inode);
         file.was_locked.store(was_locked, Ordering::Relaxed);
+        // Unknown too.
+        file.was_lent.store(true, Ordering::Relaxed);
         let updates = std::mem::take(&mut left.updates);
         let mut finished = Finished::default();
         let finishing = async {
             finished = self.finish(&updates).await;
             Ok(())
         };
-        let finishing = self.while_current(&file, self.old(), finishing);
+        let finishing =
+            self.while_current(&file, left.written, self.while_locked(&file, finishing));
         if let Err(status) = finishing.await {
             tracing::warn!(inode = file.inode.0, %status, "updates of the previous process are given up");
         }
@@ -312,7 +318,7 @@ impl FileSystem {
             self.take_over_appended(&file, run, repeated, &finished)
                 .await;
         }
-        self.take_over_written(&file, written);
+        self.take_over_written(&file, written, left.written);
         self.take_over_length(&left).await;
         drop(left.truncation.take());
         if !file.buffer.lock().is_empty() {
@@ -424,12 +430,12 @@ impl FileSystem {
     ///
     /// The old records stay valid until all new ones are. If this process dies before that, its successor applies both in
     /// their order, and the result is the same.
-    fn take_over_written(&self, file: &Arc<OpenFile>, runs: Vec<Found<KeptRun>>) {
+    fn take_over_written(&self, file: &Arc<OpenFile>, runs: Vec<Found<KeptRun>>, written: Instant) {
         static NO_RECORDS: Handover = Handover::NONE;
         if runs.is_empty() {
             return;
         }
-        let (space, written) = (self.memory_for(file.inode, 0), self.old());
+        let space = self.memory_for(file.inode, 0);
         let without_records = Memory {
             handover: &NO_RECORDS,
             ..space

@@ -19,6 +19,7 @@ use handover::Handover;
 use net::{Endpoint, MemNetwork, NetConfig, Router, Transports};
 use types::{
     id::{ClientId, LockOwner, ROOT_INODE},
+    inode::WrittenBy,
     rpc::meta::{AttrChange, SetTime, StatFsReply},
     status::StatusCode,
 };
@@ -62,6 +63,7 @@ async fn fixture_over(storage: impl FnOnce(&Env, &SharedWorld) -> Router) -> Fix
         lends: None,
         flags: types::inode::InodeFlags::NONE,
         is_written: false,
+        written_by: WrittenBy::default(),
     }));
     let transports = Transports::with_mem(MemNetwork::new());
     let pool = BufPool::new(1 << 20);
@@ -391,7 +393,7 @@ async fn with_many_open_files_the_client_asks_which_one_loses_its_name() {
     for id in 1000..1200 {
         let mut inode = fixture.world.lock().inode();
         inode.id = InodeId(id);
-        let open = open.acquire(&inode).unwrap();
+        let open = open.acquire(&inode, fixture.files.env().now()).unwrap();
         open.handles.store(1, Ordering::SeqCst);
     }
     let unlink = fixture.files.unlink(&fixture.identity, ROOT_INODE, b"x");

@@ -19,15 +19,15 @@ use std::{
         Arc,
         atomic::{AtomicUsize, Ordering},
     },
-    time::Duration,
 };
 
 use client::{Origin, check_end};
 use common::{
-    buf::RegisteredBuf,
+    buf::{RegisteredBuf, SharedBuf},
     sync::Mutex,
     trace::{self, Subject},
 };
+use futures::future::BoxFuture;
 use types::{
     id::InodeId,
     rpc::meta::{Lookup, NameRequest},
@@ -52,9 +52,6 @@ use crate::metrics;
 const FILE_BYTES_MAX: usize = 64 << 20;
 /// The most memory that the data of all files uses.
 const TOTAL_BYTES_MAX: usize = 256 << 20;
-/// How long an update is repeated under its tag. Replicas remember tags a little longer. After that, the data is sent
-/// as a new update. Appended data is given up then, because it could be in the file twice.
-pub(crate) const SEND_LIMIT: Duration = Duration::from_secs(3600);
 
 /// How bytes get into a buffer.
 #[derive(Clone, Copy)]
@@ -233,15 +230,36 @@ impl FileSystem {
             let waited = self.env().timeout_at(deadline, progress).await;
             waited.map_err(|_| too_late(file))?;
         }
-        let options = WriteOptions {
-            appends,
-            is_durable: false,
-        };
         let data = match source {
             Source::Owned(data) => data,
             Source::Borrowed(bytes) => self.buffers().copy_from(bytes),
         };
+        if is_mapped {
+            return self.write_pages_now(handle, offset, data.freeze()).await;
+        }
+        let options = WriteOptions {
+            appends,
+            is_durable: false,
+        };
         self.write(handle, offset, data.freeze(), options).await
+    }
+
+    /// Does the same as [`write`](Self::write) for bytes that a program has changed through a mapping.
+    ///
+    /// # Errors
+    /// As `write`; `DataLost` if the changes may be older than what another client has written.
+    pub fn write_pages_now(
+        &self,
+        handle: HandleId,
+        offset: u64,
+        data: SharedBuf,
+    ) -> BoxFuture<'_, Result<usize, Status>> {
+        Box::pin(async move {
+            let file = &self.writable(handle)?.file;
+            let writing = self.write(handle, offset, data, WriteOptions::default());
+            self.while_current(file, self.mapped_at(file), writing)
+                .await
+        })
     }
 
     /// Notes that something is lost that a program has changed through a mapping: the next `sync` and `flush` return the
@@ -290,7 +308,11 @@ impl FileSystem {
         let changes_holes = !appends && file.changes_holes(offset);
         let locks = &self.shared.locks;
         let is_locked = locks.has(file.inode) || is_mapped && locks.manages_any(file.inode);
-        let now = self.env().now();
+        let is_lent = file.is_lent(self.leases());
+        let now = match is_mapped {
+            true => self.mapped_at(file),
+            false => self.env().now(),
+        };
         let (was_empty, has_ready) = {
             let mut buffer = file.buffer.lock();
             let (was_empty, memory) = (buffer.is_empty(), buffer.memory());
@@ -315,6 +337,9 @@ impl FileSystem {
             }
             if was_empty || is_locked {
                 file.was_locked.store(is_locked, Ordering::Relaxed);
+            }
+            if was_empty || is_lent {
+                file.was_lent.store(is_lent, Ordering::Relaxed);
             }
             self.note_time(file);
             behind.count(memory, buffer.memory());
@@ -426,6 +451,8 @@ impl FileSystem {
             drop(time_limit::wait(self.env(), file.resuming.read()).await?);
             if replaces || !file.is_lent(self.leases()) {
                 self.report_writes(&file).await?;
+            } else {
+                file.was_lent.store(true, Ordering::Relaxed);
             }
         }
         Ok(self.shared.errors.unseen(inode))

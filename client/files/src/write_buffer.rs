@@ -438,7 +438,8 @@ impl WriteBuffer {
             return;
         };
         match &mut segment.age {
-            Some(age) => age.last = now,
+            // Changes through mappings can count as older than other writes.
+            Some(age) => (age.began, age.last) = (age.began.min(now), age.last.max(now)),
             None => {
                 segment.age = Some(Age {
                     first: self.writes,

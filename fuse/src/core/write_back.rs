@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use common::buf::RegisteredBuf;
-use files::{HandleId, WriteOptions};
+use files::HandleId;
 use futures::{StreamExt as _, stream};
 use types::{id::InodeId, status::Status};
 
@@ -81,12 +81,8 @@ impl Core {
         for part in parts {
             all[part.start - first..part.end - first].copy_from_slice(&data[part.clone()]);
         }
-        let options = WriteOptions {
-            appends: false,
-            is_durable: false,
-        };
         self.files
-            .write(handle, start, all.freeze(), options)
+            .write_pages_now(handle, start, all.freeze())
             .await?;
         for part in parts {
             let at = offset + part.start as u64;

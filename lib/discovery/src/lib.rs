@@ -20,7 +20,8 @@ pub use crate::{
     metrics::retried,
     mgmtd::{MgmtdClient, is_for_another_member},
     principals::follow_principals,
-    retry::{OPERATION_LIMIT, Retries, is_for_another_replica, is_silence},
+    retry::{Retries, is_for_another_replica, is_silence},
     routing_cache::RoutingCache,
     session_clock::SessionClock,
 };
+pub use types::timeouts::OPERATION_LIMIT;

@@ -21,8 +21,6 @@ use types::{
 
 use crate::{metrics, mgmtd::LISTED_LIMIT, routing_cache::RoutingCache};
 
-/// How long an operation is retried by default before it fails (protocol F3).
-pub const OPERATION_LIMIT: Duration = Duration::from_secs(60);
 /// How long a failed attempt waits for a newer map before it is repeated with the old one.
 const REFRESH_WAIT: Duration = Duration::from_millis(500);
 const PAUSE_MIN: Duration = Duration::from_millis(10);
@@ -118,6 +116,7 @@ fn cause(code: StatusCode) -> Cause {
         | C::Locked
         | C::LockLimit
         | C::DataLost
+        | C::Recalling
         | C::ProgramRuns => Cause::Other,
         C::TruncateVersionMismatch
         | C::NoChains

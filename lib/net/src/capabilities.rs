@@ -12,14 +12,21 @@ use types::{
     grant::Grant,
     id::InodeId,
     status::{Status, StatusCode},
+    timeouts::{HEARTBEAT_INTERVAL, HEARTBEAT_LIMIT, SECRET_ENDING, exceeds},
 };
 
 /// How many secrets a server accepts.
 const SECRETS_MAX: usize = 3;
 /// A new secret is used for new capabilities after this time. By then the other servers have got it with their heartbeats.
 const SPREAD_PERIOD: Duration = Duration::from_secs(2);
-/// A secret ends those of earlier generations after this time. By then all metadata servers use it for new capabilities.
-const ENDING_PERIOD: Duration = Duration::from_secs(4);
+const _: () = assert!(exceeds(
+    SPREAD_PERIOD,
+    &[HEARTBEAT_INTERVAL, HEARTBEAT_LIMIT]
+));
+const _: () = assert!(exceeds(
+    SECRET_ENDING,
+    &[HEARTBEAT_INTERVAL, HEARTBEAT_LIMIT, SPREAD_PERIOD]
+));
 
 /// The secrets that a server knows, the newest one first, each with the time at which it arrived.
 #[derive(Debug, Default)]
@@ -32,7 +39,7 @@ impl Secrets {
         if secrets.iter().all(|(known, _)| *known != secret) {
             secrets.push_front((secret, now));
         }
-        let spread = secrets.iter().filter(|(_, at)| *at + ENDING_PERIOD <= now);
+        let spread = secrets.iter().filter(|(_, at)| *at + SECRET_ENDING <= now);
         let oldest = spread.map(|(secret, _)| secret.generation).max();
         secrets.retain(|(secret, _)| Some(secret.generation) >= oldest);
         secrets.truncate(SECRETS_MAX);
@@ -193,10 +200,10 @@ mod tests {
         secrets.learn(later.clone(), now);
         secrets.learn(later.clone(), now + SPREAD_PERIOD);
         assert!(is_valid());
-        secrets.learn(later, now + ENDING_PERIOD);
+        secrets.learn(later, now + SECRET_ENDING);
         assert!(!is_valid());
         // A reply of an earlier leader arrives late.
-        secrets.learn(secret(1), now + ENDING_PERIOD);
+        secrets.learn(secret(1), now + SECRET_ENDING);
         assert!(!is_valid());
     }
 }

@@ -63,7 +63,7 @@ impl Default for NetConfig {
             connect_ms_max: 1000,
             reconnect_ms_max: 200,
             handshake_ms_max: 5000,
-            stall_ms_max: 30_000,
+            stall_ms_max: types::timeouts::STALL_MAX.as_secs() * 1000,
             admission_ms_max: 200,
             drain_ms_max: 2000,
         }

@@ -1,15 +1,10 @@
 //! The heartbeats that every node sends to the managers (protocol M3).
 
-use std::time::Duration;
-
 use common::{
     env::{Env, Instant},
     shutdown::ShutdownSignal,
 };
-use types::rpc::mgmtd::Heartbeat;
-
-/// The time from one heartbeat to the next (protocol M3).
-const INTERVAL: Duration = Duration::from_millis(500);
+use types::{rpc::mgmtd::Heartbeat, timeouts::HEARTBEAT_INTERVAL};
 
 /// What differs between the heartbeats of the roles.
 pub trait Reporter: Send + 'static {
@@ -38,7 +33,7 @@ pub(crate) async fn run(
         reporter.report(&mut heartbeat);
         let round = async {
             reporter.send(&heartbeat, sent).await;
-            reporter.pause(sent + INTERVAL).await;
+            reporter.pause(sent + HEARTBEAT_INTERVAL).await;
         };
         tokio::select! {
             () = round => {}

@@ -7,6 +7,7 @@ use types::{
     release::{LEVEL, RELEASE},
     report::ServerReport,
     setting::{Effect, SettingValues},
+    timeouts::REPORT_INTERVAL,
 };
 
 use crate::{
@@ -15,8 +16,6 @@ use crate::{
     settings::{self, Settings},
 };
 
-/// The time from one report to the next.
-const INTERVAL: Duration = Duration::from_secs(2);
 /// A changed file is read a second time after this pause, because a program may just be writing it.
 const SETTLE: Duration = Duration::from_millis(200);
 
@@ -24,7 +23,7 @@ const SETTLE: Duration = Duration::from_millis(200);
 pub(crate) async fn run<R: Role>(reports: Reports, env: Env, mut settings: Settings<R>) {
     let (mut applied, mut kept) = (settings.merged.clone(), settings.accepted.clone());
     loop {
-        let (due, reported) = (env.now() + INTERVAL, settings.states.clone());
+        let (due, reported) = (env.now() + REPORT_INTERVAL, settings.states.clone());
         let report = ServerReport {
             node: reports.identity.0,
             kind: reports.identity.1,

@@ -353,6 +353,14 @@ impl Inode {
         }
     }
 
+    /// Whether another client may have changed the content of a file since this time.
+    pub fn was_written_by_others(&self, client: ClientId, since_ns: u64) -> bool {
+        match &self.data {
+            InodeData::File { written_by, .. } => written_by.others_since(client, since_ns),
+            _ => false,
+        }
+    }
+
     /// Whether the inode counts for a quota or a cache directory.
     pub fn is_counted(&self) -> bool {
         self.flags.contains(InodeFlags::COUNTED)

@@ -12,6 +12,16 @@ pub const TERM: Duration = Duration::from_secs(2);
 /// A client that no server has heard for this long was cut off: others may have written the files that it writes (protocol LE12).
 pub const CUT_OFF: Duration = Duration::from_secs(20);
 
+/// How much later than the client a server considers a term as over. It covers different speeds of the clocks.
+pub const MARGIN: Duration = Duration::from_millis(100);
+
+/// The write leases of a client end when it has been silent for this long (protocol DU1). It closes files without waiting until the end of
+/// its term, and sends their data unchecked for `CUT_OFF` after that.
+pub const SILENCE_LIMIT: Duration = TERM.saturating_add(CUT_OFF).saturating_add(MARGIN);
+
+/// A client gives back a write lease, or the right to manage locks, that it has not used for this long (protocol LE13).
+pub const IDLE_LIMIT: Duration = Duration::from_secs(5);
+
 /// A metadata server sends this byte after a response if the client may keep what it says. Without it, the client must not use
 /// it again: something is changing, or the client has no leases.
 pub const KEPT: u8 = 1;

@@ -34,6 +34,7 @@ pub mod session;
 pub mod setting;
 pub mod status;
 pub mod target;
+pub mod timeouts;
 pub mod upload;
 pub mod user;
 pub mod version;

@@ -179,6 +179,8 @@ status_codes! {
     OtherTree = 322, Retry::Never;
     /// EDQUOT
     QuotaExceeded = 323, Retry::Never;
+    /// EIO at the time limit: another client has the write lease of the file, and has not given it back yet.
+    Recalling = 324, SOON;
 
     // 400..499: the key-value store.
     /// Too many conflicts before the deadline.

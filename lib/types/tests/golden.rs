@@ -457,8 +457,9 @@ fn messages_about_leases() {
             confirmed: 2,
             open: vec![(InodeId(7), Some(SessionId(2)))],
             ends: false,
+            has_reported: true,
         },
-        "ac02020107010200",
+        "ac0202010701020001",
     );
     on_the_wire(
         &meta::PollReply {
@@ -481,5 +482,13 @@ fn messages_about_leases() {
             session: SessionId(3),
         },
         "0703",
+    );
+    on_the_wire(
+        &meta::ReclaimRequest {
+            inode: InodeId(7),
+            session: SessionId(3),
+            since_ns: 300,
+        },
+        "0703ac02",
     );
 }

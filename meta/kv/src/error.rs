@@ -71,6 +71,12 @@ pub enum KvError {
         /// What is damaged, and where.
         detail: String,
     },
+    /// A layer above the store does not allow the commit yet, and the caller should not wait longer. Nothing was written.
+    #[error("{reason}")]
+    Busy {
+        /// What the commit waits for.
+        reason: String,
+    },
     /// The store was closed.
     #[error("the key-value store is closed")]
     Closed,
@@ -91,6 +97,7 @@ impl KvError {
             | Self::Poisoned { .. }
             | Self::Io { .. }
             | Self::Corrupt { .. }
+            | Self::Busy { .. }
             | Self::Closed => ErrorClass::Permanent,
         }
     }

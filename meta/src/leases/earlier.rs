@@ -1,25 +1,16 @@
-//! The clients of the previous server (protocol LE7 and LE10). They may still use what that server has told them, and they may have
-//! closed files whose lengths no server knows.
+//! The clients of the previous server (protocol LE7 and DU1). They may still use what that server has told them, and they may have write
+//! leases that this server does not know.
+//!
+//! A client can only have the lease of a file that no other client has open for writing, and the store has these sessions. So this server
+//! assumes a lease for each such file that another client wants to use, until the writer has reported everything or is gone.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use common::env::Instant;
 use types::{
-    id::{ClientId, InodeId, SessionId},
-    lease::TERM,
+    id::{ClientId, InodeId},
+    lease::{MARGIN, TERM},
 };
-
-use super::{MARGIN, RECALL_LIMIT};
-
-/// For how long a new server asks the clients of the previous one for what they have written. They also report it by themselves each second, as
-/// soon as their chains answer.
-pub(crate) const EARLIER_LIMIT: Duration = RECALL_LIMIT.saturating_mul(2);
-
-/// A file that a client has opened for writing.
-pub(super) type Written = (ClientId, InodeId, SessionId);
 
 /// See the module documentation.
 #[derive(Debug)]
@@ -27,50 +18,38 @@ pub(super) struct Earlier {
     clients: BTreeSet<ClientId>,
     /// When this server began.
     began: Instant,
-    /// The clients have reported what they have written with these sessions, or were waited for long enough. The values are what
-    /// `Writers::ended` returned then.
-    reported: BTreeMap<(InodeId, SessionId), u64>,
+    /// The clients that may have write leases, each with the files for which one was assumed.
+    writers: BTreeMap<ClientId, BTreeSet<InodeId>>,
 }
 
 impl Earlier {
     pub(super) fn new(clients: impl IntoIterator<Item = ClientId>, began: Instant) -> Self {
+        let clients: BTreeSet<ClientId> = clients.into_iter().collect();
         Self {
-            clients: clients.into_iter().collect(),
+            writers: clients.iter().map(|id| (*id, BTreeSet::new())).collect(),
+            clients,
             began,
-            reported: BTreeMap::new(),
         }
-    }
-
-    fn has_others(&self, than: Option<ClientId>) -> bool {
-        self.clients.iter().any(|client| Some(*client) != than)
     }
 
     /// Until when other clients than this one may use what the previous server has told them.
     pub(super) fn terms_end(&self, client: Option<ClientId>, now: Instant) -> Option<Instant> {
         let end = self.began + TERM + MARGIN;
-        (end > now && self.has_others(client)).then_some(end)
+        (end > now && self.clients.iter().any(|other| Some(*other) != client)).then_some(end)
     }
 
-    /// Whether other clients than this one may have written files whose lengths this server does not know.
-    pub(super) fn may_have_written(&self, client: ClientId, now: Instant) -> bool {
-        self.began + EARLIER_LIMIT > now && self.has_others(Some(client))
+    /// The clients that may have write leases which this server does not know.
+    pub(super) fn writers(&self) -> impl Iterator<Item = ClientId> {
+        self.writers.keys().copied()
     }
 
-    /// Whether this server has to ask for what was written with this session. If the client does not come back until the returned time, it counts
-    /// as cut off.
-    pub(super) fn unreported(&self, (client, inode, session): Written) -> Option<Instant> {
-        let is_reported = self.reported.contains_key(&(inode, session));
-        (self.clients.contains(&client) && !is_reported).then_some(self.began + RECALL_LIMIT)
+    /// The files of such a client for which a lease was assumed.
+    pub(super) fn assumed(&mut self, client: ClientId) -> Option<&mut BTreeSet<InodeId>> {
+        self.writers.get_mut(&client)
     }
 
-    /// Notes that nothing has to be asked for any more.
-    pub(super) fn reported(&mut self, (_, inode, session): Written, number: u64) {
-        self.reported.entry((inode, session)).or_insert(number);
-    }
-
-    /// Whether `reported` was called since `Writers::ended` returned this number.
-    pub(super) fn was_reported_since(&self, (_, inode, session): Written, number: u64) -> bool {
-        let reported = self.reported.get(&(inode, session));
-        reported.is_some_and(|reported| *reported > number)
+    /// Notes that a client has no unknown write leases. Returns whether that is new.
+    pub(super) fn forget(&mut self, client: ClientId) -> bool {
+        self.writers.remove(&client).is_some()
     }
 }

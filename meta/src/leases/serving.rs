@@ -8,6 +8,7 @@ use common::{
 };
 use kv::{KvError, Transaction};
 use tokio::sync::watch;
+use types::timeouts::exceeds;
 
 use crate::store;
 
@@ -15,6 +16,8 @@ use crate::store;
 const VALID: Duration = Duration::from_millis(1500);
 /// A server is replaced after this long without a renewal.
 pub(crate) const SILENT: Duration = Duration::from_secs(3);
+// The terms that a server has granted are over when its successor has waited for one (protocol LE7).
+const _: () = assert!(exceeds(SILENT, &[VALID]));
 
 /// See the module documentation.
 #[derive(Debug)]

@@ -1,14 +1,14 @@
 //! A store whose commits wait until clients have been told what changes.
 //!
 //! It finds out what changes by the keys that a transaction writes. So it covers all operations, also those that run in the
-//! background.
+//! background. In the same way, it finds the files that a transaction reads although another client has their write lease.
 
 use std::{
     collections::BTreeSet,
     fmt,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU32, Ordering},
     },
 };
 
@@ -16,20 +16,24 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use common::env::Instant;
 use kv::{
-    CommitVersion, ConflictSets, Frozen, KeyRange, Kv, KvError, RangeOptions, RangePage, ReadMode,
-    Transaction,
+    AsKvError as _, CommitVersion, ConflictSets, Frozen, KeyRange, Kv, KvError, RangeOptions,
+    RangePage, ReadMode, Transaction,
 };
 use types::{
     id::{ClientId, InodeId},
     lease::Fact,
 };
 
-use super::{Leases, OpenElsewhere};
+use super::{Leases, OpenElsewhere, Patience};
 use crate::store::{
     dentry, directory_times,
     garbage::{self, Garbage},
     inode, lacking, session, split_inode_key, subdirectories, xattr,
 };
+
+/// How often a change runs again because it has found write leases. Those that it finds after that were given while it ran. Otherwise a
+/// change that reads a whole directory would never end while another host creates files in it.
+const RECALLS_MAX: u32 = 4;
 
 /// The client on whose behalf a transaction runs. It is not told of its own changes, because it gets the reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,6 +43,8 @@ pub(crate) struct Author {
     pub(crate) deadline: Instant,
     /// See `Hold::expected`. Before any other file is removed, the author is asked whether it has the file open.
     pub(crate) expected: Option<InodeId>,
+    /// It opens a file, so it needs everything that other clients have written to it.
+    pub(crate) opens: bool,
 }
 
 /// See the module documentation. Cheap to clone.
@@ -52,13 +58,11 @@ pub(crate) struct LeasedKv {
     recalled: Arc<Recalled>,
 }
 
-/// Other clients write while an operation reads. They are asked once for what they have written before. Otherwise a listing would
-/// never end while another host creates files.
+/// The write leases that an operation has met.
 #[derive(Debug, Default)]
 struct Recalled {
-    is_done: AtomicBool,
-    /// The same for what they have written before this server began.
-    is_early_done: AtomicBool,
+    /// How many of its attempts have met some.
+    count: AtomicU32,
     /// The operation has read files that other clients write since then.
     has_old: AtomicBool,
 }
@@ -106,8 +110,8 @@ impl Kv for LeasedKv {
             author: self.author,
             open_elsewhere: self.open_elsewhere.clone(),
             recalled: self.recalled.clone(),
-            written_elsewhere: Vec::new(),
-            read_early: Vec::new(),
+            read: Vec::new(),
+            opened: Vec::new(),
         })
     }
 
@@ -128,74 +132,77 @@ struct LeasedTransaction {
     recalled: Arc<Recalled>,
     /// What `Leases::ended_leases` returned at the beginning.
     begun: u64,
-    /// Inodes that the transaction has read although another client has their write lease.
-    written_elsewhere: Vec<InodeId>,
-    /// Inodes that it has read soon after this server began.
-    read_early: Vec<InodeId>,
+    /// The inodes that the transaction has read, and those of which it stores sessions. Empty if it has no author.
+    read: Vec<InodeId>,
+    opened: Vec<InodeId>,
 }
 
 impl LeasedTransaction {
     /// Notes that the transaction reads a record.
-    fn reads(&mut self, key: &[u8]) {
-        let Some(client) = self.author.map(|author| author.client) else {
-            return;
+    async fn reads(&mut self, key: &[u8]) -> Result<(), KvError> {
+        let (Some(author), Some((inode, _))) = (self.author, split_inode_key(inode::PREFIX, key))
+        else {
+            return Ok(());
         };
-        let Some((inode, _)) = split_inode_key(inode::PREFIX, key) else {
-            return;
-        };
-        if self.leases.was_written(inode, client, self.begun) {
-            self.written_elsewhere.push(inode);
+        self.read.push(inode);
+        if !self.leases.has_earlier(author.client) {
+            return Ok(());
         }
-        if self.leases.may_have_earlier(client) {
-            self.read_early.push(inode);
+        let writer = session::only_writer(&mut *self.inner, inode).await;
+        let writer = writer.map_err(|error| {
+            let detail = error.to_string();
+            let known = error.as_kv_error().cloned();
+            known.unwrap_or(KvError::Corrupt { detail })
+        })?;
+        if let Some(writer) = writer.filter(|writer| *writer != author.client) {
+            self.leases.assume_earlier(writer, inode);
         }
+        Ok(())
     }
 
-    /// Waits until what the transaction has read contains everything that other clients have written. Returns true if it has to run
-    /// again.
-    async fn was_early(&mut self) -> bool {
-        let Some(author) = self.author else {
-            return false;
-        };
-        if !self.read_early.is_empty()
-            && !self.recalled.is_early_done.load(Ordering::Relaxed)
-            && self.recall_earlier(author.client).await
+    /// What to wait for because other clients have written what the transaction has read. It runs again after that.
+    fn patience(&mut self, author: Author) -> Option<Patience> {
+        let is_written = self
+            .leases
+            .were_written(&self.read, author.client, self.begun);
+        if !is_written || self.leases.env.makes_mistake("skip-recall") {
+            return None;
+        }
+        let before = self.recalled.count.fetch_add(1, Ordering::Relaxed);
+        let changes = !self.inner.conflicts().writes.is_empty();
+        if author.opens || changes && before < RECALLS_MAX {
+            return Some(Patience::Needs(author.deadline));
+        }
+        if before == 0 {
+            return Some(Patience::Looks);
+        }
+        self.recalled.has_old.store(true, Ordering::Relaxed);
+        None
+    }
+
+    /// Commits when all other clients have been told what changes.
+    async fn commit_announced(&mut self) -> Result<CommitVersion, KvError> {
+        if let Some(serving) = self.leases.serving()
+            && !self.inner.conflicts().writes.is_empty()
         {
-            self.recalled.is_early_done.store(true, Ordering::Relaxed);
-            return true;
+            serving.check(&mut *self.inner).await?;
         }
-        if !self.written_elsewhere.is_empty() {
-            if self.recalled.is_done.swap(true, Ordering::Relaxed) {
-                self.recalled.has_old.store(true, Ordering::Relaxed);
-                return false;
-            }
-            let recalled = self.leases.recall(author.client, &self.written_elsewhere);
-            recalled.await;
-            return true;
+        let open = self.open_elsewhere.as_deref();
+        let changed = match self.leases.are_granted() {
+            true => changed(&self.inner.conflicts().writes, open),
+            false => Vec::new(),
+        };
+        if changed.is_empty() {
+            return self.inner.commit().await;
         }
-        false
-    }
-
-    /// Asks other clients for what they have written to these files before this server began. Returns true if they had something.
-    async fn recall_earlier(&mut self, client: ClientId) -> bool {
-        let mut written = Vec::new();
-        for inode in &self.read_early {
-            let (writers, mode) = ((client, false), ReadMode::Snapshot);
-            let sessions = session::elsewhere(&mut *self.inner, *inode, writers, mode);
-            let Ok(sessions) = sessions.await else {
-                // Without the sessions, the file could seem to be complete.
-                return true;
-            };
-            let clients: BTreeSet<ClientId> =
-                sessions.iter().map(|session| session.client).collect();
-            // If several clients write a file, none had its write lease, and each close has waited for its report.
-            if clients.len() == 1 {
-                let sessions = sessions.iter();
-                written.extend(sessions.map(|session| (session.client, *inode, session.id)));
-            }
+        let announced = self.leases.announce(self.author, changed).await;
+        if open.is_some_and(OpenElsewhere::take_answers) {
+            // The operation runs again, and keeps the content.
+            return Err(KvError::Conflict);
         }
-        let recalled = self.leases.recall_earlier(client, &written, self.begun);
-        recalled.await
+        let committed = self.inner.commit().await;
+        announced.tell_late();
+        committed
     }
 }
 
@@ -242,7 +249,7 @@ fn fact(range: &KeyRange) -> Option<Fact> {
 #[async_trait]
 impl Transaction for LeasedTransaction {
     async fn get(&mut self, key: &[u8], mode: ReadMode) -> Result<Option<Bytes>, KvError> {
-        self.reads(key);
+        self.reads(key).await?;
         self.inner.get(key, mode).await
     }
 
@@ -264,6 +271,10 @@ impl Transaction for LeasedTransaction {
     }
 
     fn set(&mut self, key: &[u8], value: &[u8]) {
+        if self.author.is_some() {
+            let opened = split_inode_key(session::PREFIX, key);
+            self.opened.extend(opened.map(|(inode, _)| inode));
+        }
         self.inner.set(key, value);
     }
 
@@ -300,29 +311,16 @@ impl Transaction for LeasedTransaction {
     }
 
     async fn commit(&mut self) -> Result<CommitVersion, KvError> {
-        if self.was_early().await {
-            return Err(KvError::Conflict);
-        }
-        if let Some(serving) = self.leases.serving()
-            && !self.inner.conflicts().writes.is_empty()
-        {
-            serving.check(&mut *self.inner).await?;
-        }
-        let open = self.open_elsewhere.as_deref();
-        let changed = match self.leases.are_granted() {
-            true => changed(&self.inner.conflicts().writes, open),
-            false => Vec::new(),
+        let Some(author) = self.author else {
+            return self.commit_announced().await;
         };
-        if changed.is_empty() {
-            return self.inner.commit().await;
-        }
-        let announced = self.leases.announce(self.author, changed).await;
-        if open.is_some_and(OpenElsewhere::take_answers) {
-            // The operation runs again, and keeps the content.
-            return Err(KvError::Conflict);
-        }
-        let committed = self.inner.commit().await;
-        announced.tell_late();
-        committed
+        let leases = self.leases.clone();
+        let opening = leases.opening(author.client, std::mem::take(&mut self.opened));
+        let Some(patience) = self.patience(author) else {
+            return self.commit_announced().await;
+        };
+        drop(opening);
+        leases.recall(author.client, &self.read, patience).await?;
+        Err(KvError::Conflict)
     }
 }

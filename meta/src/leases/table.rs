@@ -13,16 +13,16 @@ use common::env::Instant;
 use tokio::sync::Notify;
 use types::{
     id::{ClientId, InodeId, SessionId},
-    lease::{CUT_OFF, Fact, TERM},
+    lease::{Fact, TERM},
     rpc::meta::{Away, PollReply, PollRequest},
 };
 
 use super::{
-    MARGIN,
-    earlier::{Earlier, Written},
+    earlier::Earlier,
     recent::{Recent, Ticket},
+    silence::{Heard, Silence},
     store::Author,
-    writers::{TermId, Writer, Writers},
+    writers::{TermId, Writers},
 };
 
 /// After so many notices about single facts of a lease, the next one ends the whole lease. Otherwise clients that each
@@ -30,11 +30,8 @@ use super::{
 const NOTICES_MAX: u32 = 64;
 /// The most leases of all clients together: about 400 MB.
 const HELD_MAX: usize = 4_000_000;
-/// If all clients fell silent at the same time, this server was cut off and not the clients. Otherwise it has heard others for at least this
-/// long until a client comes back that was away for `CUT_OFF`.
-const REACHABLE: Duration = Duration::from_secs(5);
-/// The server remembers so many clients whose terms are over.
-const ENDED_MAX: usize = 100_000;
+/// How often the write leases of clients that are gone are removed, if no other client wants them.
+const SWEEP_EVERY: Duration = Duration::from_secs(5);
 /// A client with more notices that it has not confirmed gets no further term.
 const WAITING_MAX: usize = 10_000;
 
@@ -108,24 +105,14 @@ struct Holder {
 /// Notices that a change waits for, with the terms of the clients.
 pub(super) type Told = Vec<(TermId, u64)>;
 
-/// When a client was heard.
+/// Write leases that a request waits for.
 #[derive(Clone, Copy, Debug)]
-struct Heard {
-    at: Instant,
-    /// For how long this server had heard clients by then. It counts no time in which all of them were silent for longer than a term.
-    served: Duration,
-    /// Other clients had terms too, or this is not known.
-    has_others: bool,
-}
-
-impl Heard {
-    fn first(at: Instant) -> Self {
-        Self {
-            at,
-            served: Duration::ZERO,
-            has_others: true,
-        }
-    }
+pub(super) struct Awaited {
+    /// One of the files, and the client that has its lease.
+    pub(super) inode: InodeId,
+    pub(super) client: ClientId,
+    /// Since when others wait for this client. No other one was asked later.
+    pub(super) since: Instant,
 }
 
 /// The begin of a `Poll`.
@@ -149,12 +136,9 @@ pub(super) struct Table {
     pub(super) writers: Writers,
     /// When clients with too many leases were last looked for.
     checked_shares: Instant,
-    /// The clients that do not know of a valid term, and when they were last heard before.
-    ended: BTreeMap<ClientId, Heard>,
-    /// When this server has heard any client for the last time.
-    heard: Heard,
-    /// When this server began.
-    began: Heard,
+    silence: Silence,
+    /// When the write leases of clients that are gone were last removed.
+    swept: Instant,
     pub(super) earlier: Earlier,
 }
 
@@ -168,9 +152,8 @@ impl Table {
             held: 0,
             writers: Writers::default(),
             checked_shares: now,
-            ended: BTreeMap::new(),
-            heard: Heard::first(now),
-            began: Heard::first(now),
+            silence: Silence::new(now),
+            swept: now,
             earlier: Earlier::new([], now),
         }
     }
@@ -183,14 +166,21 @@ impl Table {
         (now, until): (Instant, Instant),
         (new, now_ns): (TermId, u64),
     ) -> Begun {
-        self.hears(now);
-        self.forget_ended(now);
+        let heard = self.hears(now);
+        if request.ends {
+            // The client sends no data any more.
+            self.writers.end_all(|writer| writer == client);
+            self.earlier.forget(client);
+        }
         let current = self.current.get(&client).copied();
         let term = current.filter(|term| *term == request.term);
         if let Some(id) = term
             && let Some(term) = self.terms.get_mut(&id)
         {
-            self.ended.remove(&client);
+            self.silence.forget(client);
+            if request.has_reported && self.earlier.forget(client) {
+                self.writers.end_earlier();
+            }
             let confirmed = request.confirmed;
             while term
                 .notices
@@ -205,14 +195,14 @@ impl Table {
             if request.ends {
                 term.until = now;
                 self.forget_ended(now);
-                self.ended.remove(&client);
+                self.silence.forget(client);
                 return Begun {
                     reply: PollReply::default(),
                     wake: None,
                 };
             }
             if !term.is_last {
-                (term.until, term.heard) = (until, self.heard);
+                (term.until, term.heard) = (until, heard);
                 let wake = term.notices.is_empty().then(|| term.wake.clone());
                 return Begun {
                     reply: self.notices(id),
@@ -222,13 +212,17 @@ impl Table {
         }
         let mut away = None;
         if !request.ends {
-            away = self.away(client, request.term == 0, now_ns);
+            away = self.silence.away(client, current.is_some());
+            self.writers.answered(client);
             // What the client knew in an earlier term counts until that term is over.
-            self.terms.insert(new, Term::new(client, until, self.heard));
+            self.terms.insert(new, Term::new(client, until, heard));
             self.current.insert(client, new);
         }
         let reply = PollReply {
-            away,
+            away: away.map(|away| Away {
+                ms: u64::try_from(away.as_millis()).unwrap_or(u64::MAX),
+                now_ns,
+            }),
             ..self.notices(new)
         };
         Begun { reply, wake: None }
@@ -279,20 +273,15 @@ impl Table {
             if is_over {
                 self.held -= term.held;
                 if self.current.get(&term.client) == Some(id) {
-                    let heard = Heard {
-                        has_others,
-                        ..term.heard
-                    };
-                    silent.push((term.client, heard));
+                    silent.push((term.client, term.heard));
                 }
             }
             !is_over
         });
         for (client, heard) in silent {
-            self.note_ended(client, heard);
+            self.silence.term_ended(client, heard, has_others);
         }
         let terms = &self.terms;
-        self.writers.retain_terms(|term| terms.contains_key(&term));
         self.current.retain(|_, term| terms.contains_key(term));
         self.holders.retain(|_, holders| {
             holders.retain(|term, _| terms.contains_key(term));
@@ -300,45 +289,24 @@ impl Table {
         });
     }
 
-    /// Notes that a client was heard.
-    fn hears(&mut self, now: Instant) {
-        let silence = now.saturating_duration_since(self.heard.at);
-        self.heard = Heard {
-            at: now,
-            served: self.heard.served + silence.min(TERM + MARGIN),
-            has_others: true,
-        };
-    }
-
-    /// How long this server had heard nothing from a client that begins a term, if the client was cut off. `is_first` if the client never had one. The answer stays
-    /// the same until the client knows of its term, because replies can be lost.
-    fn away(&mut self, client: ClientId, is_first: bool, now_ns: u64) -> Option<Away> {
-        if !self.ended.contains_key(&client) {
-            if self.current.contains_key(&client) || is_first {
-                return None;
-            }
-            self.note_ended(client, self.began);
+    /// Notes that a client is heard, and removes what is over.
+    fn hears(&mut self, now: Instant) -> Heard {
+        let heard = self.silence.hears(now);
+        self.forget_ended(now);
+        if self.swept + SWEEP_EVERY <= now {
+            self.sweep(now);
         }
-        let (now, before) = (self.heard, self.ended.get(&client));
-        let before = before.copied().unwrap_or(self.began);
-        let away = now.at.saturating_duration_since(before.at);
-        let was_reachable = now.served.saturating_sub(before.served) >= REACHABLE;
-        let is_cut = away >= CUT_OFF && (was_reachable || !before.has_others);
-        is_cut.then(|| Away {
-            ms: u64::try_from(away.as_millis()).unwrap_or(u64::MAX),
-            now_ns,
-        })
+        heard
     }
 
-    /// Notes when a client was heard that has no term any more.
-    fn note_ended(&mut self, client: ClientId, heard: Heard) {
-        self.ended.entry(client).or_insert(heard);
-        if self.ended.len() > ENDED_MAX {
-            // If this client comes back, it counts as having been away since this server began.
-            let oldest = self.ended.iter().min_by_key(|(_, heard)| heard.at);
-            if let Some(oldest) = oldest.map(|(client, _)| *client) {
-                self.ended.remove(&oldest);
-            }
+    /// Ends the write leases of the clients that are gone.
+    fn sweep(&mut self, now: Instant) {
+        self.swept = now;
+        let is_gone = |client| !self.current.contains_key(&client) && self.silence.is_gone(client);
+        self.writers.end_all(is_gone);
+        let gone: Vec<ClientId> = self.earlier.writers().filter(|it| is_gone(*it)).collect();
+        for client in gone {
+            self.earlier.forget(client);
         }
     }
 
@@ -457,9 +425,6 @@ impl Table {
         is_new: bool,
         now: Instant,
     ) -> bool {
-        let Some(id) = self.current.get(&client).copied() else {
-            return false;
-        };
         if !self.has_term(client, now) {
             return false;
         }
@@ -477,13 +442,7 @@ impl Table {
                 return false;
             }
         }
-        let writer = Writer {
-            client,
-            term: id,
-            session,
-            is_recalled: false,
-        };
-        let is_lent = self.writers.lend(inode, writer, now);
+        let is_lent = self.writers.lend(client, (inode, session), now);
         if is_lent && !is_new {
             // Others may be reading the file now. They must not keep the answer.
             self.recent.begin(Some(client), &facts);
@@ -492,33 +451,63 @@ impl Table {
         is_lent
     }
 
-    /// Asks the other clients that have the write leases of these files for them. Returns until when to wait at most for the next one.
+    /// Asks the other clients that have the write leases of these files for them. `None` if there are none.
     pub(super) fn recall(
         &mut self,
         client: ClientId,
         inodes: &[InodeId],
         now: Instant,
-    ) -> Option<Instant> {
-        let mut next: Option<Instant> = None;
-        for inode in inodes {
-            if !self.writers.has_other(*inode, client) {
-                continue;
-            }
-            self.writers.contend(*inode, now);
-            let Some(writer) = self.writers.get_mut(*inode) else {
+    ) -> Option<Awaited> {
+        self.hears(now);
+        let mut awaited: Option<Awaited> = None;
+        for inode in inodes.iter().copied() {
+            let Some(client) = self.writers.other(inode, client) else {
                 continue;
             };
-            let term = self.terms.get_mut(&writer.term);
-            let Some(term) = term.filter(|term| term.until > now) else {
-                self.writers.remove(*inode);
+            let id = self.current.get(&client).copied();
+            if id.is_none() && self.silence.is_gone(client) {
+                self.sweep(now);
+            }
+            let Some((writer, since)) = self.writers.recall(inode, now) else {
                 continue;
             };
-            if !std::mem::replace(&mut writer.is_recalled, true) {
-                term.tell(Fact::Written(*inode, writer.session), now);
+            if let Some(term) = id.and_then(|id| self.terms.get_mut(&id)) {
+                // The notices of an earlier term may be lost.
+                for (session, told) in writer.sessions.iter_mut().filter(|it| it.1 != id) {
+                    term.tell(Fact::Written(inode, *session), now);
+                    *told = id;
+                }
             }
-            next = Some(next.map_or(term.until, |next| next.min(term.until)));
+            if awaited.is_none_or(|awaited| awaited.since < since) {
+                awaited = Some(Awaited {
+                    inode,
+                    client,
+                    since,
+                });
+            }
         }
-        next
+        awaited
+    }
+
+    /// Whether other clients than this one may have write leases of the previous server.
+    pub(super) fn has_earlier(&mut self, client: ClientId, now: Instant) -> bool {
+        let has_others = |table: &Self| table.earlier.writers().any(|other| other != client);
+        if has_others(self) {
+            // Otherwise clients that are gone would stay while no client polls.
+            self.hears(now);
+        }
+        has_others(self)
+    }
+
+    /// Notes that the only client that has a file open for writing may have got its lease from the previous server. No client has the
+    /// session `fresh`: a close that was sent before does not have everything that was written, so it must not end the lease.
+    pub(super) fn assume_earlier(&mut self, client: ClientId, inode: InodeId, fresh: SessionId) {
+        if let Some(assumed) = self.earlier.assumed(client)
+            && !assumed.contains(&inode)
+            && self.writers.assume(client, (inode, fresh))
+        {
+            assumed.insert(inode);
+        }
     }
 
     /// Removes the notices that need not be waited for any more. Returns until when to wait at most for the next one.
@@ -529,44 +518,6 @@ impl Table {
         });
         let terms = told.iter().filter_map(|(id, _)| self.terms.get(id));
         terms.map(|term| term.until).min()
-    }
-
-    /// Lends these files to the clients that write them since before this server began, so that they can be asked for what they have
-    /// written. No client has the session `fresh`: a close that was sent before does not have everything that was written, so it
-    /// must not end the lease. Returns the files that are lent now, and until when to wait for clients that have not come back.
-    pub(super) fn lend_earlier(
-        &mut self,
-        written: &[Written],
-        fresh: SessionId,
-        now: Instant,
-    ) -> (Vec<Written>, Option<Instant>) {
-        let (mut lent, mut next) = (Vec::new(), None);
-        for written in written {
-            let (client, inode, _) = *written;
-            // If two clients write a file, neither had its write lease, and they must not wait for each other.
-            if self.writers.has_other(inode, client) {
-                continue;
-            }
-            let Some(limit) = self.earlier.unreported(*written) else {
-                continue;
-            };
-            let term = self.current.get(&client).copied();
-            match term.filter(|_| self.has_term(client, now)) {
-                Some(term) => {
-                    let writer = Writer {
-                        client,
-                        term,
-                        session: fresh,
-                        is_recalled: false,
-                    };
-                    self.writers.assume(inode, writer);
-                    lent.push(*written);
-                }
-                None if limit > now => next = Some(limit),
-                None => {}
-            }
-        }
-        (lent, next)
     }
 
     /// The number of leases, as counted and as stored.

@@ -1,6 +1,7 @@
 //! Leases of several clients on names and attributes, with the clock of the test.
 
 mod simulation;
+mod writers;
 
 use std::pin::pin;
 
@@ -18,6 +19,7 @@ fn author(client: ClientId) -> Option<Author> {
         client,
         deadline: Env::real().now() + Duration::from_secs(1000),
         expected: None,
+        opens: false,
     })
 }
 
@@ -30,12 +32,18 @@ struct Client<'a> {
     leases: &'a Leases,
     id: ClientId,
     last: PollReply,
+    has_reported: bool,
 }
 
 impl<'a> Client<'a> {
     async fn new(leases: &'a Leases, id: ClientId) -> Self {
         let last = leases.poll(id, PollRequest::default()).await;
-        Self { leases, id, last }
+        Self {
+            leases,
+            id,
+            last,
+            has_reported: false,
+        }
     }
 
     /// Confirms the notices that it has, and waits for more. Returns those.
@@ -45,6 +53,7 @@ impl<'a> Client<'a> {
             confirmed: self.last.last,
             open: Vec::new(),
             ends: false,
+            has_reported: self.has_reported,
         };
         self.last = self.leases.poll(self.id, request).await;
         self.last.notices.clone()
@@ -108,6 +117,7 @@ async fn a_silent_client_is_waited_for_until_its_term_is_over() {
         confirmed: 0,
         open: Vec::new(),
         ends: true,
+        has_reported: false,
     };
     leases.poll(READER, end).await;
     let changed = leases.announce(author(WRITER), vec![name("a")]);
@@ -125,6 +135,7 @@ async fn a_client_that_was_cut_off_is_told_for_how_long() {
         Some(Duration::from_millis(away.ms))
     };
     let heard = env.now();
+    client.poll().await;
     assert_eq!(away(&client), None);
     // There was no other client. One that has no leases can have written.
     env.sleep(CUT_OFF).await;
@@ -140,6 +151,7 @@ async fn a_client_that_was_cut_off_is_told_for_how_long() {
     assert_eq!(away(&client), None);
     // All clients were silent, so the server was cut off.
     let mut other = Client::new(&leases, WRITER).await;
+    other.poll().await;
     env.sleep(CUT_OFF * 3).await;
     for client in [&mut other, &mut client] {
         client.last.term = 1;
@@ -155,12 +167,12 @@ async fn a_client_that_was_cut_off_is_told_for_how_long() {
     client.last.term = 1;
     client.poll().await;
     assert_eq!(away(&client), Some(env.now() - heard));
-    // The server was restarted.
+    // The server was restarted, so only the client knows how long it was away.
     let leases = Leases::new(&env);
     client.leases = &leases;
-    env.sleep(CUT_OFF).await;
+    env.sleep(TERM).await;
     client.poll().await;
-    assert_eq!(away(&client), None);
+    assert_eq!(away(&client), Some(TERM));
 }
 
 #[tokio::test(start_paused = true)]
@@ -196,105 +208,6 @@ async fn after_many_notices_a_lease_ends_until_the_client_reads_again() {
     assert_eq!(notices.last(), Some(&Fact::Names(DIRECTORY)));
     assert!(notices.len() < 70, "{}", notices.len());
     assert_eq!(leases.table.lock().counts(), (0, 0));
-}
-
-/// A client alone writes a file until another one wants to use it (protocol LE10).
-#[tokio::test(start_paused = true)]
-async fn a_write_lease_is_given_back_before_others_see_the_file() {
-    let env = Env::seeded(1);
-    let leases = Leases::new(&env);
-    let mut writer = Client::new(&leases, WRITER).await;
-    let reader = Client::new(&leases, READER).await;
-    let (old, new, session) = (InodeId(300), InodeId(301), SessionId(1));
-    // Another client may know a neighbour of the file, and so the file. It cannot know one that does not exist yet.
-    assert!(reader.reads(&Fact::Inode(InodeId(302))));
-    assert!(!leases.lend(WRITER, (old, session), false));
-    assert!(leases.lend(WRITER, (new, session), true));
-    assert!(
-        !leases.lend(ClientId(9), (old, session), true),
-        "it has no term"
-    );
-    assert!(leases.has_other_writer(new, READER) && !leases.has_other_writer(new, WRITER));
-    assert!(!leases.has_other_writer(old, READER));
-
-    let files = [new, old];
-    let mut recalled = pin!(leases.recall(READER, &files));
-    assert!(recalled.as_mut().now_or_never().is_none());
-    assert_eq!(writer.poll().await, [Fact::Written(new, session)]);
-    assert!(writer.poll().now_or_never().is_none());
-    assert!(recalled.as_mut().now_or_never().is_none());
-    leases.take_back(WRITER, (new, session));
-    assert!(recalled.now_or_never().is_some());
-    assert!(!leases.has_other_writer(new, READER));
-}
-
-#[tokio::test(start_paused = true)]
-async fn others_wait_for_a_write_lease_only_for_a_while() {
-    let env = Env::seeded(1);
-    let leases = Leases::new(&env);
-    let mut writer = Client::new(&leases, WRITER).await;
-    let lent = (InodeId(300), SessionId(1));
-    let files = [lent.0];
-    // The client does not answer any more.
-    assert!(leases.lend(WRITER, lent, true));
-    let begun = env.now();
-    leases.recall(READER, &files).await;
-    assert_eq!(env.now() - begun, TERM + MARGIN);
-    // Its chains are away.
-    writer.poll().await;
-    let (lent, files) = ((InodeId(301), lent.1), [InodeId(301)]);
-    assert!(leases.lend(WRITER, lent, true));
-    let begun = env.now();
-    let polls = async {
-        loop {
-            writer.poll().await;
-        }
-    };
-    tokio::select! {
-        () = leases.recall(READER, &files) => {}
-        () = polls => {}
-    }
-    assert_eq!(env.now() - begun, RECALL_LIMIT);
-    assert!(!leases.has_other_writer(lent.0, READER));
-}
-
-/// A writer comes back late after a restart, and then reports the length of a file that it has closed before (seed 40999 of the simulation with
-/// files).
-#[tokio::test(start_paused = true)]
-async fn a_new_server_asks_for_what_was_written_before() {
-    let env = Env::seeded(1);
-    let (file, session) = (InodeId(300), SessionId(1));
-    let written = [(WRITER, file, session)];
-    let leases = Leases::new(&env);
-    leases.follow(vec![WRITER]);
-    assert!(leases.may_have_earlier(READER) && !leases.may_have_earlier(WRITER));
-    let begun = leases.ended_leases();
-    let mut recalled = pin!(leases.recall_earlier(READER, &written, begun));
-    assert!(recalled.as_mut().now_or_never().is_none());
-    env.sleep(TERM + MARGIN * 5).await;
-    assert!(recalled.as_mut().now_or_never().is_none());
-    let mut writer = Client::new(&leases, WRITER).await;
-    assert!(recalled.as_mut().now_or_never().is_none());
-    let notices = writer.poll().await;
-    let [Fact::Written(_, asked)] = notices[..] else {
-        panic!("{notices:?}");
-    };
-    // The session ends, but the client has written more with another one (seed 16).
-    leases.take_back(WRITER, (file, session));
-    assert!(recalled.as_mut().now_or_never().is_none());
-    leases.take_back(WRITER, (file, asked));
-    assert_eq!(recalled.now_or_never(), Some(true));
-    // Another transaction began before that, and has to run again. Later ones need not.
-    let asks = async |since| leases.recall_earlier(READER, &written, since).await;
-    assert_eq!(asks(begun).now_or_never(), Some(true));
-    assert_eq!(asks(leases.ended_leases()).now_or_never(), Some(false));
-
-    // This client does not come back.
-    let leases = Leases::new(&env);
-    leases.follow(vec![WRITER]);
-    let (start, begun) = (env.now(), leases.ended_leases());
-    assert!(!leases.recall_earlier(READER, &written, begun).await);
-    assert_eq!(env.now() - start, RECALL_LIMIT);
 }
 
 /// What a reader has asked for before the lease was given must not be kept.

@@ -1,7 +1,13 @@
 //! Write leases: the files that only one client writes and that no other client has looked at since (protocol LE10). The client keeps what it
 //! writes, and its length and times, until the server asks for them.
+//!
+//! **A lease ends only when its client has ended or given back each of its sessions, or is gone** (protocol DU1). While it lasts, no other
+//! client has a session that writes the file.
 
-use std::{collections::HashMap, time::Duration};
+use std::{
+    collections::{BTreeMap, HashMap, hash_map::Entry},
+    time::Duration,
+};
 
 use common::env::Instant;
 use types::id::{ClientId, InodeId, SessionId};
@@ -11,6 +17,10 @@ pub(super) type TermId = u64;
 
 /// With more write leases, no client gets another one.
 const WRITERS_MAX: usize = 1_000_000;
+/// Further opens of a file do not prolong its lease.
+const OPENS_MAX: usize = 64;
+/// The most sessions of a lease, with those for old data.
+const SESSIONS_MAX: usize = 1024;
 /// After another client has used a file, no client gets its write lease for this long. Otherwise a program that opens the file again and
 /// again would always have it, and others would never read the file.
 const CONTENDED: Duration = Duration::from_secs(10);
@@ -19,16 +29,15 @@ const CONTENDED_MAX: usize = 10_000;
 /// Inodes share this number of slots by their ids.
 const SLOTS: u64 = 4096;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// A write lease.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Writer {
     pub(super) client: ClientId,
-    /// The lease ends with this term.
-    pub(super) term: TermId,
-    /// The session with which the client has opened the file. Each open has another one, so a late copy of a request cannot end a newer
-    /// lease.
-    pub(super) session: SessionId,
-    /// The client was asked for the lease.
-    pub(super) is_recalled: bool,
+    /// The sessions with which the client has got the lease, each with the term in which it was asked to give it back. Each open has
+    /// another session, so neither a late copy of a request nor an open that fails can end the lease of another one.
+    pub(super) sessions: Vec<(SessionId, Option<TermId>)>,
+    /// Since when others wait for the client.
+    recalled: Option<Instant>,
 }
 
 /// See the module documentation.
@@ -37,10 +46,16 @@ pub(super) struct Writers {
     files: HashMap<InodeId, Writer>,
     /// When another client has last used these files.
     contended: HashMap<InodeId, Instant>,
+    /// The clients whose sessions of these files are being committed.
+    opening: HashMap<InodeId, Vec<ClientId>>,
+    /// The clients that were asked for a lease and have given back none since then.
+    unanswered: BTreeMap<ClientId, Instant>,
     /// How many leases have ended, and the last ones for each slot. A transaction that began before may have read the file as it was
     /// before the client has reported its writes.
     ended: u64,
     last_ended: Vec<Ended>,
+    /// The number with which leases of the previous server have ended for the last time. Their files are not known.
+    ended_earlier: u64,
 }
 
 impl Default for Writers {
@@ -48,8 +63,11 @@ impl Default for Writers {
         Self {
             files: HashMap::new(),
             contended: HashMap::new(),
+            opening: HashMap::new(),
+            unanswered: BTreeMap::new(),
             ended: 0,
             last_ended: (0..SLOTS).map(|_| Ended::default()).collect(),
+            ended_earlier: 0,
         }
     }
 }
@@ -68,54 +86,127 @@ fn slot(inode: InodeId) -> usize {
 }
 
 impl Writers {
-    /// Whether another client than this one has the lease.
-    pub(super) fn has_other(&self, inode: InodeId, client: ClientId) -> bool {
-        let writer = self.files.get(&inode);
-        writer.is_some_and(|writer| writer.client != client)
+    /// The client that has the lease, unless it is this one.
+    pub(super) fn other(&self, inode: InodeId, client: ClientId) -> Option<ClientId> {
+        let writer = self.files.get(&inode).map(|writer| writer.client);
+        writer.filter(|writer| *writer != client)
     }
 
-    /// Gives a lease, unless another client has it or has used the file a moment ago.
-    pub(super) fn lend(&mut self, inode: InodeId, writer: Writer, now: Instant) -> bool {
-        let contended = self.contended.get(&inode);
+    /// Gives a lease, unless another client uses the file or has used it a moment ago.
+    pub(super) fn lend(
+        &mut self,
+        client: ClientId,
+        opened: (InodeId, SessionId),
+        now: Instant,
+    ) -> bool {
+        let contended = self.contended.get(&opened.0);
         let is_contended = contended.is_some_and(|since| *since + CONTENDED > now);
-        let is_refused =
-            self.files.len() >= WRITERS_MAX || is_contended || self.has_other(inode, writer.client);
-        if !is_refused {
-            self.files.insert(inode, writer);
-        }
-        !is_refused
+        let is_ending =
+            |writer: &Writer| writer.recalled.is_some() || writer.sessions.len() >= OPENS_MAX;
+        let is_refused = self.files.len() >= WRITERS_MAX
+            || is_contended
+            || self.files.get(&opened.0).is_some_and(is_ending);
+        !is_refused && self.assume(client, opened)
     }
 
-    /// Notes a lease of the previous server, unless the client has a newer one.
-    pub(super) fn assume(&mut self, inode: InodeId, writer: Writer) {
-        self.files.entry(inode).or_insert(writer);
+    /// Notes a lease that protects data which the client has already. Returns false if another client has the lease or is opening the file.
+    pub(super) fn assume(
+        &mut self,
+        client: ClientId,
+        (inode, session): (InodeId, SessionId),
+    ) -> bool {
+        let mut opening = self.opening.get(&inode).into_iter().flatten();
+        let writer = match self.files.entry(inode) {
+            Entry::Occupied(found) => found.into_mut(),
+            Entry::Vacant(_) if opening.any(|other| *other != client) => return false,
+            Entry::Vacant(free) => free.insert(Writer {
+                client,
+                sessions: Vec::new(),
+                recalled: None,
+            }),
+        };
+        if writer.client != client || writer.sessions.len() >= SESSIONS_MAX {
+            return false;
+        }
+        if writer.sessions.iter().all(|(id, _)| *id != session) {
+            writer.sessions.push((session, None));
+        }
+        true
     }
 
     /// Whether a client has got the lease with this session.
-    pub(super) fn has(&self, inode: InodeId, client: ClientId, session: SessionId) -> bool {
+    pub(super) fn has(&self, client: ClientId, (inode, session): (InodeId, SessionId)) -> bool {
         let writer = self.files.get(&inode);
-        writer.is_some_and(|writer| (writer.client, writer.session) == (client, session))
+        let writer = writer.filter(|writer| writer.client == client);
+        writer.is_some_and(|writer| writer.sessions.iter().any(|(id, _)| *id == session))
     }
 
-    /// Ends a lease that a client has got with this session.
-    pub(super) fn end(&mut self, inode: InodeId, client: ClientId, session: SessionId) {
-        if self.has(inode, client, session) {
-            self.remove(inode);
+    /// Takes a session out of a lease. The lease ends with the last one.
+    pub(super) fn end(&mut self, client: ClientId, (inode, session): (InodeId, SessionId)) {
+        let writer = self.files.get_mut(&inode);
+        let Some(writer) = writer.filter(|writer| writer.client == client) else {
+            return;
+        };
+        writer.sessions.retain(|(id, _)| *id != session);
+        if writer.sessions.is_empty() {
+            self.files.remove(&inode);
+            self.answered(client);
+            self.ended += 1;
+            let ended = &mut self.last_ended[slot(inode)];
+            if ended.last.1 != client {
+                ended.other = ended.last.0;
+            }
+            ended.last = (self.ended, client);
         }
     }
 
-    /// Notes that another client uses a file.
-    pub(super) fn contend(&mut self, inode: InodeId, now: Instant) {
+    /// Ends all leases of the clients that are gone. They have reported nothing, so no transaction has to run again.
+    pub(super) fn end_all(&mut self, is_gone: impl Fn(ClientId) -> bool) {
+        self.files.retain(|_, writer| !is_gone(writer.client));
+        self.unanswered.retain(|client, _| !is_gone(*client));
+    }
+
+    /// Notes that another client wants to use a file. Returns its lease, and since when others wait for its client.
+    pub(super) fn recall(
+        &mut self,
+        inode: InodeId,
+        now: Instant,
+    ) -> Option<(&mut Writer, Instant)> {
+        let writer = self.files.get_mut(&inode)?;
         if self.contended.len() >= CONTENDED_MAX {
             self.contended.retain(|_, since| *since + CONTENDED > now);
         }
         self.contended.insert(inode, now);
+        let first = *self.unanswered.entry(writer.client).or_insert(now);
+        let since = *writer.recalled.get_or_insert(first);
+        Some((writer, since))
     }
 
-    /// Counts the end of a lease of the previous server.
-    pub(super) fn ended_earlier(&mut self) -> u64 {
+    /// Notes that a client has given back a lease, or has come back.
+    pub(super) fn answered(&mut self, client: ClientId) {
+        self.unanswered.remove(&client);
+    }
+
+    /// No other client gets the lease of this file until `has_opened` is called.
+    pub(super) fn opens(&mut self, inode: InodeId, client: ClientId) {
+        self.opening.entry(inode).or_default().push(client);
+    }
+
+    pub(super) fn has_opened(&mut self, inode: InodeId, client: ClientId) {
+        if let Entry::Occupied(mut opening) = self.opening.entry(inode) {
+            if let Some(index) = opening.get().iter().position(|it| *it == client) {
+                opening.get_mut().swap_remove(index);
+            }
+            if opening.get().is_empty() {
+                opening.remove();
+            }
+        }
+    }
+
+    /// Counts the end of all leases that a client had from the previous server.
+    pub(super) fn end_earlier(&mut self) {
         self.ended += 1;
-        self.ended
+        self.ended_earlier = self.ended;
     }
 
     /// To be called before a transaction reads. See `has_ended_since`.
@@ -130,27 +221,7 @@ impl Writers {
             true => ended.other,
             false => ended.last.0,
         };
-        last > number
-    }
-
-    pub(super) fn get_mut(&mut self, inode: InodeId) -> Option<&mut Writer> {
-        self.files.get_mut(&inode)
-    }
-
-    pub(super) fn remove(&mut self, inode: InodeId) {
-        if let Some(writer) = self.files.remove(&inode) {
-            self.ended += 1;
-            let ended = &mut self.last_ended[slot(inode)];
-            if ended.last.1 != writer.client {
-                ended.other = ended.last.0;
-            }
-            ended.last = (self.ended, writer.client);
-        }
-    }
-
-    /// Ends the leases of terms that are over.
-    pub(super) fn retain_terms(&mut self, is_valid: impl Fn(TermId) -> bool) {
-        self.files.retain(|_, writer| is_valid(writer.term));
+        last.max(self.ended_earlier) > number
     }
 }
 
@@ -161,28 +232,31 @@ mod tests {
     use super::*;
 
     const FILE: InodeId = InodeId(5);
+    const ONE: ClientId = ClientId(1);
+    const OTHER: ClientId = ClientId(2);
 
-    fn writer(client: u128, session: u128) -> Writer {
-        Writer {
-            client: ClientId(client),
-            term: 1,
-            session: SessionId(session),
-            is_recalled: false,
-        }
+    fn opened(session: u128) -> (InodeId, SessionId) {
+        (FILE, SessionId(session))
     }
 
     #[test]
-    fn a_late_request_does_not_end_a_newer_lease() {
+    fn a_lease_ends_with_the_last_of_its_sessions() {
         let now = Env::seeded(1).now();
-        let mut writers = Writers::default();
-        assert!(writers.lend(FILE, writer(1, 10), now) && !writers.lend(FILE, writer(2, 20), now));
-        assert!(writers.lend(FILE, writer(1, 11), now));
-        writers.end(FILE, ClientId(1), SessionId(10));
-        assert!(writers.has_other(FILE, ClientId(2)) && !writers.has_other(FILE, ClientId(1)));
-        writers.end(FILE, ClientId(1), SessionId(11));
-        assert!(writers.lend(FILE, writer(2, 20), now));
-        writers.retain_terms(|term| term != 1);
-        assert!(!writers.has_other(FILE, ClientId(1)));
+        for order in [[10, 11], [11, 10]] {
+            let mut writers = Writers::default();
+            assert!(writers.lend(ONE, opened(10), now) && !writers.lend(OTHER, opened(20), now));
+            assert!(writers.lend(ONE, opened(11), now));
+            for _late_copy in 0..2 {
+                writers.end(ONE, opened(order[0]));
+                writers.end(OTHER, opened(order[1]));
+            }
+            assert_eq!(writers.other(FILE, OTHER), Some(ONE));
+            assert_eq!(writers.other(FILE, ONE), None);
+            writers.end(ONE, opened(order[1]));
+            assert!(writers.lend(OTHER, opened(20), now));
+            writers.end_all(|client| client == OTHER);
+            assert_eq!(writers.other(FILE, ONE), None);
+        }
     }
 
     #[test]
@@ -191,16 +265,28 @@ mod tests {
         let mut writers = Writers::default();
         let before = writers.ended();
         assert!(
-            writers.lend(FILE, writer(1, 10), now)
-                && !writers.has_ended_since(FILE, ClientId(2), before)
+            writers.lend(ONE, opened(10), now) && !writers.has_ended_since(FILE, OTHER, before)
         );
-        writers.contend(FILE, now);
-        writers.remove(FILE);
-        assert!(writers.has_ended_since(FILE, ClientId(2), before));
-        assert!(!writers.has_ended_since(FILE, ClientId(2), writers.ended()));
+        assert!(writers.recall(FILE, now).is_some());
+        assert!(!writers.lend(ONE, opened(11), now + CONTENDED));
+        writers.end(ONE, opened(10));
+        assert!(writers.has_ended_since(FILE, OTHER, before));
+        assert!(!writers.has_ended_since(FILE, OTHER, writers.ended()));
         // Its own leases do not concern a client.
-        assert!(!writers.has_ended_since(FILE, ClientId(1), before));
-        assert!(!writers.lend(FILE, writer(1, 11), now));
-        assert!(writers.lend(FILE, writer(1, 11), now + CONTENDED));
+        assert!(!writers.has_ended_since(FILE, ONE, before));
+        assert!(!writers.lend(ONE, opened(11), now));
+        assert!(writers.lend(ONE, opened(11), now + CONTENDED));
+    }
+
+    #[test]
+    fn a_file_that_another_client_is_opening_is_not_lent() {
+        let now = Env::seeded(1).now();
+        let mut writers = Writers::default();
+        writers.opens(FILE, OTHER);
+        writers.opens(FILE, OTHER);
+        writers.has_opened(FILE, OTHER);
+        assert!(!writers.lend(ONE, opened(10), now) && !writers.assume(ONE, opened(10)));
+        writers.has_opened(FILE, OTHER);
+        assert!(writers.lend(ONE, opened(10), now));
     }
 }

@@ -27,6 +27,7 @@ use crate::{
 impl Operation for Create {
     const RECORDED: bool = true;
     const MAKES_INODE: bool = true;
+    const OPENS: bool = true;
 
     fn first_reads(request: &CreateRequest) -> Vec<Vec<u8>> {
         resolve::keys_to_change(request.parent, &request.name)

@@ -10,7 +10,7 @@ use types::{
     id::{InodeId, SessionId},
     inode::{FileKind, Inode, InodeData},
     lease::Fact,
-    rpc::meta::{Open, OpenRequest, Run, RunRequest},
+    rpc::meta::{Open, OpenRequest, Reclaim, ReclaimRequest, Run, RunRequest},
     session::FileSession,
 };
 
@@ -27,6 +27,7 @@ const ANYBODY_EXECUTES: u32 = 0o111;
 #[async_trait]
 impl Operation for Open {
     const RECORDED: bool = false;
+    const OPENS: bool = true;
 
     fn seen(_request: &OpenRequest, inode: &Inode) -> Vec<Fact> {
         vec![Fact::Inode(inode.id)]
@@ -76,6 +77,7 @@ impl Operation for Open {
 #[async_trait]
 impl Operation for Run {
     const RECORDED: bool = false;
+    const OPENS: bool = true;
 
     fn seen(_request: &RunRequest, inode: &Inode) -> Vec<Fact> {
         vec![Fact::Inode(inode.id)]
@@ -113,6 +115,32 @@ impl Operation for Run {
         };
         store::session::store(txn, &session);
         shown(txn, inode).await
+    }
+}
+
+#[async_trait]
+impl Operation for Reclaim {
+    const RECORDED: bool = false;
+    const OPENS: bool = true;
+
+    async fn run(
+        txn: &mut dyn Transaction,
+        ctx: &Context<'_>,
+        request: &ReclaimRequest,
+    ) -> Result<bool, MetaError> {
+        let (client, mode) = (ctx.caller.client, ReadMode::Serializable);
+        let inode = store::inode::require(txn, request.inode, mode).await?;
+        let writers = store::session::elsewhere(txn, inode.id, (client, false), mode).await?;
+        if !writers.is_empty() || inode.was_written_by_others(client, request.since_ns) {
+            return Ok(false);
+        }
+        let open = OpenRequest {
+            inode: inode.id,
+            read: false,
+            session: Some(request.session),
+        };
+        Open::run(txn, ctx, &open).await?;
+        Ok(true)
     }
 }
 

@@ -72,6 +72,7 @@ uses! {
     SetAttr(it): false, [it.inode => Use::Change, it.inode => when(it.session.is_some(), Use::Write)];
     Create(it): false, [it.parent => Use::Change];
     Open(it): true, [it.inode => when(it.session.is_some(), Use::Write), it.inode => when(it.read, Use::Read)];
+    Reclaim(it): true, [it.inode => Use::Write];
     Run(it): false, [it.inode => Use::Read];
     // A session can always end. The operation ignores a report that the grant does not allow.
     Close(it): true, [it.inode => Use::Look];

@@ -1,26 +1,27 @@
 //! Answers requests of clients that have leases, and renews these (protocol LE1 to LE8).
 
-use std::{cell::Cell, time::Duration};
+use std::{cell::Cell, sync::Arc, time::Duration};
 
 use common::env::Instant;
 use kv::{Kv as _, transact};
-use net::Incoming;
+use net::{Incoming, Router};
 use types::{
     codec,
     id::{ClientId, InodeId, SessionId},
     inode::Inode,
-    lease::{ALONE, Fact, KEPT, NOT_KEPT, TERM},
+    lease::{ALONE, Fact, KEPT, MARGIN, NOT_KEPT, TERM},
     rpc::{
         Caller,
-        meta::{PollReply, PollRequest},
+        meta::{GiveBack, Poll, PollReply, PollRequest, Reclaim, ReclaimRequest},
     },
     status::{Detail, Status, StatusCode},
+    user::Identity,
 };
 
 use super::{Namespace, Ran, capabilities};
 use crate::{
     error::MetaError,
-    leases::{Leases, MARGIN, Ticket},
+    leases::{Leases, Ticket},
     ops::Operation,
     store,
 };
@@ -51,15 +52,8 @@ impl Lease<'_> {
 
     /// The byte that follows a response if the client may keep it.
     fn mark<M: Operation>(&self, request: &M::Request, ran: &Ran<M::Response>) -> Option<u8> {
-        if ran.is_new && self.ticket.is_some() && self.grant(&M::seen(request, &ran.response)) {
-            let written = M::written(request, &ran.response);
-            let is_alone = written.is_some_and(|opened| {
-                self.leases.has_lent(self.client, opened)
-                    || self.leases.lend(self.client, opened, false)
-            });
-            return Some(if is_alone { ALONE } else { KEPT });
-        }
-        None
+        let may_keep = ran.is_new && self.ticket.is_some();
+        (may_keep && self.grant(&M::seen(request, &ran.response))).then_some(KEPT)
     }
 
     /// The same for sessions that have ended together.
@@ -122,16 +116,23 @@ impl Namespace {
         let (caller, deadline) = (&incoming.caller, incoming.deadline);
         let lease = self.lease(caller);
         match self.run_once::<M>(caller, deadline, request).await {
-            // An older response may show permissions that have been taken away since.
-            Ok(ran) => match incoming.limited().filter(|_| ran.is_new) {
-                Some(client) => {
-                    let mark = lease.mark::<M>(request, &ran).unwrap_or(NOT_KEPT);
-                    let files = M::files(&ran.response);
-                    let issued = capabilities::for_files(client, files, self.env.now());
-                    Ok(codec::encode_body(&(&ran.response, mark, issued)))
+            Ok(ran) => {
+                let mut mark = lease.mark::<M>(request, &ran);
+                if let Some(opened) = mark.and(M::written(request, &ran.response))
+                    && self.lend(caller, opened, M::MAKES_INODE).await
+                {
+                    mark = Some(ALONE);
                 }
-                None => Ok(lease.encode::<M>(request, &ran)),
-            },
+                // An older response may show permissions that have been taken away since.
+                let Some(client) = incoming.limited().filter(|_| ran.is_new) else {
+                    let mut encoded = codec::encode_body(&ran.response);
+                    encoded.extend(mark);
+                    return Ok(encoded);
+                };
+                let (files, mark) = (M::files(&ran.response), mark.unwrap_or(NOT_KEPT));
+                let issued = capabilities::for_files(client, files, self.env.now());
+                Ok(codec::encode_body(&(&ran.response, mark, issued)))
+            }
             Err(error) => {
                 let missing = M::missing(request, &error);
                 let status = Status::from(error);
@@ -141,6 +142,41 @@ impl Namespace {
                 }
             }
         }
+    }
+
+    /// Gives a client the write lease of a file that it has opened, if no other client may know the file or has it open for writing.
+    async fn lend(&self, caller: &Caller, opened: (InodeId, SessionId), may_be_new: bool) -> bool {
+        let client = caller.client;
+        if may_be_new && self.leases.has_lent(client, opened) {
+            return true;
+        }
+        // A client that opens a file for itself does not note the lease, and so it would not give it back when it is idle.
+        if caller.identity == Identity::of_client() || !self.leases.lend(client, opened, false) {
+            return false;
+        }
+        // Only now, because no further session is stored while the client has the lease.
+        let writer = store::session::only_writer(&mut *self.kv.begin(), opened.0).await;
+        if writer.as_ref().is_ok_and(|writer| *writer != Some(client)) {
+            self.leases.take_back(client, opened);
+        }
+        writer == Ok(Some(client))
+    }
+
+    /// Gives a client the write lease of a file of which it has old data, unless other clients write the file (protocol DU3).
+    ///
+    /// # Errors
+    /// `Stale` when the file was removed; the error of the store.
+    pub async fn reclaim(
+        &self,
+        caller: &Caller,
+        deadline: Instant,
+        request: &ReclaimRequest,
+    ) -> Result<bool, MetaError> {
+        let opened = (request.inode, request.session);
+        // The first run checks the rights. The second one finds what others have done before the lease kept them out.
+        Ok(self.run::<Reclaim>(caller, deadline, request).await?
+            && self.leases.lend_again(caller.client, opened)
+            && self.run::<Reclaim>(caller, deadline, request).await?)
     }
 
     /// To be called before a request of this client is run.
@@ -240,4 +276,31 @@ impl Namespace {
         })
         .await
     }
+}
+
+/// The requests about leases.
+pub(super) fn routes(namespace: &Arc<Namespace>) -> Router {
+    let (polls, returns, reclaims) = (namespace.clone(), namespace.clone(), namespace.clone());
+    Router::new()
+        .on::<Poll, _, _>(move |request, incoming| {
+            let namespace = polls.clone();
+            async move {
+                let (caller, deadline) = (&incoming.caller, incoming.deadline);
+                let polled = namespace.poll(caller, deadline, request).await;
+                polled.map_err(Status::from)
+            }
+        })
+        .on::<GiveBack, _, _>(move |request, incoming| {
+            let returned = (request.inode, request.session);
+            returns.leases.take_back(incoming.caller.client, returned);
+            std::future::ready(Ok(()))
+        })
+        .on::<Reclaim, _, _>(move |request, incoming| {
+            let namespace = reclaims.clone();
+            async move {
+                let (caller, deadline) = (&incoming.caller, incoming.deadline);
+                let reclaimed = namespace.reclaim(caller, deadline, &request).await;
+                reclaimed.map_err(Status::from)
+            }
+        })
 }

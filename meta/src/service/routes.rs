@@ -7,16 +7,16 @@ use types::{
     rpc::meta::{
         AcceptLoss, AddDataSet, Answer, BeginBackup, BindUpload, ChangeDataSet, Close, CloseAll,
         CountUse, Create, CreateTree, CreateUnnamed, EndBackup, GetAttr, GetLock, GetQuota,
-        GetWriters, GetXattr, GiveBack, ImportObjects, LastBackup, Link, ListDataSets, ListLacking,
+        GetWriters, GetXattr, ImportObjects, LastBackup, Link, ListDataSets, ListLacking,
         ListLimits, ListObjects, ListUploaded, ListUploads, ListXattrs, Lookup, MakeNode, Mkdir,
-        NoteBackup, NoteUpload, NoteUses, Open, Poll, PruneDataSet, Publish, ReadBackup, ReadDir,
+        NoteBackup, NoteUpload, NoteUses, Open, PruneDataSet, Publish, ReadBackup, ReadDir,
         Recount, RemoveSmallTree, RemoveTree, RemoveXattr, Rename, Reserve, Rmdir, Run, SetAttr,
         SetCache, SetLayout, SetQuota, SetXattr, StatFs, Symlink, Sync, Unlink, Unreserve,
     },
     status::Status,
 };
 
-use super::{Namespace, capabilities, lock_waits};
+use super::{Namespace, capabilities, leasing, lock_waits};
 use crate::ops::Operation;
 
 /// The routes of all requests.
@@ -62,26 +62,14 @@ pub fn router(namespace: &Arc<Namespace>) -> Router {
     let router = on::<NoteUpload>(router, namespace);
     let router = on::<ListUploaded>(router, namespace);
     let router = on::<GetWriters>(router, namespace);
-    let (stat_fs, polls, returns) = (namespace.clone(), namespace.clone(), namespace.clone());
+    let stat_fs = namespace.clone();
     router
         .merge(backup_routes(namespace))
         .merge(capabilities::routes(namespace))
         .merge(lock_waits::routes(namespace))
         .merge(change_routes(namespace))
         .merge(limit_routes(namespace))
-        .on::<Poll, _, _>(move |request, incoming| {
-            let namespace = polls.clone();
-            async move {
-                let (caller, deadline) = (&incoming.caller, incoming.deadline);
-                let polled = namespace.poll(caller, deadline, request).await;
-                polled.map_err(Status::from)
-            }
-        })
-        .on::<GiveBack, _, _>(move |request, incoming| {
-            let returned = (request.inode, request.session);
-            returns.leases.take_back(incoming.caller.client, returned);
-            std::future::ready(Ok(()))
-        })
+        .merge(leasing::routes(namespace))
         .on::<StatFs, _, _>(move |(), incoming| {
             let namespace = stat_fs.clone();
             async move {

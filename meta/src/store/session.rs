@@ -11,7 +11,7 @@ use types::{
 use super::{decode, inode_key};
 use crate::error::MetaError;
 
-pub(super) const PREFIX: [u8; 4] = *b"INOS";
+pub(crate) const PREFIX: [u8; 4] = *b"INOS";
 
 /// The key of a session.
 pub fn key(inode: InodeId, session: SessionId) -> Vec<u8> {
@@ -83,16 +83,34 @@ pub async fn elsewhere(
     (client, runs): (ClientId, bool),
     mode: ReadMode,
 ) -> Result<Vec<FileSession>, MetaError> {
+    let mut found = list(txn, inode, mode).await?;
+    found.retain(|session| session.runs == runs && session.client != client);
+    Ok(found)
+}
+
+/// The client that has a file open for writing, if there is exactly one. Conflicts with nothing.
+pub async fn only_writer(
+    txn: &mut dyn Transaction,
+    inode: InodeId,
+) -> Result<Option<ClientId>, MetaError> {
+    let sessions = list(txn, inode, ReadMode::Snapshot).await?;
+    let mut writers = sessions.iter().filter(|session| !session.runs);
+    let first = writers.next().map(|session| session.client);
+    Ok(first.filter(|first| writers.all(|session| session.client == *first)))
+}
+
+async fn list(
+    txn: &mut dyn Transaction,
+    inode: InodeId,
+    mode: ReadMode,
+) -> Result<Vec<FileSession>, MetaError> {
     let mut found = Vec::new();
     let mut left = Some(range(inode));
     while let Some(range) = left {
         let page = txn.get_range(range.clone(), RangeOptions::default(), mode);
         let page = page.await?;
         for (key, value) in &page.items {
-            let session = read(key, value)?;
-            if session.runs == runs && session.client != client {
-                found.push(session);
-            }
+            found.push(read(key, value)?);
         }
         left = page.rest(&range, false);
     }

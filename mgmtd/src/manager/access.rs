@@ -17,6 +17,7 @@ use types::{
         mgmtd::{AddManagerRequest, Heartbeat},
     },
     status::{Status, StatusCode},
+    timeouts::{SECRET_ENDING, exceeds},
     version::RoutingVersion,
 };
 
@@ -33,6 +34,8 @@ const INVITATION_PERIOD: Duration = Duration::from_secs(3600);
 const SECRET_PERIOD: Duration = Duration::from_secs(600);
 /// The same after rights were taken away. Each server must get each secret, also while an operator removes many keys.
 const WITHDRAWN_SECRET_PERIOD: Duration = Duration::from_secs(5);
+const _: () = assert!(exceeds(WITHDRAWN_SECRET_PERIOD, &[SECRET_ENDING]));
+const _: () = assert!(exceeds(SECRET_PERIOD, &[WITHDRAWN_SECRET_PERIOD]));
 /// How long the servers have to confirm that they do not accept a removed key any more. It is longer than a lease: a
 /// storage node that has not confirmed by then does not serve.
 const CONFIRM_PERIOD: Duration = Duration::from_secs(5);

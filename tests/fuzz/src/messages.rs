@@ -52,7 +52,7 @@ messages! {
     meta::Lookup, meta::GetAttr, meta::SetAttr, meta::Create, meta::Open, meta::Close, meta::Sync,
     meta::Mkdir, meta::Symlink, meta::Link, meta::Unlink, meta::Rmdir, meta::Rename, meta::ReadDir,
     meta::StatFs, meta::GetXattr, meta::ListXattrs, meta::SetXattr, meta::RemoveXattr, meta::MakeNode,
-    meta::SetLock, meta::GetLock, meta::AwaitLock, meta::Run, meta::Poll, meta::GiveBack, meta::CloseAll,
+    meta::SetLock, meta::GetLock, meta::AwaitLock, meta::Run, meta::Poll, meta::GiveBack, meta::Reclaim, meta::CloseAll,
     meta::GetCapability, manager::AddPrincipal, manager::SetGrant,
     meta::AddDataSet, meta::ListDataSets, meta::ImportObjects, meta::ChangeDataSet, meta::PruneDataSet,
     meta::CountUse, meta::ListObjects, meta::BindUpload, meta::ListUploads,

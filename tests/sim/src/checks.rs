@@ -3,3 +3,4 @@
 pub mod chain_invariants;
 pub mod linearizable;
 pub mod replicas_equal;
+pub(crate) mod synced_writes;

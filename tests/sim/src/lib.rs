@@ -34,5 +34,5 @@ mod metadata;
 mod slow_device;
 mod world;
 
-pub use run::{FILE_MISTAKES, MISTAKES, Report, run, run_with};
+pub use run::{FILE_MISTAKES, MISTAKES, PAUSE_MISTAKES, Report, run, run_with};
 pub use scenario::{Load, Scenario};

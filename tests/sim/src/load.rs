@@ -22,7 +22,7 @@ use types::{
 };
 
 use self::mount::Mount;
-pub(crate) use self::mount::is_locked;
+pub(crate) use self::mount::{is_locked, pauses};
 use crate::{
     context::Context,
     history::{Action, Begun, CELL_BYTES, CELLS, Outcome, ROW_BYTES, cell_bytes, row_of},

@@ -35,13 +35,17 @@ penstock-sim [OPTIONS]
 {mistakes}
   --files      the clients use files and a metadata server instead of chunks
   --access     short runs with files, each with one attack on a protected cluster
+  --pauses     short runs with files, whose writers pause with unsent data
   --log        print the whole log of each seed that breaks a rule
   --trace      print the logs of the servers to standard error
   --help       this text
 ";
 
 fn all_mistakes() -> impl Iterator<Item = &'static str> {
-    sim::MISTAKES.into_iter().chain(sim::FILE_MISTAKES)
+    sim::MISTAKES
+        .into_iter()
+        .chain(sim::FILE_MISTAKES)
+        .chain(sim::PAUSE_MISTAKES)
 }
 
 fn help() -> String {
@@ -91,6 +95,10 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Option<Options>,
             }
             "--access" => {
                 options.load = Load::Access;
+                continue;
+            }
+            "--pauses" => {
+                options.load = Load::Pauses;
                 continue;
             }
             "--log" => {

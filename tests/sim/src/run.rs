@@ -16,6 +16,7 @@ use crate::{
     context::Context,
     faults::Faults,
     history::{Action, CELLS},
+    load::pauses,
     operator,
     scenario::{Load, Scenario},
     world::World,
@@ -79,6 +80,12 @@ pub const FILE_MISTAKES: [&str; 7] = [
     "skip-capability",
     "skip-confirmation",
 ];
+
+/// The same for writers that pause.
+///
+/// - `end-lease-early`: a write lease ends when others have waited for it for 5 s (DU1).
+/// - `send-old-data`: a client that was cut off does not check whether others have written since (DU3).
+pub const PAUSE_MISTAKES: [&str; 2] = ["end-lease-early", "send-old-data"];
 
 /// The result of a run.
 #[derive(Clone, Debug)]
@@ -183,7 +190,9 @@ async fn judge(seed: u64, env: &Env, scenario: Scenario) -> Report {
     let chunks = 0..world.scenario.chunks;
     let (broken, undecided) = match world.scenario.load {
         Load::Chunks => linearizable::check(&context.history, chunks),
-        Load::Files | Load::Access => linearizable::check_files(&context.history, chunks),
+        Load::Files | Load::Access | Load::Pauses => {
+            linearizable::check_files(&context.history, chunks)
+        }
     };
     context.violated(broken);
     report.violations = context.take_violations();
@@ -199,6 +208,9 @@ async fn judge(seed: u64, env: &Env, scenario: Scenario) -> Report {
 /// Injects the faults, ends them, and proves that the cluster works again.
 async fn live(world: &mut World, faults: &mut Faults) -> Result<(), String> {
     operator::prepare(world).await?;
+    if world.scenario.load == Load::Pauses {
+        pauses::run(world).await?;
+    }
     let stop = Shutdown::new();
     let share =
         world.scenario.operations_per_chunk * world.scenario.chunks / world.scenario.clients;

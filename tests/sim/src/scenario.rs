@@ -15,6 +15,8 @@ pub enum Load {
     Files,
     /// The same in a small protected cluster, and only for as long as one attack with a stolen key takes. These runs are short.
     Access,
+    /// Files in a small cluster, whose writers pause for up to 30 s with write leases and unsent data.
+    Pauses,
 }
 
 impl Load {
@@ -134,14 +136,17 @@ impl Scenario {
     }
 
     fn shortened(mut self) -> Self {
-        if self.load == Load::Access {
-            (self.protected, self.operator) = (true, Operator::Absent);
+        if matches!(self.load, Load::Access | Load::Pauses) {
+            (self.protected, self.operator) = (self.load == Load::Access, Operator::Absent);
             self.replicas = self.replicas.min(2);
             self.storage = self.storage.min(self.replicas);
             (self.chains, self.clients, self.chunks) = (1, 1, 1);
             self.operations_per_chunk = 2;
             self.trouble = Duration::from_secs(1);
             self.trouble_every /= 6;
+        }
+        if self.load == Load::Pauses {
+            (self.clients, self.managers, self.closes_early) = (2, 1, true);
         }
         self
     }

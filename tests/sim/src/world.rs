@@ -105,7 +105,7 @@ impl World {
         for number in 1..=world.scenario.clients {
             let client = match world.scenario.load {
                 Load::Chunks => SimClient::simulated(&world.context, number, placement),
-                Load::Files | Load::Access => {
+                Load::Files | Load::Access | Load::Pauses => {
                     let closes_early = world.scenario.closes_early;
                     let mounted =
                         SimClient::mounted(&world.context, number, placement, closes_early);

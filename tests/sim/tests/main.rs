@@ -47,6 +47,16 @@ fn short_attacks_fail_unless_a_check_is_missing() {
     find(["skip-capability", "skip-confirmation"], Load::Access, 1000);
 }
 
+#[test]
+fn writers_that_pause_replace_no_synced_write() {
+    sample(Load::Pauses);
+}
+
+#[test]
+fn every_planted_mistake_with_pauses_is_found() {
+    find(sim::PAUSE_MISTAKES, Load::Pauses, 1000);
+}
+
 /// Every planted mistake must be found within this number of seeds. The rarest one shows in about one of 60, and every
 /// change of the servers leads to other runs.
 fn find(mistakes: impl IntoIterator<Item = &'static str>, load: Load, seeds: u64) {

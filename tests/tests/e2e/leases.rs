@@ -12,6 +12,7 @@ use std::{
 
 use rustix::{fs::RenameFlags, process::Signal};
 use tests::{cluster::Cluster, process, run, second_mount::SecondMount, wait};
+use types::lease::SILENCE_LIMIT;
 
 /// The number of random changes. `PENSTOCK_CHANGES` changes it.
 const CHANGES: u32 = 400;
@@ -193,7 +194,7 @@ fn an_operator_can_switch_leases_off_while_programs_have_locks() {
 }
 
 #[test]
-fn another_host_has_the_files_of_a_dead_one_within_seconds() {
+fn another_host_has_the_files_of_a_dead_one_when_its_write_leases_have_ended() {
     let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);
     let second = SecondMount::new(&cluster);
     let path = cluster.mount().join("file");
@@ -217,7 +218,7 @@ fn another_host_has_the_files_of_a_dead_one_within_seconds() {
         "the files of a dead host were free after {:.1} s",
         waited.as_secs_f64()
     ));
-    assert!(waited < Duration::from_secs(6));
+    assert!(waited < SILENCE_LIMIT + Duration::from_secs(4));
     assert_eq!(fs::read(&path).expect("it can be read"), b"new");
 }
 
@@ -240,13 +241,14 @@ fn a_suspended_host_does_not_replace_what_others_have_written_since() {
         write(file, b"older").expect("it can be written");
     }
     process::signal(process, Signal::STOP);
+    let begun = wait::now();
     let there = fs::File::options().write(true).open(&taken_path);
     let there = there.expect("the file can be opened");
     write(&there, b"newer").expect("it can be written");
     there.sync_all().expect("it can be synced");
     let seconds = std::env::var("PENSTOCK_SUSPENDED").map(|seconds| seconds.parse());
     let seconds = seconds.unwrap_or(Ok(SUSPENDED)).expect("a number");
-    wait::pause(Duration::from_secs(seconds));
+    wait::pause(Duration::from_secs(seconds).saturating_sub(wait::now() - begun));
     process::signal(process, Signal::CONT);
     kept.sync_all().expect("nobody else has written this file");
     let lost = taken.sync_all().expect_err("the older data is lost");

@@ -395,6 +395,7 @@ fn the_notices_of_leases_give_a_stolen_mount_no_names_and_no_files() {
             confirmed: last.last,
             open: open.clone(),
             ends: false,
+            has_reported: false,
         };
         last = attacker
             .meta::<meta::Poll>(&who, &request)

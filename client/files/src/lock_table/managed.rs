@@ -280,6 +280,13 @@ impl LockTable {
         (is_managed && !is_used).then(|| table.end_managed(inode))?
     }
 
+    /// Whether this client manages the locks of a file, and there are none.
+    pub(crate) fn is_unused(&self, inode: InodeId) -> bool {
+        let table = self.table.lock();
+        let is_managed = table.managed.get(&inode).is_some_and(Managed::is_granted);
+        is_managed && table.locks(inode).next().is_none()
+    }
+
     /// Whether the right to manage the locks of a file was lost, because this client was cut off from the cluster.
     pub(crate) fn has_lost_management(&self, inode: InodeId, losses: u64) -> bool {
         let table = self.table.lock();

@@ -51,7 +51,22 @@ impl OpenFile {
             outdated: 0,
             refreshed: 0,
         };
-        self.view.lock().alone = Some(Box::new(lent));
+        *self.used.lock() = since.asked;
+        let mut view = self.view.lock();
+        view.alone = Some(Box::new(lent));
+        view.lent_sessions.push(session);
+    }
+
+    /// The sessions with which the server has given this client the write lease.
+    pub(crate) fn lent_sessions(&self) -> Vec<SessionId> {
+        self.view.lock().lent_sessions.clone()
+    }
+
+    /// The write lease is about to be given back for these sessions.
+    pub(crate) fn gives_back(&self, sessions: &[SessionId]) {
+        let mut view = self.view.lock();
+        view.alone = None;
+        view.lent_sessions.retain(|lent| !sessions.contains(lent));
     }
 
     /// A session for writing is about to end. The program has closed it at `closed`. The write lease may belong to it, also if this client
@@ -163,6 +178,7 @@ impl OpenFile {
     /// Also returns since when this client has the lease.
     pub(crate) fn own_attributes(&self, leases: &Leases) -> Option<(Inode, Since)> {
         self.view.lock().alone.as_ref()?;
+        *self.used.lock() = leases.now();
         let (buffered, changes_holes) = {
             let buffer = self.buffer.lock();
             let end = buffer.end().max(buffer.appended_end().unwrap_or_default());

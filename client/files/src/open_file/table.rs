@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use common::sync::Mutex;
+use common::{env::Instant, sync::Mutex};
 use handover::Handover;
 use types::{id::InodeId, inode::Inode};
 
@@ -30,11 +30,11 @@ impl OpenFiles {
     }
 
     /// Counts one more use of the file. `None` when the inode is no file.
-    pub(crate) fn acquire(&self, inode: &Inode) -> Option<Arc<OpenFile>> {
+    pub(crate) fn acquire(&self, inode: &Inode, now: Instant) -> Option<Arc<OpenFile>> {
         let layout = inode.layout()?;
         let mut files = self.files.lock();
         let slot = files.entry(inode.id).or_insert_with(|| Slot {
-            file: Arc::new(OpenFile::new(inode, layout.clone(), &self.handover)),
+            file: Arc::new(OpenFile::new(inode, layout.clone(), &self.handover, now)),
             references: 0,
         });
         slot.references += 1;
@@ -59,6 +59,11 @@ impl OpenFiles {
 
     pub(crate) fn get(&self, inode: InodeId) -> Option<Arc<OpenFile>> {
         self.files.lock().get(&inode).map(|slot| slot.file.clone())
+    }
+
+    pub(crate) fn all(&self) -> Vec<Arc<OpenFile>> {
+        let files = self.files.lock();
+        files.values().map(|slot| slot.file.clone()).collect()
     }
 
     /// Whether no file is open here.

@@ -1,5 +1,6 @@
 //! What is known of an open file after writes, reports, truncates and closes.
 
+use common::env::Env;
 use types::{
     acl::Acls,
     id::ChainTableId,
@@ -42,7 +43,7 @@ fn inode(length: u64, version: u64) -> Inode {
 
 fn open(inode: &Inode) -> (OpenFiles, Arc<OpenFile>) {
     let files = OpenFiles::default();
-    let file = files.acquire(inode).unwrap();
+    let file = files.acquire(inode, Env::seeded(1).now()).unwrap();
     (files, file)
 }
 
@@ -175,7 +176,7 @@ fn a_truncate_here_forgets_unreported_writes() {
 #[test]
 fn a_file_lives_until_its_last_use_and_then_returns_its_holds() {
     let (files, file) = open(&inode(0, 0));
-    let again = files.acquire(&inode(4, 0)).unwrap();
+    let again = files.acquire(&inode(4, 0), Env::seeded(1).now()).unwrap();
     assert!(Arc::ptr_eq(&file, &again));
     assert_eq!(file.length(), 4);
     file.add_hold(KeptSession {

@@ -19,7 +19,7 @@ use types::{
     lease::Fact,
     rpc::{
         Rpc,
-        meta::{CacheUse, GiveBack, GiveBackRequest, Open, OpenRequest, Run, RunRequest},
+        meta::{CacheUse, Open, OpenRequest, Run, RunRequest},
     },
     status::{Outcome, Retry, Status, StatusCode},
     user::Identity,
@@ -256,7 +256,7 @@ impl FileSystem {
         access: Access,
         session: Option<SessionId>,
     ) -> Result<Opened, Status> {
-        let Some(file) = self.shared.files.acquire(&inode) else {
+        let Some(file) = self.shared.files.acquire(&inode, self.env().now()) else {
             if let Some(session) = session {
                 self.end_session_later(identity, inode.id, session);
             }
@@ -513,6 +513,7 @@ impl FileSystem {
     /// To be called for each write, before the next report. See `OpenFile::modified`.
     pub(crate) fn note_time(&self, file: &OpenFile) {
         let is_alone = file.is_alone(self.leases());
+        *file.used.lock() = self.env().now();
         file.modified(is_alone.then(|| self.env().wall().0));
     }
 
@@ -532,31 +533,6 @@ impl FileSystem {
             }
             _ => Ok(()),
         }
-    }
-
-    /// Another client wants to use a file that only this one has written (protocol LE10). Returns at once.
-    pub(crate) fn give_back(&self, inode: InodeId, session: SessionId) {
-        let file = self.shared.files.get(inode);
-        if let Some(file) = &file {
-            file.is_shared();
-        }
-        let files = self.clone();
-        let background = &self.shared.background;
-        background.start(self.env(), "give-back", async move {
-            if let Some(file) = file {
-                // A predecessor of this process may have left data.
-                drop(file.resuming.read().await);
-                files.until_visible(&file).await;
-            }
-            let request = GiveBackRequest { inode, session };
-            let given = files
-                .ask::<GiveBack>(&Identity::of_client(), &request)
-                .await;
-            if let Err(status) = given {
-                // The server does not wait longer than for the end of the term.
-                tracing::debug!(%inode, %status, "a write lease was not given back");
-            }
-        });
     }
 
     /// Another client has changed a file that only this one seemed to use.
@@ -587,6 +563,8 @@ impl FileSystem {
             let has_locks = self.shared.locks.has_stored(holder);
             let reported = if handle.can_write && !has_locks && self.closes_alone(file) {
                 file.owes_report.store(true, Ordering::SeqCst);
+                // The data may be from before the lease.
+                file.was_lent.store(true, Ordering::Relaxed);
                 file.check_kept()
             } else if handle.can_write {
                 self.end_writing(&handle).await

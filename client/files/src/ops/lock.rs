@@ -371,7 +371,7 @@ impl FileSystem {
             .await;
     }
 
-    async fn write_mapped_of(&self, user: u32, inode: InodeId) {
+    pub(crate) async fn write_mapped_of(&self, user: u32, inode: InodeId) {
         if let Some(cache) = &self.shared.page_cache {
             cache.write_back(user, inode).await;
         }

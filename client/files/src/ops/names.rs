@@ -301,7 +301,7 @@ impl FileSystem {
                     open.extend(first.map(|inode| (inode, None)));
                 }
                 Fact::Locks(inode) => self.return_locks(*inode),
-                Fact::Written(inode, session) => self.give_back(*inode, *session),
+                Fact::Written(inode, session) => self.give_back(*inode, vec![*session]),
                 Fact::Unused(inode, number) => self.answer_unused(*inode, *number),
                 Fact::Inode(inode) => self.is_shared(*inode),
                 _ => {}

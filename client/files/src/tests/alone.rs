@@ -2,7 +2,7 @@
 
 use types::{
     id::ChainId,
-    lease::ALONE,
+    lease::{ALONE, IDLE_LIMIT},
     lock::{FileLock, LockMode, MANAGED},
     rpc::meta::LockChange,
 };
@@ -29,7 +29,7 @@ async fn a_close_waits_for_the_chains_only_if_others_may_use_the_file() {
     files.flush(handle, LockOwner(1)).await.unwrap();
     assert_eq!((env.now(), fixture.asked()), (begin, vec![]));
     // Another client wants to read the file.
-    files.give_back(FILE, fixture.session(handle));
+    files.give_back(FILE, vec![fixture.session(handle)]);
     files.shared.background.idle().await;
     assert_eq!(
         fixture.asked(),
@@ -188,4 +188,43 @@ async fn locks_need_a_server_only_when_another_client_wants_one() {
     // The locks of a program that closes the file are released where they are known.
     files.flush(handle, LockOwner(1)).await.unwrap();
     assert!(fixture.asked().contains(&Asked::SetLock(all)));
+}
+
+/// Protocol LE13.
+#[tokio::test(start_paused = true)]
+async fn rights_are_given_back_when_they_were_not_used_for_a_while() {
+    let (fixture, handle) = alone().await;
+    let (files, env) = (&fixture.files, fixture.files.env());
+    let lock = FileLock {
+        first: 0,
+        last: 9,
+        mode: LockMode::Exclusive,
+        pid: 1,
+    };
+    let locked = files.lock(handle, LockOwner(1), lock, OnConflict::Fail);
+    locked.await.unwrap();
+    fixture.world.lock().write_takes = Duration::from_secs(1);
+    env.sleep(IDLE_LIMIT / 2).await;
+    fixture.buffer(handle, 0, b"first").await.unwrap();
+    env.sleep(IDLE_LIMIT / 2).await;
+    assert_eq!(files.give_back_unused(), 0);
+    env.sleep(IDLE_LIMIT / 2).await;
+    fixture.asked();
+    // A program still has a lock.
+    assert_eq!(files.give_back_unused(), 1);
+    files.shared.background.idle().await;
+    assert_eq!(fixture.asked(), [Asked::GiveBack]);
+    assert!(files.try_unlock(handle, LockOwner(1), (0, 9)));
+    assert_eq!(files.give_back_unused(), 1);
+    files.shared.background.idle().await;
+    let unlock = LockChange::Unlock(0, u64::MAX);
+    assert_eq!(fixture.asked(), [Asked::SetLock(unlock)]);
+    assert_eq!(files.give_back_unused(), 0);
+
+    // Data that is not sent keeps the lease.
+    let (fixture, handle) = alone().await;
+    fixture.world.lock().write_takes = IDLE_LIMIT * 100;
+    fixture.buffer(handle, 0, b"first").await.unwrap();
+    fixture.files.env().sleep(IDLE_LIMIT * 2).await;
+    assert_eq!(fixture.files.give_back_unused(), 0);
 }

@@ -181,3 +181,27 @@ async fn space_that_does_not_exist_is_not_promised() {
     // A hole needs no space.
     allocate(5000..1 << 40, true, false).await.unwrap();
 }
+
+/// The first update may have run, so a second one would replace what another client has written after it (protocol B5).
+#[tokio::test(start_paused = true)]
+async fn data_that_has_waited_for_an_hour_is_sent_again_only_if_no_other_client_has_written() {
+    for is_changed in [false, true] {
+        let fixture = fixture().await;
+        let (env, handle) = (fixture.files.env(), fixture.open(Access::Write).await);
+        fixture.world.lock().write_takes = SEND_LIMIT * 100;
+        fixture.buffer(handle, 0, b"old").await.unwrap();
+        env.sleep(SEND_LIMIT / 2).await;
+        if is_changed {
+            let written_by = &mut fixture.world.lock().written_by;
+            written_by.note(ClientId(2), env.wall().0);
+        }
+        env.sleep(SEND_LIMIT / 2 + OPERATION_LIMIT).await;
+        fixture.world.lock().write_takes = Duration::ZERO;
+        let synced = fixture.files.sync(handle).await.map_err(|it| it.code);
+        let expected = match is_changed {
+            true => (Err(StatusCode::DataLost), false),
+            false => (Ok(()), true),
+        };
+        assert_eq!((synced, fixture.asked().contains(&Asked::Write)), expected);
+    }
+}

@@ -295,7 +295,11 @@ async fn the_data_of_the_file_that_was_not_read_for_the_longest_time_is_dropped_
         id: InodeId(FILE.0 + 1),
         ..chunks.fixture.world.lock().inode()
     };
-    let other = files.shared.files.acquire(&inode).unwrap();
+    let other = files
+        .shared
+        .files
+        .acquire(&inode, files.env().now())
+        .unwrap();
     for index in 0..LENGTH {
         let id = ChunkId {
             inode: inode.id,

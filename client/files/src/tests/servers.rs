@@ -94,6 +94,8 @@ pub(super) struct World {
     pub(super) flags: InodeFlags,
     /// Another client has the file open for writing.
     pub(super) is_written: bool,
+    /// The clients that have changed the file.
+    pub(super) written_by: WrittenBy,
 }
 
 /// The root directory, which has the one file.
@@ -146,7 +148,7 @@ impl World {
                 },
                 truncating: None,
                 holes: 0,
-                written_by: WrittenBy::default(),
+                written_by: self.written_by,
             },
             tree: None,
         }

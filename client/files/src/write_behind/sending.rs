@@ -12,10 +12,10 @@ use client::{AppendRecord, StorageClient, WriteRange};
 use common::{backoff::Backoff, buf::SharedBuf, trace};
 use types::{
     status::{Outcome, Status, StatusCode},
+    timeouts::SEND_LIMIT,
     user::Identity,
 };
 
-use super::SEND_LIMIT;
 use crate::{
     FileSystem,
     open_file::OpenFile,
@@ -114,7 +114,7 @@ impl FileSystem {
         let (segment_id, reason) = (batch.segment_id, batch.reason);
         let sent = match segment_id {
             SegmentId::Segment(_) => {
-                let sending = self.send_runs(file, &batch.runs);
+                let sending = self.while_locked(file, self.send_runs(file, &batch));
                 self.while_current(file, batch.written, sending).await
             }
             // It replaces nothing, however old it is.
@@ -166,12 +166,22 @@ impl FileSystem {
 
     /// # Errors
     /// When some of the bytes cannot be written.
-    async fn send_runs(&self, file: &OpenFile, runs: &[(u64, SharedBuf)]) -> Result<(), Status> {
+    async fn send_runs(&self, file: &OpenFile, batch: &Batch) -> Result<(), Status> {
         let began = file.truncate_version();
-        let (mut left, mut result) = (runs.to_vec(), Ok(()));
+        let (mut left, mut result) = (batch.runs.clone(), Ok(()));
         let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
         while !left.is_empty() {
             self.check_connected()?;
+            let age = self.env().now().saturating_duration_since(batch.written);
+            // This is a new update. The earlier one may have run, and another client may have written the same bytes after it.
+            let _unchanged = match age >= SEND_LIMIT {
+                true => {
+                    let age_ns = u64::try_from(age.as_nanos()).unwrap_or(u64::MAX);
+                    let since_ns = self.env().wall().0.saturating_sub(age_ns);
+                    Some(Box::pin(self.check_unchanged(file, since_ns)).await?)
+                }
+                false => None,
+            };
             let deadline = self.env().now() + SEND_LIMIT;
             let storage = self.shared.client.storage.until(deadline);
             let (mut ends, mut again) = (Vec::new(), Vec::new());

@@ -113,6 +113,9 @@ methods! { Meta:
     Poll = 40, "meta.poll", PollRequest => PollReply, by CLIENTS;
     /// Gives back a write lease: the server knows of everything that the client has written to the file (protocol LE10).
     GiveBack = 41, "meta.give_back", GiveBackRequest => (), by CLIENTS;
+    /// Opens a file for writing and gives the client its write lease, so that it can send old data (protocol DU3). False if another client
+    /// has changed the file, or has it open for writing. The client ends the session in any case.
+    Reclaim = 90, "meta.reclaim", ReclaimRequest => bool, by CLIENTS;
     /// Ends write sessions of several files, each as `Close` does. `None` if nothing was changed, because one of them needs a request of its
     /// own.
     CloseAll = 42, "meta.close_all", Vec<CloseRequest> => Option<Vec<Inode>>, by CLIENTS;
@@ -181,6 +184,9 @@ pub struct PollRequest {
     pub open: Vec<StillOpen>,
     /// The client asks for no further term: it uses nothing any more that it knows.
     pub ends: bool,
+    /// The server knows of everything that the client had written when this term began. So a new server need not assume any more that the
+    /// client has write leases of its predecessor (protocol DU1).
+    pub has_reported: bool,
 }
 
 /// A file that a client has open. If it is about to be removed, a new session keeps its content. Without a session, the notice has ended
@@ -196,6 +202,17 @@ pub struct GiveBackRequest {
     pub session: SessionId,
 }
 
+/// Asks for a write lease that may have ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReclaimRequest {
+    /// The file.
+    pub inode: InodeId,
+    /// A new session. The lease ends with it.
+    pub session: SessionId,
+    /// No other client may have changed the file since this time, in nanoseconds since 1970.
+    pub since_ns: u64,
+}
+
 /// Notices of changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PollReply {
@@ -205,7 +222,7 @@ pub struct PollReply {
     pub notices: Vec<Fact>,
     /// The number of the last notice.
     pub last: u64,
-    /// Set in the first reply of a term if the client was cut off or suspended before (protocol LE12).
+    /// Set in the first reply of a term if the client was cut off or suspended before, or if the server cannot know that (protocol LE12).
     pub away: Option<Away>,
 }
 

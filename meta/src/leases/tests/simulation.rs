@@ -103,6 +103,7 @@ impl World {
                 confirmed: last.last,
                 open: Vec::new(),
                 ends: false,
+                has_reported: false,
             };
             self.pause(MESSAGE_MS).await;
             let reply = self.leases.poll(id, request).await;

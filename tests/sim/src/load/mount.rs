@@ -1,5 +1,7 @@
 //! A client of the file layer. Each chunk of the history is a file with one chunk.
 
+pub(crate) mod pauses;
+
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use client::{Client, Listener};
@@ -38,7 +40,9 @@ impl Listener for Follower {
         Box::pin(std::future::ready(self.0.told(changes)))
     }
 
-    fn term_began(&self) {}
+    fn term_began(&self) {
+        self.0.term_began();
+    }
 
     fn refused(&self) {}
 }

@@ -41,6 +41,7 @@ impl FileSystem {
         on_conflict: OnConflict<'_>,
     ) -> Result<bool, Status> {
         let (locks, mut may_ask, mut until) = (&self.shared.locks, true, None);
+        *handle.file.used.lock() = self.env().now();
         loop {
             let mut released = pin!(locks.released.notified());
             released.as_mut().enable();
@@ -85,6 +86,7 @@ impl FileSystem {
         if locks.is_ending(holder) {
             return None;
         }
+        *open.file.used.lock() = self.env().now();
         match locks.lock_alone(holder, handle, super::lockable(lock), self.right()) {
             Alone::Done => Some(Ok(())),
             Alone::InTheWay => Some(Err(locked())),

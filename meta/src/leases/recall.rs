@@ -1,0 +1,169 @@
+//! Gives write leases, and waits until they are given back (protocol LE10, DU1 and DU2).
+//!
+//! **A request that has waited long enough fails or gets old attributes, but it never ends a lease.** The client would send its data later,
+//! and replace what others have written since.
+
+use std::time::Duration;
+
+use common::env::Instant;
+use kv::KvError;
+use types::{
+    id::{ClientId, InodeId, SessionId},
+    timeouts::{META_ATTEMPT_LIMIT, exceeds},
+};
+
+use super::Leases;
+
+/// How long a request waits for a write lease. Then it gets the known attributes, or its client sends it again.
+pub(super) const RECALL_LIMIT: Duration = Duration::from_secs(5);
+/// How often a request that waits checks whether the client is gone.
+pub(super) const CHECK_EVERY: Duration = Duration::from_millis(200);
+
+// An attempt must not end before the server has said why it waits.
+const _: () = assert!(exceeds(META_ATTEMPT_LIMIT, &[RECALL_LIMIT]));
+
+/// What a request does if a write lease is not given back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Patience {
+    /// It only returns attributes, and takes those that are known when others have waited for this client for `RECALL_LIMIT`.
+    Looks,
+    /// It opens or changes the file, and fails before this deadline.
+    Needs(Instant),
+}
+
+/// Sessions that a client is about to commit. Until this is dropped, no other client gets the leases of their files.
+#[derive(Debug)]
+pub(super) struct Opening<'a> {
+    leases: &'a Leases,
+    client: ClientId,
+    inodes: Vec<InodeId>,
+}
+
+impl Drop for Opening<'_> {
+    fn drop(&mut self) {
+        let writers = &mut self.leases.table.lock().writers;
+        for inode in &self.inodes {
+            writers.has_opened(*inode, self.client);
+        }
+    }
+}
+
+impl Leases {
+    /// To be called before a transaction reads. See `were_written`.
+    pub(crate) fn ended_leases(&self) -> u64 {
+        self.table.lock().writers.ended()
+    }
+
+    /// Whether another client has the write lease of one of these files, or had it when `ended_leases` returned this number.
+    pub(super) fn were_written(&self, inodes: &[InodeId], client: ClientId, number: u64) -> bool {
+        let writers = &self.table.lock().writers;
+        inodes.iter().any(|inode| {
+            writers.other(*inode, client).is_some()
+                || writers.has_ended_since(*inode, client, number)
+        })
+    }
+
+    /// Whether another client has the write lease of a file, or may have it from the previous server.
+    pub(crate) fn has_other_writer(&self, inode: InodeId, client: ClientId) -> bool {
+        let (now, mut table) = (self.env.now(), self.table.lock());
+        table.writers.other(inode, client).is_some() || table.has_earlier(client, now)
+    }
+
+    /// To be called before `were_written` by a transaction that stores sessions of these files.
+    pub(super) fn opening(&self, client: ClientId, inodes: Vec<InodeId>) -> Opening<'_> {
+        let writers = &mut self.table.lock().writers;
+        for inode in &inodes {
+            writers.opens(*inode, client);
+        }
+        Opening {
+            leases: self,
+            client,
+            inodes,
+        }
+    }
+
+    /// Gives a client the write lease of a file that it opens with this session. See `Table::lend`. Unless the file is new, the caller checks
+    /// afterwards that no other client has it open for writing.
+    pub(crate) fn lend(
+        &self,
+        client: ClientId,
+        opened: (InodeId, SessionId),
+        is_new: bool,
+    ) -> bool {
+        let now = self.env.now();
+        self.table.lock().lend(client, opened, is_new, now)
+    }
+
+    /// The same for a client that has old data of the file, whatever others know of it.
+    pub(crate) fn lend_again(&self, client: ClientId, opened: (InodeId, SessionId)) -> bool {
+        self.table.lock().writers.assume(client, opened)
+    }
+
+    /// Whether a client has got a write lease with this session.
+    pub(crate) fn has_lent(&self, client: ClientId, opened: (InodeId, SessionId)) -> bool {
+        self.table.lock().writers.has(client, opened)
+    }
+
+    /// Ends what a client has got with this session.
+    pub(crate) fn take_back(&self, client: ClientId, opened: (InodeId, SessionId)) {
+        self.table.lock().writers.end(client, opened);
+        self.confirmed.notify_waiters();
+    }
+
+    /// Whether other clients than this one may have write leases of the previous server.
+    pub(super) fn has_earlier(&self, client: ClientId) -> bool {
+        let now = self.env.now();
+        self.table.lock().has_earlier(client, now)
+    }
+
+    /// See `Table::assume_earlier`.
+    pub(super) fn assume_earlier(&self, writer: ClientId, inode: InodeId) {
+        let fresh = SessionId(self.env.random_u128());
+        self.table.lock().assume_earlier(writer, inode, fresh);
+    }
+
+    /// Waits until no other client than this one has the write lease of these files any more.
+    ///
+    /// # Errors
+    /// `Busy` if a request that needs the files has waited long enough. Its client sends it again.
+    pub(crate) async fn recall(
+        &self,
+        client: ClientId,
+        inodes: &[InodeId],
+        patience: Patience,
+    ) -> Result<(), KvError> {
+        let begun = self.env.now();
+        loop {
+            let mut confirmed = std::pin::pin!(self.confirmed.notified());
+            confirmed.as_mut().enable();
+            let now = self.env.now();
+            let Some(awaited) = self.table.lock().recall(client, inodes, now) else {
+                return Ok(());
+            };
+            let limit = match patience {
+                Patience::Looks => awaited.since.min(begun) + RECALL_LIMIT,
+                // The reply has to arrive before the deadline.
+                Patience::Needs(deadline) => {
+                    begun + RECALL_LIMIT.min(deadline.saturating_duration_since(begun) / 2)
+                }
+            };
+            if self.env.makes_mistake("end-lease-early") && now >= awaited.since + RECALL_LIMIT {
+                let writers = &mut self.table.lock().writers;
+                writers.end_all(|writer| writer == awaited.client);
+                continue;
+            }
+            if now >= limit {
+                let reason = format!(
+                    "client {} has written inode {}, and has not sent the data to the storage nodes yet; `penstock status` shows whether they are away",
+                    awaited.client, awaited.inode
+                );
+                return match patience {
+                    Patience::Looks => Ok(()),
+                    Patience::Needs(_) => Err(KvError::Busy { reason }),
+                };
+            }
+            let until = limit.min(now + CHECK_EVERY);
+            let _confirmed = self.env.timeout_at(until, confirmed).await.is_ok();
+        }
+    }
+}

@@ -1,0 +1,49 @@
+//! A synced write is never replaced by one that was closed before it began, and a closed write is seen by each later open while its client
+//! has the write lease (protocol DU1 to DU3).
+
+use std::ops::Range;
+
+use common::env::Instant;
+
+/// What a client has done with a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    /// It has written and closed it.
+    Closed,
+    /// It has written, synced and closed it.
+    Synced,
+    /// It has opened and read it.
+    Read,
+}
+
+/// An operation that has succeeded. All of them use the same bytes.
+#[derive(Clone, Debug)]
+pub(crate) struct Event {
+    pub(crate) client: u32,
+    pub(crate) kind: Kind,
+    /// What was written or read. Each write has another value, and a new file has 0.
+    pub(crate) value: u64,
+    pub(crate) time: Range<Instant>,
+}
+
+/// The violations in the history of one file. Unless all writers have kept their leases, writes that were only closed may be lost.
+pub(crate) fn check(events: &[Event], keep_leases: bool) -> Vec<String> {
+    let (reads, writes): (Vec<_>, Vec<_>) = events.iter().partition(|it| it.kind == Kind::Read);
+    let mut broken = Vec::new();
+    for read in reads {
+        let source = writes.iter().find(|write| write.value == read.value);
+        let missed = writes.iter().find(|write| {
+            (write.kind == Kind::Synced || keep_leases)
+                && write.value != read.value
+                && write.time.end <= read.time.start
+                && source.is_none_or(|source| source.time.end <= write.time.start)
+        });
+        broken.extend(missed.map(|write| {
+            format!(
+                "client {} has read the older value {} after client {} had written {} ({:?})",
+                read.client, read.value, write.client, write.value, write.kind
+            )
+        }));
+    }
+    broken
+}

@@ -1,0 +1,283 @@
+//! A host has closed files whose data is still in its memory, and then it pauses, or the servers do. What another host syncs after that is
+//! never replaced by this data (protocol DU1 to DU3).
+
+use std::{
+    fs::{self, File},
+    io::{BufRead as _, BufReader, Write as _},
+    os::unix::fs::FileExt as _,
+    path::{Path, PathBuf},
+    process::{Command, Stdio},
+    time::Duration,
+};
+
+use rustix::process::Signal;
+use tests::{cluster::Cluster, process, run, second_mount::SecondMount, wait};
+use types::lease::{CUT_OFF, IDLE_LIMIT};
+
+const OLD: &str = "closed on the first host";
+const NEW: &str = "synced on the second host";
+/// Each file is named after what the second host does with it.
+const NAMES: [&str; 5] = ["overwritten", "appended", "moved", "cut", "unused"];
+/// How long data may take to arrive when all processes run again.
+const ARRIVAL_LIMIT: Duration = Duration::from_secs(30);
+
+/// The first host has the mount of the cluster.
+struct Hosts {
+    second: SecondMount,
+    cluster: Cluster,
+}
+
+/// The mount of the first host is stopped until this is dropped.
+struct Paused(u32);
+
+impl Drop for Paused {
+    fn drop(&mut self) {
+        process::signal(self.0, Signal::CONT);
+    }
+}
+
+fn read(path: &Path) -> String {
+    fs::read_to_string(path).expect("the file can be read")
+}
+
+fn write_synced(mut file: File, text: &str) {
+    file.write_all(text.as_bytes()).expect("it can be written");
+    file.sync_all().expect("it can be synced");
+}
+
+fn open(path: &Path, appends: bool) -> File {
+    let opened = File::options().write(true).append(appends).open(path);
+    opened.expect("the file can be opened")
+}
+
+impl Hosts {
+    fn new() -> Self {
+        let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);
+        let second = SecondMount::new(&cluster);
+        let hosts = Self { second, cluster };
+        // The mount learns that there is enough space to close files without waiting.
+        write_synced(hosts.create("first"), OLD);
+        hosts
+    }
+
+    fn create(&self, name: &str) -> File {
+        File::create_new(self.cluster.mount().join(name)).expect("the file can be made")
+    }
+
+    fn there(&self, name: &str) -> PathBuf {
+        self.second.path().join(name)
+    }
+
+    /// Writes and closes the files on the first host. The storage node is dead, so that their data is certainly not sent yet.
+    fn close_unsent(&self) {
+        let storage = self.cluster.pid("storage-1");
+        let files = NAMES.map(|name| self.create(name));
+        process::signal(storage, Signal::KILL);
+        wait::until("the end of the node", ARRIVAL_LIMIT, || {
+            let has_ended = !process::is_alive(storage);
+            has_ended.then_some(()).ok_or("it runs".to_owned())
+        });
+        for mut file in files {
+            file.write_all(OLD.as_bytes()).expect("it can be written");
+        }
+    }
+
+    fn pause(&self) -> Paused {
+        let paused = Paused(self.cluster.serving_pid());
+        process::signal(paused.0, Signal::STOP);
+        paused
+    }
+
+    fn restart_metadata(&self) {
+        self.cluster.kill("meta-1");
+        self.cluster.start("meta-1");
+    }
+
+    /// The second host uses the files while `meanwhile` runs.
+    fn use_files(&self, meanwhile: impl FnOnce()) {
+        let path = |name| self.there(name);
+        let mut mv = Command::new("mv");
+        mv.arg(path("moved")).arg(self.cluster.local("moved"));
+        fs::create_dir_all(self.cluster.local("")).expect("a directory can be made");
+        let [overwritten, appended, cut] = ["overwritten", "appended", "cut"].map(path);
+        std::thread::scope(|scope| {
+            scope.spawn(|| write_synced(open(&overwritten, false), NEW));
+            scope.spawn(|| write_synced(open(&appended, true), NEW));
+            scope.spawn(|| write_synced(File::create(&cut).expect("it can be cut"), "new"));
+            scope.spawn(|| drop(run::run(&mut mv).expect_ok("mv")));
+            meanwhile();
+        });
+    }
+
+    /// Waits until the first host has sent or discarded all data, and checks the files. `before` is what the second host has found in them.
+    fn check(&self, before: &str) {
+        for name in NAMES.into_iter().filter(|name| *name != "moved") {
+            let file = File::open(self.cluster.mount().join(name));
+            if let Err(error) = file.expect("the file can be opened").sync_all() {
+                assert!(before.is_empty() && name != "unused", "{name}: {error}");
+            }
+        }
+        let found = ["overwritten", "appended", "cut", "unused"].map(|name| {
+            let here = read(&self.cluster.mount().join(name));
+            assert_eq!(here, read(&self.there(name)), "{name}");
+            here
+        });
+        assert_eq!(found, [NEW, &format!("{before}{NEW}"), "new", OLD]);
+        assert_eq!(read(&self.cluster.local("moved")), before);
+    }
+}
+
+/// The first host pauses with unsent data. `first` happens at the beginning of the pause.
+fn pause_writer(seconds: u64, first: impl FnOnce(&Hosts)) -> Hosts {
+    let hosts = Hosts::new();
+    hosts.close_unsent();
+    let paused = hosts.pause();
+    first(&hosts);
+    hosts.use_files(|| {
+        std::thread::scope(|scope| {
+            scope.spawn(|| hosts.cluster.start("storage-1"));
+            wait::pause(Duration::from_secs(seconds));
+            drop(paused);
+        });
+    });
+    hosts
+}
+
+#[test]
+fn others_wait_for_a_writer_that_pauses_for_one_second() {
+    pause_writer(1, |_| ()).check(OLD);
+}
+
+#[test]
+fn others_wait_for_a_writer_that_pauses_for_four_seconds() {
+    pause_writer(4, |_| ()).check(OLD);
+}
+
+/// It counts as dead, so the second host finds the files as they were before.
+#[test]
+fn a_writer_that_pauses_for_thirty_seconds_replaces_nothing() {
+    pause_writer(30, |_| ()).check("");
+}
+
+#[test]
+fn a_restarted_server_makes_others_wait_for_a_writer_that_pauses() {
+    pause_writer(8, Hosts::restart_metadata).check(OLD);
+}
+
+#[test]
+fn others_wait_for_a_writer_whose_storage_nodes_are_away() {
+    let hosts = Hosts::new();
+    hosts.close_unsent();
+    let begun = wait::now();
+    hosts.use_files(|| {
+        // A listing does not wait for the data.
+        for entry in fs::read_dir(hosts.second.path()).expect("it can be listed") {
+            entry
+                .and_then(|it| it.metadata())
+                .expect("it has attributes");
+        }
+        wait::pause(Duration::from_secs(14).saturating_sub(wait::now() - begun));
+        hosts.cluster.start("storage-1");
+    });
+    hosts.check(OLD);
+}
+
+/// The new server does not know how long the first host was away.
+#[test]
+fn a_writer_that_returns_to_a_restarted_server_replaces_nothing() {
+    let hosts = Hosts::new();
+    hosts.close_unsent();
+    let paused = hosts.pause();
+    hosts.use_files(|| hosts.cluster.start("storage-1"));
+    hosts.restart_metadata();
+    drop(paused);
+    hosts.check("");
+}
+
+/// Changes two files through mappings, waits for a line, and prints the result of msync for each. Then it changes the first one again.
+const MAPPER: &str = r#"
+import mmap, os, sys
+def mapped(name):
+    file = os.open(os.path.join(sys.argv[1], name), os.O_RDWR | os.O_CREAT)
+    os.write(file, b'first')
+    os.fsync(file)
+    view = mmap.mmap(file, 5)
+    view[:] = b'older'
+    return view
+def sync(view):
+    try:
+        view.flush()
+        return 'ok'
+    except OSError as error:
+        return os.strerror(error.errno)
+views = [mapped('taken'), mapped('kept')]
+print('changed', flush=True)
+sys.stdin.readline()
+print(', '.join(map(sync, views)), flush=True)
+sys.stdin.readline()
+views[0][:] = b'again'
+print(sync(views[0]), flush=True)
+"#;
+
+#[test]
+fn old_changes_through_a_mapping_replace_nothing() {
+    let hosts = Hosts::new();
+    let mut python = Command::new("python3");
+    python.args(["-c", MAPPER]).arg(hosts.cluster.mount());
+    let started = python.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
+    let mut mapper = started.expect("python3 is installed");
+    let mut input = mapper.stdin.take().expect("a pipe");
+    let mut lines = BufReader::new(mapper.stdout.take().expect("a pipe")).lines();
+    let mut said = || lines.next().expect("it runs").expect("it prints text");
+    assert_eq!(said(), "changed");
+    let (paused, begun) = (hosts.pause(), wait::now());
+    write_synced(open(&hosts.there("taken"), false), "newer");
+    wait::pause((CUT_OFF + Duration::from_secs(2)).saturating_sub(wait::now() - begun));
+    drop(paused);
+    writeln!(input).expect("it waits");
+    let synced = said();
+    let found = ["taken", "kept"].map(|name| read(&hosts.there(name)));
+    assert_eq!(found, ["newer", "older"]);
+    assert_eq!(synced, "Input/output error, ok");
+    // The program can go on.
+    writeln!(input).expect("it waits");
+    assert_eq!(said(), "ok");
+    assert_eq!(read(&hosts.there("taken")), "again");
+    assert!(mapper.wait().expect("it ends").success());
+}
+
+/// The server cannot ask the first host before the second one writes, because that needs no request.
+#[test]
+fn close_waits_if_a_client_without_leases_has_the_file_open() {
+    let hosts = Hosts::new();
+    let other = SecondMount::invited(&hosts.cluster, "uncached", &[], &["-o", "cache=0"]);
+    let there = File::create_new(other.path().join("shared")).expect("the file can be made");
+    let here = open(&hosts.cluster.mount().join("shared"), false);
+    let process = hosts.cluster.serving_pid();
+    here.write_all_at(OLD.as_bytes(), 0)
+        .expect("it can be written");
+    drop(here);
+    process::signal(process, Signal::STOP);
+    let paused = Paused(process);
+    let length = there.metadata().expect("it has attributes").len();
+    write_synced(there, NEW);
+    drop(paused);
+    assert_eq!(read(&hosts.cluster.mount().join("shared")), NEW);
+    assert_eq!(length, OLD.len() as u64);
+}
+
+/// Protocol LE13.
+#[test]
+fn others_do_not_wait_for_the_idle_files_of_a_host_that_hangs() {
+    let hosts = Hosts::new();
+    let (mut log, database) = (hosts.create("log"), hosts.create("database"));
+    log.write_all(OLD.as_bytes()).expect("it can be written");
+    database.lock().expect("it can be locked");
+    database.unlock().expect("it can be unlocked");
+    wait::pause(IDLE_LIMIT * 2);
+    let (_paused, begun) = (hosts.pause(), wait::now());
+    assert_eq!(read(&hosts.there("log")), OLD);
+    let there = open(&hosts.there("database"), false);
+    there.try_lock().expect("no program has locked it");
+    assert!(wait::now() - begun < CUT_OFF);
+}
