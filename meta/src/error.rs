@@ -142,6 +142,8 @@ pub enum MetaError {
     Locked {
         /// The inode.
         inode: InodeId,
+        /// The client of that owner.
+        client: ClientId,
     },
     /// ETXTBSY
     #[error("another client runs inode {inode} as a program")]

@@ -115,6 +115,7 @@ async fn what_is_locked_stays_and_so_does_its_renamed_directory() {
                 inode,
                 owner,
                 change,
+                is_last_attempt: false,
             };
             world.run::<SetLock>(request).await.unwrap();
         }

@@ -459,6 +459,7 @@ async fn a_lock_reads_all_locks_of_the_file_and_an_unlock_its_own() {
         inode: file,
         owner: holder.owner,
         change,
+        is_last_attempt: false,
     };
     let own = holder.key();
     let mut reads = keys([&own[..]]);

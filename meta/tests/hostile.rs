@@ -192,11 +192,13 @@ fn lock_cases(inode: InodeId) -> Vec<Case> {
             inode,
             owner: LockOwner(1),
             change: LockChange::Lock(range),
+            is_last_attempt: false,
         }),
         Case::of::<SetLock>(SetLockRequest {
             inode,
             owner: LockOwner(1),
             change: LockChange::Unlock(0, 100),
+            is_last_attempt: false,
         }),
         Case::of::<GetLock>(GetLockRequest {
             inode,

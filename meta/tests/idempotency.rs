@@ -103,6 +103,7 @@ async fn every_recorded_operation_answers_a_retry_with_the_same_result() {
             inode: file.id,
             owner: LockOwner(1),
             change,
+            is_last_attempt: false,
         };
         twice::<SetLock>(&world, request).await;
     }

@@ -58,6 +58,7 @@ impl World {
             inode,
             owner: LockOwner(owner),
             change,
+            is_last_attempt: false,
         };
         let namespace = &self.namespace();
         let changed = namespace.set_lock(&caller, self.deadline(), &request);
@@ -216,6 +217,7 @@ async fn a_user_who_cannot_open_a_file_cannot_lock_it() {
         inode: file,
         owner: LockOwner(1),
         change: LockChange::Lock(exclusive(ALL)),
+        is_last_attempt: false,
     };
     for (mode, expected) in [(0o600, Err(StatusCode::AccessDenied)), (0o604, Ok(()))] {
         let change = AttrChange {

@@ -1,14 +1,20 @@
 //! Gives up what this client holds of a file and no longer uses, when the metadata server asks for it before it refuses a request
 //! (protocol LE14).
 
-use std::{collections::BTreeMap, pin::pin, sync::Arc};
+use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
 
-use common::sync::Mutex;
+use common::{env::Instant, sync::Mutex};
 use discovery::OPERATION_LIMIT;
 use tokio::sync::Notify;
 use types::{id::InodeId, rpc::meta::Answer, user::Identity};
 
-use crate::{FileSystem, background::Counted};
+use crate::{FileSystem, background::Counted, handles::HandleId, open_file::OpenFile};
+
+/// close(2) returns before the kernel says that the last descriptor of a handle is gone. If it has not said so after this time, the handle
+/// has other descriptors.
+const RELEASE_LIMIT: Duration = Duration::from_millis(50);
+/// How often this is checked.
+const RELEASE_CHECK: Duration = Duration::from_millis(1);
 
 /// What is still under way in the background for descriptors that programs have closed.
 #[derive(Debug, Default)]
@@ -79,8 +85,28 @@ impl FileSystem {
         });
     }
 
+    /// Whether a program has just closed a descriptor of a file, and its handle is still open.
+    pub(crate) fn awaits_release(&self, file: &OpenFile) -> bool {
+        let flushed = *file.flushed.lock();
+        flushed.is_some_and(|flushed| self.may_be_released(flushed))
+    }
+
+    fn may_be_released(&self, (handle, at): (HandleId, Instant)) -> bool {
+        self.env().now() < at + RELEASE_LIMIT && self.shared.handles.file(handle).is_ok()
+    }
+
+    /// Waits until that handle is closed, or seems to have other descriptors.
+    pub(crate) async fn until_released(&self, inode: InodeId) {
+        let file = self.shared.files.get(inode);
+        let flushed = file.and_then(|file| *file.flushed.lock());
+        while flushed.is_some_and(|flushed| self.may_be_released(flushed)) {
+            self.env().sleep(RELEASE_CHECK).await;
+        }
+    }
+
     /// Returns when the metadata server knows of all closes of a file, and the file has no spare bytes.
     pub(crate) async fn give_up_unused(&self, inode: InodeId) {
+        self.until_released(inode).await;
         self.shared.closings.until_ended(inode).await;
         if let Some(file) = self.shared.files.get(inode) {
             self.give_back_spare(&file).await;

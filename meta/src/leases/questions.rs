@@ -43,12 +43,12 @@ impl Drop for Asked<'_> {
 
 impl Leases {
     /// Asks each of these clients to give up what it holds of a file and no longer uses. Returns when all have done so, except for those that
-    /// have no term or take too long.
+    /// have no term or take too long. The result is whether any has answered.
     pub(crate) async fn ask_for_unused(
         &self,
         holders: impl IntoIterator<Item = (ClientId, InodeId)>,
         deadline: Instant,
-    ) {
+    ) -> bool {
         let (questions, now) = (&self.questions, self.env.now());
         // The refusal has to arrive before the deadline of the client.
         let until = now + ANSWER_LIMIT.min(deadline.saturating_duration_since(now) / 2);
@@ -66,7 +66,8 @@ impl Leases {
             answered.as_mut().enable();
             let now = self.env.now();
             if now >= until || !asked.1.iter().any(is_awaited) {
-                return;
+                let open = questions.open.lock();
+                return asked.1.iter().any(|question| !open.contains(question));
             }
             let next = until.min(now + CHECK_EVERY);
             let _answered = self.env.timeout_at(next, answered).await.is_ok();

@@ -53,8 +53,9 @@ impl Operation for SetLock {
                 let inode = store::inode::require(txn, request.inode, ReadMode::Snapshot).await?;
                 check_access(ctx.identity(), &inode)?;
                 let mode = ReadMode::Serializable;
-                if in_the_way(txn, ctx, holder, &lock, mode).await?.is_some() {
-                    return Err(MetaError::Locked { inode: inode.id });
+                if let Some((other, _)) = in_the_way(txn, ctx, holder, &lock, mode).await? {
+                    let (inode, client) = (inode.id, other.client);
+                    return Err(MetaError::Locked { inode, client });
                 }
                 if !inode.has_extras {
                     mark(txn, inode.id).await?;

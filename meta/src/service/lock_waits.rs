@@ -5,7 +5,7 @@
 //! the same server while it is alive. For all other cases, the store is checked again after a while.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     pin::pin,
     sync::{
         Arc,
@@ -108,7 +108,21 @@ impl Namespace {
         deadline: Instant,
         request: &SetLockRequest,
     ) -> Result<(), MetaError> {
-        self.run::<SetLock>(caller, deadline, request).await?;
+        let mut asked = BTreeSet::from([caller.client]);
+        while let Err(error) = self.run::<SetLock>(caller, deadline, request).await {
+            let MetaError::Locked { inode, client } = error else {
+                return Err(error);
+            };
+            let asks = request.is_last_attempt && asked.insert(client);
+            if !asks
+                || !self
+                    .leases
+                    .ask_for_unused([(client, inode)], deadline)
+                    .await
+            {
+                return Err(error);
+            }
+        }
         if request.owner == MANAGER && matches!(request.change, LockChange::Lock(_)) {
             // The client relies on it for a long time, also if this server loses power.
             self.kv.sync().await?;

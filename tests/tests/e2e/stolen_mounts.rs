@@ -206,7 +206,7 @@ fn succeeding(
         SetAttr: change(meta::AttrChange { length: Some(0), ..Default::default() });
         Sync: meta::SyncRequest { inode, session, length: Some(report), durable: false };
         SetXattr: meta::SetXattrRequest { inode, name: b"user.a".to_vec(), value: new(), mode: meta::XattrMode::Any };
-        SetLock: meta::SetLockRequest { inode, owner: LockOwner(1), change: meta::LockChange::Lock(lock) };
+        SetLock: meta::SetLockRequest { inode, owner: LockOwner(1), change: meta::LockChange::Lock(lock), is_last_attempt: true };
         Link: meta::LinkRequest { inode, session, parent: own, name: new() };
         Create: meta::CreateRequest { parent, name: new(), mode: 0o644, umask: 0, exclusive: false, session, layout: None };
         Mkdir: meta::MkdirRequest { parent, name: new(), mode: 0o755, umask: 0 };

@@ -558,7 +558,7 @@ impl FileSystem {
         owner: LockOwner,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
-            let handle = self.shared.handles.file(handle)?;
+            let (id, handle) = (handle, self.shared.handles.file(handle)?);
             let (file, holder) = (&handle.file, (handle.file.inode, owner));
             let has_locks = self.shared.locks.has_stored(holder);
             let reported = if handle.can_write && !has_locks && self.closes_alone(file) {
@@ -583,6 +583,7 @@ impl FileSystem {
                 false => self.release_locks_of(holder).await,
             };
             let written = self.shared.errors.closed(file.inode, &handle.errors);
+            *file.flushed.lock() = Some((id, self.env().now()));
             reported.and(written).and(released)
         })
     }

@@ -167,7 +167,8 @@ impl FileSystem {
                     return self.lock(id, owner, lock, on_conflict).await;
                 };
                 let change = LockChange::Lock(lock);
-                let changed = self.change_lock(&handle.identity, holder, change).await;
+                let fails = matches!(on_conflict, OnConflict::Fail);
+                let changed = self.set_lock(&handle.identity, holder, change, fails).await;
                 let is_refused = |status: &Status| status.code == StatusCode::Locked;
                 if changed.as_ref().is_err_and(is_refused) {
                     locks.refused(holder, before);
@@ -232,6 +233,7 @@ impl FileSystem {
     /// A program may close a file, whose locks are released only after that, and lock it again at once. This waits until
     /// they are released. Returns false if there were none since `ended`.
     async fn until_closed(&self, inode: InodeId, ended: Option<u64>) -> bool {
+        self.until_released(inode).await;
         let deadline = self.env().now() + CLOSE_LIMIT;
         let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
         loop {
@@ -444,8 +446,7 @@ impl FileSystem {
     pub(crate) fn release_locks_later(&self, holders: Vec<Holder>) {
         for holder in holders {
             let files = self.clone();
-            let background = &self.shared.background;
-            background.start(self.env(), "unlock", async move {
+            self.start_closing(holder.0, async move {
                 files.release_locks(holder).await;
             });
         }
@@ -507,11 +508,21 @@ impl FileSystem {
         }
     }
 
-    pub(crate) async fn change_lock(
+    pub(crate) fn change_lock(
+        &self,
+        identity: &Identity,
+        holder: Holder,
+        change: LockChange,
+    ) -> impl Future<Output = Result<(), Status>> {
+        self.set_lock(identity, holder, change, false)
+    }
+
+    async fn set_lock(
         &self,
         identity: &Identity,
         (inode, owner): Holder,
         change: LockChange,
+        is_last_attempt: bool,
     ) -> Result<(), Status> {
         let is_of_program = owner != MANAGER && !append_border::is_own((inode, owner));
         let _unlocking = match change {
@@ -523,6 +534,7 @@ impl FileSystem {
             inode,
             owner,
             change,
+            is_last_attempt,
         };
         self.ask_owner::<SetLock>(identity, inode, &request).await?;
         if let LockChange::Unlock(first, last) = change {

@@ -324,7 +324,10 @@ impl FileSystem {
 
     /// Lets a file count as open, although no program has opened it yet. `None` if the inode is no file.
     pub fn keep(&self, inode: &Inode) -> Option<KeptOpen> {
-        let file = self.shared.files.acquire(&self.as_stored(inode))?;
+        let file = self
+            .shared
+            .files
+            .acquire(&self.as_stored(inode), self.env().now())?;
         file.handles.fetch_add(1, Ordering::SeqCst);
         Some(KeptOpen(self.clone(), file))
     }

@@ -339,6 +339,8 @@ pub struct SetLockRequest {
     pub owner: LockOwner,
     /// The requested change.
     pub change: LockChange,
+    /// A program gets the refusal. So the server first asks the clients in the way whether they have closed the file (protocol LE14).
+    pub is_last_attempt: bool,
 }
 
 /// A change of an owner's locks.

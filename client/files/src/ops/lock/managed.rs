@@ -41,6 +41,7 @@ impl FileSystem {
         on_conflict: OnConflict<'_>,
     ) -> Result<bool, Status> {
         let (locks, mut may_ask, mut until) = (&self.shared.locks, true, None);
+        let mut has_waited = false;
         *handle.file.used.lock() = self.env().now();
         loop {
             let mut released = pin!(locks.released.notified());
@@ -62,7 +63,13 @@ impl FileSystem {
                     self.unless_cancelled(id, on_conflict, asking).await?;
                     continue;
                 }
-                Alone::InTheWay if matches!(on_conflict, OnConflict::Fail) => return Err(locked()),
+                Alone::InTheWay if matches!(on_conflict, OnConflict::Fail) => {
+                    if std::mem::replace(&mut has_waited, true) {
+                        return Err(locked());
+                    }
+                    self.until_released(holder.0).await;
+                    continue;
+                }
                 Alone::InTheWay | Alone::Returning => {}
             }
             trace::waits_for_program();
@@ -89,6 +96,7 @@ impl FileSystem {
         *open.file.used.lock() = self.env().now();
         match locks.lock_alone(holder, handle, super::lockable(lock), self.right()) {
             Alone::Done => Some(Ok(())),
+            Alone::InTheWay if self.awaits_release(&open.file) => None,
             Alone::InTheWay => Some(Err(locked())),
             Alone::TooMany => Some(Err(too_many())),
             Alone::Returning | Alone::Asks | Alone::Unsure => None,
