@@ -106,7 +106,7 @@ mod tests {
     fn rewritten(line: &str) -> Vec<OsString> {
         match rewrite(words(line)) {
             Call::Own(args) => args,
-            other => panic!("{other:?}"),
+            other @ Call::Umount(_) => panic!("{other:?}"),
         }
     }
 

@@ -254,17 +254,17 @@ impl Renewals {
         );
         if renewed > 0 {
             let age = Duration::from_nanos(monotonic_ns().saturating_sub(renewed));
-            let renewed = self.env.now().checked_sub(age);
+            let renewed = self.env.now_with_suspends().checked_sub(age);
             self.mgmtd.session().resume(renewed, losses);
         }
     }
 
     async fn renew(&self, session: &ClientSession, deadline: Instant) -> Result<(), Status> {
-        let (sent, clock) = (self.env.now(), monotonic_ns());
+        let (sent, clock) = (self.env.now_with_suspends(), monotonic_ns());
         let renewed = self.mgmtd.call::<ExtendClientSession>(session, deadline);
         self.meta.granted().set_grant(renewed.await?);
         self.mgmtd.session().renewed(sent);
-        let losses = self.mgmtd.session().losses(self.env.now());
+        let losses = self.mgmtd.session().losses(self.env.now_with_suspends());
         for (counter, value) in [
             (Counter::SessionLosses, losses),
             (Counter::SessionRenewed, clock),

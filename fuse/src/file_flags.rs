@@ -1,5 +1,10 @@
 //! The commands of ioctl(2) with which lsattr(1), chattr(1) and xfs_io(8) read and change the flags of an inode (protocol N10).
 
+#![expect(
+    clippy::host_endian_bytes,
+    reason = "the argument of an ioctl is in the byte order of the host"
+)]
+
 use types::{
     inode::InodeFlags,
     status::{Status, StatusCode},

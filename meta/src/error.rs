@@ -191,6 +191,14 @@ pub enum MetaError {
         /// The file.
         inode: InodeId,
     },
+    /// EIO
+    #[error(
+        "directory {inode} cannot be renamed, because its cache has removed files from it; remove it and fill a new one, or enlarge the cache"
+    )]
+    Incomplete {
+        /// The directory.
+        inode: InodeId,
+    },
     /// No chain can take a new file.
     #[error("no chain table has chains; create chains first")]
     NoChains,
@@ -286,7 +294,7 @@ impl From<MetaError> for Status {
                 StatusCode::ProgramRuns
             }
             MetaError::NotSupported { .. } => StatusCode::NotSupported,
-            MetaError::DataLost { .. } => StatusCode::DataLost,
+            MetaError::DataLost { .. } | MetaError::Incomplete { .. } => StatusCode::DataLost,
             MetaError::NoChains => StatusCode::NoChains,
             MetaError::Corrupt { .. } | MetaError::OtherFormat => StatusCode::Internal,
             // A client sees this only if the deadline passed before the need was met.

@@ -102,6 +102,25 @@ async fn a_renamed_directory_that_needs_many_transactions_is_checked_to_its_end(
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_directory_that_has_lost_files_while_it_was_filled_cannot_be_renamed() {
+    let world = World::new().await;
+    let top = world.limited("c", LimitKind::Cache, bytes(5 * MIB)).await;
+    let filled = world.mkdir(top, "filled").await;
+    let below = world.mkdir(filled, "below").await;
+    for name in ["a", "b", "c"] {
+        world.store(below, name, 2 * MIB).await;
+    }
+    assert_eq!(world.names(below).await, ["b", "c"]);
+    for from in [(top, "filled"), (filled, "below")] {
+        let renamed = world.rename(from, (top, "complete"), RenameMode::Replace);
+        assert_eq!(renamed.await, Err(StatusCode::DataLost));
+    }
+    world.unpack(top, "other", 10).await;
+    world.assert_whole(top, "other").await;
+    check(&*world.kv).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn what_is_locked_stays_and_so_does_its_renamed_directory() {
     let world = World::new().await;
     let top = world.limited("c", LimitKind::Cache, bytes(MIB)).await;

@@ -56,7 +56,12 @@ pub(crate) async fn forward(
     // The pending version of a syncing target is older than its resync, and no other replica depends on it.
     let mut had_pending =
         state == PublicState::Serving && meta.as_ref().is_some_and(|meta| meta.pending.is_some());
-    match on_forward(state, &request, meta.as_ref()) {
+    let follow = on_forward(state, &request, meta.as_ref());
+    if matches!(follow, Follow::Drop | Follow::ReplaceEarlierLife) {
+        resync::note_undone(&target, meta.as_ref(), &request);
+        engine.drop_chunk(key).await?;
+    }
+    match follow {
         Follow::AlreadyDone(reply) => {
             if state == PublicState::Syncing {
                 // What is known of the head's version may be older than the resync.
@@ -71,17 +76,11 @@ pub(crate) async fn forward(
             return Err(Status::new(StatusCode::InvalidArgument, why).refused());
         }
         Follow::Drop => {
-            resync::note_undone(&target, meta.as_ref(), &request);
-            engine.drop_chunk(key).await?;
             target.unconfirmed.forget(request.chunk);
             target.mark_repaired(request.chunk);
             return Ok(reply(None, version));
         }
-        Follow::ReplaceEarlierLife => {
-            resync::note_undone(&target, meta.as_ref(), &request);
-            engine.drop_chunk(key).await?;
-            had_pending = false;
-        }
+        Follow::ReplaceEarlierLife => had_pending = false,
         // A damaged pending version is written again.
         Follow::Settle if !target.is_damaged(request.chunk) => {
             if let Some(held) = &meta {

@@ -145,7 +145,9 @@ impl Waiter {
             }
             pause_thread(AGAIN);
         }
-        bail!("its process cannot be reached from this network namespace")
+        bail!(
+            "its process cannot be reached from this network namespace; run this command in the one of the mount"
+        )
     }
 
     fn greet(stream: net::UnixStream, mounted: &MountEntry) -> anyhow::Result<Self> {

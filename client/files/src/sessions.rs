@@ -89,7 +89,7 @@ impl FileSystem {
     /// See `SessionClock::losses`.
     pub(crate) fn losses(&self) -> u64 {
         let session = self.shared.client.mgmtd.session();
-        session.losses(self.env().now())
+        session.losses(self.env().now_with_suspends())
     }
 
     /// Sends buffered data of a file. Gives up if the file was locked when the data was written, and the locks end before
@@ -109,13 +109,14 @@ impl FileSystem {
                 return Err(lock_has_ended(file));
             }
             let end = self.shared.client.mgmtd.session().ends();
-            let Some(end) = end.filter(|end| *end > self.env().now()) else {
+            let now = self.env().now_with_suspends();
+            let Some(end) = end.filter(|end| *end > now) else {
                 // The data was written after the locks had ended.
                 return sending.await;
             };
             tokio::select! {
                 biased;
-                () = self.env().sleep_until(end) => {}
+                () = self.env().sleep(end - now) => {}
                 sent = &mut sending => return sent,
             }
         }

@@ -5,7 +5,7 @@
 //! seed determines a whole run.
 //!
 //! There are two kinds of time, which are never mixed. `Instant` is monotonic and decides about leases and deadlines.
-//! `WallTime` is what users see in mtime and in logs. It decides nothing.
+//! `WallTime` is what users see in mtime and in logs. It decides nothing, but a client whose wall clock jumps checks its unsent data first.
 #![allow(
     clippy::disallowed_methods,
     reason = "this is the only module that uses the real clock, randomness and threads"
@@ -28,6 +28,7 @@ use std::{
 };
 
 use rand::{Rng, RngCore, SeedableRng, rngs::SmallRng};
+use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 pub use tokio::time::Instant;
 
@@ -249,6 +250,16 @@ impl Env {
     pub fn now(&self) -> Instant {
         let now = Instant::now();
         self.drift.map_or(now, |drift| drift.local(now))
+    }
+
+    /// The same as `now`, but this clock also advances while the machine is suspended (CLOCK_BOOTTIME). Timers do not use it.
+    pub fn now_with_suspends(&self) -> Instant {
+        let read = |clock| Duration::try_from(clock_gettime(clock)).unwrap_or_default();
+        let suspended = match self.shared.wall {
+            WallClock::System => read(ClockId::Boottime).saturating_sub(read(ClockId::Monotonic)),
+            WallClock::Simulated { .. } => Duration::ZERO,
+        };
+        self.now() + suspended
     }
 
     /// Wall-clock time, for display.

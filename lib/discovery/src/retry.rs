@@ -330,6 +330,7 @@ mod tests {
         C::BucketUnavailable,
         C::NotListed,
         C::NoCapability,
+        C::Recalling,
     ];
     const REFRESH: &[C] = &[
         C::DeadlineExceeded,

@@ -1,6 +1,8 @@
 //! Whether this client still has its locks. The metadata servers release the locks of a client that has not renewed its
 //! session with the manager for some time (protocol M7). A client that was cut off must stop to rely on them earlier,
 //! without an answer from any server.
+//!
+//! All times are those of `Env::now_with_suspends`, because the servers go on while the machine of the client is suspended.
 
 use common::{env::Instant, sync::Mutex};
 use types::session::CLIENT_GONE_AFTER;

@@ -124,7 +124,7 @@ pub(super) fn set_top(member: &mut Member, inode: &Inode, kind: LimitKind, top: 
         LimitKind::Quota => member.names_outside = top.map_or(0, |_| inode.nlink.saturating_sub(1)),
         LimitKind::Cache => {
             member.names.clear();
-            (member.cached, member.removal) = (0, Removal::Never);
+            (member.cached, member.removal, member.is_incomplete) = (0, Removal::Never, false);
         }
     }
     member.set_data(limit::data_of(inode));
@@ -325,6 +325,9 @@ pub(super) async fn moved(
         add_cached_name(txn, ctx, (&inode, &mut new), (to.id, name)).await?;
         if is_directory {
             // Programs fill a directory and then rename it, so that others find all of its content or none.
+            if old.is_incomplete {
+                return Err(MetaError::Incomplete { inode: inode.id });
+            }
             new.removal = Removal::InTurn;
             touch(txn, ctx, &mut new).await?;
         }

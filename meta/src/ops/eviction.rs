@@ -194,6 +194,7 @@ impl Eviction<'_> {
             }
             (Region::Single, false) => {
                 self.remove_file(inode, &old, (*parent, name)).await?;
+                self.mark_incomplete(*parent).await?;
                 self.remove_emptied(*parent).await?;
             }
             (Region::Whole(whole), false) if old.removal == Removal::Now => {
@@ -300,6 +301,25 @@ impl Eviction<'_> {
         limit::add(self.txn, self.id, Counter::Removals, 1);
         if member.names.len() <= 1 {
             self.bytes = self.bytes.saturating_sub(member.cached);
+        }
+        Ok(())
+    }
+
+    /// Notes that a directory in `Region::Single` has lost something, and so have those above it. A program may still be filling them.
+    async fn mark_incomplete(&mut self, mut directory: InodeId) -> Result<(), MetaError> {
+        while directory != self.id.top {
+            let old = limit::load_member(self.txn, directory).await?;
+            // The directories above a marked one are marked too, because it cannot be renamed.
+            if old.is_incomplete {
+                break;
+            }
+            let mut new = old.clone();
+            new.is_incomplete = true;
+            limit::replace(self.txn, directory, &old, &new);
+            match store::inode::require(self.txn, directory, MODE).await?.data {
+                InodeData::Directory { parent, .. } => directory = parent,
+                _ => break,
+            }
         }
         Ok(())
     }
@@ -451,6 +471,7 @@ impl Eviction<'_> {
         store::dentry::clear(self.txn, *parent, name);
         store::dentry::store(self.txn, *parent, &hidden, &dentry);
         store::directory_times::raise(self.txn, *parent, self.ctx.now_ns);
+        self.mark_incomplete(*parent).await?;
         inode.times.changed(self.ctx.now_ns);
         store::inode::store(self.txn, &inode);
         (new.names, new.removal) = (vec![(*parent, hidden)], Removal::Now);

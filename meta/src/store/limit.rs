@@ -111,6 +111,8 @@ pub struct Member {
     pub names: Vec<Name>,
     /// When the cache removes them.
     pub removal: Removal,
+    /// The cache has removed something in this directory or below it.
+    pub is_incomplete: bool,
     /// When the last use was noted, in nanoseconds since 1970.
     pub used_ns: u64,
     /// `Counter::Turnover` at that time.

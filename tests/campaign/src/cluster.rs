@@ -31,7 +31,7 @@ use types::{
 use crate::{
     disk::Disk,
     host::{Host, STORAGE},
-    network::Network,
+    network::{self, Network},
     service::Service,
 };
 
@@ -290,7 +290,10 @@ impl Cluster {
     /// # Errors
     /// If the mount does not stop or start.
     pub(crate) async fn remount(&mut self) -> Result<(), String> {
-        let ended = run::penstock(["umount".as_ref(), self.mount.as_os_str()]);
+        // The command waits for the process of the mount, which it can reach only in the same network namespace.
+        let point = self.mount.clone();
+        let unmount = move || Ok(run::penstock(["umount".as_ref(), point.as_os_str()]));
+        let ended = network::inside(&self.env, Host::Mount, unmount)?;
         if ended.code != Some(0) {
             return Err(format!("it cannot be unmounted: {}", ended.stderr));
         }

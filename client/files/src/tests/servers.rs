@@ -62,6 +62,10 @@ pub(super) enum Asked {
 }
 
 /// The one file and what happened to it.
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "each test sets the few that it needs"
+)]
 pub(super) struct World {
     pub(super) length: u64,
     pub(super) version: u64,

@@ -114,7 +114,9 @@ impl FileSystem {
         let (segment_id, reason) = (batch.segment_id, batch.reason);
         let sent = match segment_id {
             SegmentId::Segment(_) => {
-                let sending = self.while_locked(file, self.send_runs(file, &batch));
+                // Pinned here, because each wrapper would hold the future twice.
+                let runs = pin!(self.send_runs(file, &batch));
+                let sending = pin!(self.while_locked(file, runs));
                 self.while_current(file, batch.written, sending).await
             }
             // It replaces nothing, however old it is.
