@@ -154,14 +154,9 @@ pub(crate) async fn umount(env: &Env, args: &UmountArgs) -> anyhow::Result<()> {
         Some(entry) => entry,
     };
     let lazy = args.lazy;
-    env.blocking(move || {
-        if lazy {
-            Ok(fuse::unmount_lazy(&point)?)
-        } else if mounted.has_other_mounts()? {
-            Ok(fuse::unmount(&point)?)
-        } else {
-            unmount_and_wait(&mounted)
-        }
+    env.blocking(move || match lazy {
+        true => Ok(fuse::unmount_lazy(&point)?),
+        false => unmount_and_wait(&mounted),
     })
     .await
 }
@@ -182,7 +177,12 @@ fn unmount_and_wait(mounted: &MountEntry) -> anyhow::Result<()> {
             waiters::list(&waiting)
         );
     }
+    let goes_on = mounted.has_other_mounts()?;
     fuse::unmount(&mounted.point)?;
+    if goes_on {
+        // The process serves a bind mount, whose end reports what is lost.
+        return Ok(());
+    }
     // Programs may have written more since the first question.
     let checked = waiters::check(waiter.and_then(|mut waiter| waiter.ask()));
     checked.with_context(|| format!("{point} is unmounted"))

@@ -175,7 +175,7 @@ impl Client {
                 routing,
                 meta,
                 storage,
-                leases: Leases::new(env),
+                leases: Leases::new(env).kept_in(&handover),
                 id,
                 handover,
             })

@@ -27,6 +27,7 @@ use common::{
     trace,
 };
 use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
+use handover::{Counter, Handover, monotonic_ns};
 use types::{
     lease::{Fact, MARGIN, TERM},
     rpc::meta::{Poll, PollReply, PollRequest, StillOpen},
@@ -185,6 +186,7 @@ impl State {
 pub struct Leases {
     env: Env,
     state: Arc<Mutex<State>>,
+    handover: Handover,
 }
 
 fn slot(fact: &Fact) -> usize {
@@ -208,7 +210,22 @@ impl Leases {
         Self {
             env: env.clone(),
             state: Arc::new(Mutex::new(state)),
+            handover: Handover::default(),
         }
+    }
+
+    /// Continues to count the silence of a predecessor, which a new server does not know, and lets a successor do the same.
+    pub(crate) fn kept_in(mut self, handover: &Handover) -> Self {
+        let polled = handover.counter(Counter::Polled);
+        if let Some(polled @ 1..) = polled.map(|polled| polled.load(Ordering::Relaxed)) {
+            let silence = Duration::from_nanos(monotonic_ns().saturating_sub(polled));
+            self.state
+                .lock()
+                .cuts
+                .resume(silence, Moment::now(&self.env));
+        }
+        self.handover = handover.clone();
+        self
     }
 
     /// Leases that no server can end, for tests.
@@ -490,6 +507,11 @@ impl Leases {
         // A new client has no old data.
         let away = reply.away.filter(|_| state.validity != Validity::None);
         state.cuts.answered(sent, away, Moment::now(&self.env));
+        if let Some(polled) = self.handover.counter(Counter::Polled) {
+            let age = self.env.now().saturating_duration_since(sent.at);
+            let age = u64::try_from(age.as_nanos()).unwrap_or(u64::MAX);
+            polled.store(monotonic_ns().saturating_sub(age), Ordering::Relaxed);
+        }
         for fact in &reply.notices {
             state.notices[slot(fact)] = number;
             if let Fact::File(inode) = fact {

@@ -24,6 +24,7 @@ use types::{
 use crate::{
     flags,
     inode_table::{ContentStamp, InodeTable},
+    kernel_release,
     known_names::KnownNames,
     page_images::PageImages,
     refreshes::Refreshes,
@@ -44,6 +45,8 @@ pub(crate) enum Stale {
     Attributes,
     /// Its pages too. Pages that were changed through a mapping are written back first.
     Pages,
+    /// The same, and the mount has also taken the changes that the kernel had begun to write back by itself.
+    ChangedPages,
     /// The attributes, and the pages from the first byte up to the second one.
     SomePages(u64, u64),
 }
@@ -57,22 +60,37 @@ pub(crate) trait Listener: Send + Sync {
     fn drop_name(&self, directory: InodeId, name: &[u8]) -> io::Result<()>;
 }
 
-impl Listener for (Notifier, Top) {
+/// The first version of Linux whose notifications wait for pages that are being written back.
+const WAITS_FOR_WRITE_BACK: (u32, u32) = (6, 16);
+
+/// The kernel of a mount.
+pub(crate) struct Kernel {
+    pub(crate) notifier: Notifier,
+    pub(crate) top: Top,
+    /// See `MountOptions::background_max`.
+    pub(crate) background_max: u16,
+}
+
+impl Listener for Kernel {
     fn drop_stale(&self, inode: InodeId, what: Stale) -> io::Result<bool> {
         let signed = |bytes| i64::try_from(bytes).unwrap_or(i64::MAX);
         let (offset, length) = match what {
             // With a negative offset the kernel keeps the pages.
             Stale::Attributes => (-1, 0),
-            Stale::Pages => (0, 0),
+            Stale::Pages | Stale::ChangedPages => (0, 0),
             Stale::SomePages(start, end) => (signed(start), signed(end - start)),
         };
-        let (notifier, top) = self;
-        notifier.drop_inode(top.number(inode), offset, length)
+        let number = self.top.number(inode);
+        let is_known = self.notifier.drop_inode(number, offset, length)?;
+        if what == Stale::ChangedPages && kernel_release::is_before(WAITS_FOR_WRITE_BACK) {
+            self.notifier
+                .until_written_back(number, self.background_max)?;
+        }
+        Ok(is_known)
     }
 
     fn drop_name(&self, directory: InodeId, name: &[u8]) -> io::Result<()> {
-        let (notifier, top) = self;
-        notifier.drop_name(top.number(directory), name)
+        self.notifier.drop_name(self.top.number(directory), name)
     }
 }
 
@@ -163,7 +181,8 @@ impl PageCache for KernelCache {
     fn write_back(&self, user: u32, inode: InodeId) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             if self.images.can_be_mapped(inode) {
-                self.drop_pages(user, inode).await;
+                let permit = self.waiting.acquire(user).await;
+                self.notify(inode, Stale::ChangedPages, Some(permit)).await;
             }
         })
     }

@@ -32,6 +32,7 @@ use types::grant::Grant;
 use crate::{
     adapter::{Adapter, REQUEST_BYTES, checker, unknown},
     core::Core,
+    kernel_cache::Kernel,
     mount_error::MountError,
     mount_point,
     options::{Checker, MountOptions, Synchronous},
@@ -116,7 +117,7 @@ impl Mount {
             });
             let session = mounted.await.map_err(|source| refused(&point, source))?;
             let session = Arc::new(session);
-            core.cache.connect((session.notifier(), core.top));
+            connect(&core, &session, &options);
             let ended = match serve(&env, &session, &adapter) {
                 Ok(ended) => ended,
                 Err(source) => {
@@ -175,7 +176,7 @@ impl Mount {
             let repeated = unanswered.iter().map(Unanswered::number).collect();
             tracing::info!(requests = unanswered.len(), "taking over the mount");
             core.resume(&repeated);
-            core.cache.connect((session.notifier(), core.top));
+            connect(&core, &session, &options);
             let ended = serve(&env, &session, &adapter);
             let ended = ended.map_err(|source| MountError::Threads { source })?;
             let asked = session.clone();
@@ -314,6 +315,15 @@ impl Mount {
 
 /// Gets the result of the last thread.
 type Ended = watch::Receiver<Option<Result<(), String>>>;
+
+/// Lets the mount send notifications to the kernel.
+fn connect(core: &Core, session: &Session, options: &MountOptions) {
+    core.cache.connect(Kernel {
+        notifier: session.notifier(),
+        top: core.top,
+        background_max: options.background_max,
+    });
+}
 
 /// Starts the threads that serve the kernel's requests.
 fn serve(env: &Env, session: &Arc<Session>, adapter: &Arc<Adapter>) -> io::Result<Ended> {

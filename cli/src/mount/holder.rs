@@ -150,7 +150,10 @@ pub(super) async fn run(env: &Env, args: &MountArgs, cluster: &Path) -> anyhow::
             }
         };
         if holder.was_asked {
-            return holder.release(&why);
+            holder.release(&why)?;
+            bail!(
+                "data that programs have not synced may be lost, because the serving process has died while the mount ended: {why}"
+            );
         }
         tracing::error!(why, "the serving process has died");
         holder.end_trial(&why);

@@ -17,7 +17,7 @@ use types::{
     timeouts::exceeds,
 };
 
-use super::{FileSystem, Shared, open_file::OpenFile};
+use super::{FileSystem, Shared, handles::HandleId, open_file::OpenFile};
 
 /// How often unused rights are looked for.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -80,6 +80,14 @@ impl FileSystem {
         }
     }
 
+    /// Whether a handle may be kept only by a mapping. Its end is no `close` that would wait for the data without the lease.
+    fn may_be_only_mapped(&self, file: &OpenFile) -> bool {
+        let flushed = *file.flushed.lock();
+        let handle =
+            flushed.and_then(|(handle, _)| self.shared.handles.file(HandleId(handle)).ok());
+        handle.is_some_and(|handle| handle.can_read && handle.can_write)
+    }
+
     /// Gives back the rights that programs have not used for a while. Returns for how many files.
     pub(crate) fn give_back_unused(&self) -> usize {
         let (now, mut count) = (self.env().now(), 0);
@@ -87,7 +95,10 @@ impl FileSystem {
             if *file.used.lock() + IDLE_LIMIT > now || file.is_dirty() {
                 continue;
             }
-            let sessions = file.lent_sessions();
+            let sessions = match self.may_be_only_mapped(&file) {
+                true => Vec::new(),
+                false => file.lent_sessions(),
+            };
             let has_right = self.shared.locks.is_unused(file.inode);
             count += usize::from(has_right || !sessions.is_empty());
             if !sessions.is_empty() {

@@ -378,16 +378,26 @@ impl FileSystem {
         Box::pin(async move {
             let (shared, env) = (&*self.shared, self.env());
             shared.reports.0.trigger();
-            shared.admission.end();
-            let drained = shared.admission.under_way.idle();
+            let drained = async {
+                // Programs may still have mappings, whose changes the page cache has to write back.
+                for file in shared.files.all() {
+                    self.write_mapped_of(file.user(), file.inode).await;
+                }
+                shared.admission.end();
+                shared.admission.under_way.idle().await;
+            };
             if env.timeout(DRAIN_LIMIT, drained).await.is_err() {
+                shared.admission.end();
                 tracing::warn!("operations are still under way");
             }
+            let deadline = env.now() + CLOSE_LIMIT;
+            // The data of a predecessor is not in the buffers before that.
+            let _late = env.timeout_at(deadline, self.all_resumed()).await.is_err();
             self.release_locks_later(shared.locks.end_all());
             for handle in shared.handles.remove_all() {
                 self.close_later(handle);
             }
-            let closed = env.timeout(CLOSE_LIMIT, shared.background.idle());
+            let closed = env.timeout_at(deadline, shared.background.idle());
             if closed.await.is_err() {
                 tracing::error!(
                     "gave up closing files at the metadata servers; their sessions will expire"

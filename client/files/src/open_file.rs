@@ -40,7 +40,7 @@ use types::{
 
 pub(crate) use self::table::OpenFiles;
 use self::{alone::Lent, filled::Stored, reservation::Reservation};
-use super::{handles::HandleId, write_buffer::WriteBuffer};
+use super::write_buffer::WriteBuffer;
 
 /// See the module documentation.
 #[derive(Debug)]
@@ -67,8 +67,8 @@ pub(crate) struct OpenFile {
     pub(crate) was_lent: AtomicBool,
     /// When a program has last used the write lease, or has taken a lock.
     pub(crate) used: Mutex<Instant>,
-    /// The handle of which a program has last closed a descriptor, and when.
-    pub(crate) flushed: Mutex<Option<(HandleId, Instant)>>,
+    /// The number of the handle of which a program has last closed a descriptor, and when.
+    pub(crate) flushed: Mutex<Option<(u64, Instant)>>,
     /// Programs have changed no page through a mapping before this time that the page cache has not written back.
     pub(crate) pages_clean: Mutex<Instant>,
     /// A program has closed the file, and the metadata server may not know of all its writes.

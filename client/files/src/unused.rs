@@ -91,8 +91,8 @@ impl FileSystem {
         flushed.is_some_and(|flushed| self.may_be_released(flushed))
     }
 
-    fn may_be_released(&self, (handle, at): (HandleId, Instant)) -> bool {
-        self.env().now() < at + RELEASE_LIMIT && self.shared.handles.file(handle).is_ok()
+    fn may_be_released(&self, (handle, at): (u64, Instant)) -> bool {
+        self.env().now() < at + RELEASE_LIMIT && self.shared.handles.file(HandleId(handle)).is_ok()
     }
 
     /// Waits until that handle is closed, or seems to have other descriptors.

@@ -77,6 +77,15 @@ pub(super) struct Cuts {
 }
 
 impl Cuts {
+    /// Notes for how long a predecessor of this process had got no answer.
+    pub(super) fn resume(&mut self, silence: Duration, now: Moment) {
+        let silence_ns = u64::try_from(silence.as_nanos()).unwrap_or(u64::MAX);
+        self.polled = now.at.checked_sub(silence).map(|at| Moment {
+            at,
+            wall_ns: now.wall_ns.saturating_sub(silence_ns),
+        });
+    }
+
     /// Takes the answer to a `Poll` that was sent at `sent`.
     pub(super) fn answered(&mut self, sent: Moment, away: Option<Away>, now: Moment) {
         let (before, Some(away)) = (self.polled.replace(sent), away) else {
@@ -220,5 +229,21 @@ mod tests {
         cuts.answered(second(30), away(30), second(30));
         assert_eq!(may_send(&cuts, 0, 31), checked_for(30));
         assert_eq!(may_send(&cuts, 31, 31), MaySend::Now);
+    }
+
+    #[test]
+    fn a_successor_counts_the_silence_of_its_predecessor_for_a_new_server() {
+        let now = Moment::now(&Env::real());
+        let written = now.at - CUT_OFF;
+        let away = Some(Away {
+            ms: 1,
+            now_ns: now.wall_ns,
+        });
+        for (silence, is_checked) in [(TERM, false), (CUT_OFF + TERM, true)] {
+            let mut cuts = Cuts::default();
+            cuts.resume(silence, now);
+            cuts.answered(now, away, now);
+            assert_eq!(cuts.may_send(written, now) != MaySend::Now, is_checked);
+        }
     }
 }

@@ -7,9 +7,10 @@ use std::{
     fs::{File, OpenOptions},
     io::{self, IoSlice},
     os::fd::{AsFd, AsRawFd as _, BorrowedFd, OwnedFd},
+    sync::atomic::{AtomicU64, Ordering},
 };
 
-use common::sync::Mutex;
+use common::sync::{Mutex, RwLock};
 use handover::{Area, Kept};
 use rustix::{
     io::Errno,
@@ -17,7 +18,10 @@ use rustix::{
 };
 use zerocopy::IntoBytes as _;
 
-use crate::{abi, request::Request};
+use crate::{
+    abi,
+    request::{Operation, Request},
+};
 
 /// The device of the kernel's side.
 const PATH: &str = "/dev/fuse";
@@ -31,7 +35,30 @@ struct Waiting {
     asker: Asker,
     /// Set when the thread has got a signal.
     is_interrupted: bool,
+    transfer: Option<Transfer>,
     _location: Location,
+}
+
+/// A request that the kernel may have made in the background.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Transfer {
+    /// It has changed pages of this inode.
+    WriteBack(u64),
+    Other,
+}
+
+impl Transfer {
+    fn of(request: &Request<'_>) -> Option<Self> {
+        match request.operation {
+            Operation::Write { arguments, .. }
+                if arguments.write_flags & abi::FUSE_WRITE_CACHE != 0 =>
+            {
+                Some(Self::WriteBack(request.header.inode))
+            }
+            Operation::Read(_) | Operation::Write { .. } => Some(Self::Other),
+            _ => None,
+        }
+    }
 }
 
 /// Who waits for an answer.
@@ -61,6 +88,13 @@ pub(crate) enum Location {
 pub(crate) struct Device {
     file: File,
     waiting: Mutex<HashMap<u64, Waiting>>,
+    /// Twice the number of reads from the device, plus 1 until the request of the last one is in `waiting`.
+    reads: AtomicU64,
+    /// How many requests there were so far, and how many of them were write-backs.
+    begun: AtomicU64,
+    pub(crate) write_backs: AtomicU64,
+    /// Shared while the answer to a `Transfer` is being sent.
+    replying: RwLock<()>,
 }
 
 impl From<File> for Device {
@@ -68,6 +102,10 @@ impl From<File> for Device {
         Self {
             file,
             waiting: Mutex::default(),
+            reads: AtomicU64::new(0),
+            begun: AtomicU64::new(0),
+            write_backs: AtomicU64::new(0),
+            replying: RwLock::default(),
         }
     }
 }
@@ -104,6 +142,9 @@ impl Device {
 
     /// Waits for the next request. Returns `None` after the file system was unmounted.
     pub(crate) fn receive(&self, buffer: &mut [u8]) -> io::Result<Option<usize>> {
+        // Only one thread reads from a device.
+        let reads = self.reads.load(Ordering::Relaxed);
+        self.reads.store((reads | 1) + 2, Ordering::Release);
         loop {
             match rustix::io::read(&self.file, &mut *buffer) {
                 Ok(length) => return Ok(Some(length)),
@@ -117,16 +158,56 @@ impl Device {
 
     /// Notes a request that has to be answered.
     pub(crate) fn begin(&self, request: &Request<'_>, location: Location) {
-        let header = request.header;
+        let (header, transfer) = (request.header, Transfer::of(request));
+        let was_read = matches!(location, Location::Landing);
         let waiting = Waiting {
             asker: Asker {
                 thread: header.thread,
                 can_end_late: request.operation.can_end_late(),
             },
             is_interrupted: false,
+            transfer,
             _location: location,
         };
-        self.waiting.lock().insert(header.number, waiting);
+        if matches!(transfer, Some(Transfer::WriteBack(_))) {
+            self.write_backs.fetch_add(1, Ordering::SeqCst);
+        }
+        let mut requests = self.waiting.lock();
+        requests.insert(header.number, waiting);
+        self.begun.fetch_add(1, Ordering::Relaxed);
+        if was_read {
+            self.reads.fetch_and(!1, Ordering::Release);
+        }
+    }
+
+    /// A number for the read that is under way, or whose request is not noted yet.
+    pub(crate) fn read(&self) -> Option<u64> {
+        Some(self.reads.load(Ordering::Acquire)).filter(|reads| reads % 2 == 1)
+    }
+
+    /// How many requests were noted so far.
+    pub(crate) fn begun(&self) -> u64 {
+        self.begun.load(Ordering::Relaxed)
+    }
+
+    /// How many of them have an answer.
+    pub(crate) fn answered(&self) -> u64 {
+        let requests = self.waiting.lock();
+        self.begun() - requests.len() as u64
+    }
+
+    /// The numbers of some transfers that have no answer yet.
+    pub(crate) fn transfers(&self, is_wanted: impl Fn(Transfer) -> bool) -> Vec<u64> {
+        let requests = self.waiting.lock();
+        let wanted = requests
+            .iter()
+            .filter(|it| it.1.transfer.is_some_and(&is_wanted));
+        wanted.map(|(number, _)| *number).collect()
+    }
+
+    /// Returns when the kernel has the answers to the transfers that do not wait any more.
+    pub(crate) fn until_replies_are_sent(&self) {
+        drop(self.replying.write());
     }
 
     /// Whether a request has no answer yet.
@@ -170,10 +251,13 @@ impl Device {
     /// Answers a request, unless it has an answer. `error` is 0 or an errno. Returns whether the kernel has taken this
     /// answer.
     pub(crate) fn answer(&self, number: u64, error: i32, content: &[&[u8]]) -> bool {
+        let mut requests = self.waiting.lock();
         // Its copy is dropped after the answer was sent.
-        let Some(_answered) = self.waiting.lock().remove(&number) else {
+        let Some(answered) = requests.remove(&number) else {
             return false;
         };
+        let _replying = answered.transfer.map(|_| self.replying.read_recursive());
+        drop(requests);
         match self.send(number, -error, content) {
             Ok(()) => true,
             // The file system was unmounted by force.

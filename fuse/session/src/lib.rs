@@ -13,6 +13,7 @@ mod notifier;
 mod reply;
 mod request;
 mod session;
+mod write_backs;
 
 /// The structures and constants of `linux/fuse.h`.
 pub use fuse_abi::linux as abi;

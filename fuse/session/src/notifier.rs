@@ -7,11 +7,15 @@ use zerocopy::IntoBytes as _;
 use crate::{
     abi::{self, fuse_notify_code as Code},
     device::Device,
+    write_backs::Marks,
 };
 
 /// Sends notifications to the kernel. Each call returns when the kernel has done what it says.
 #[derive(Clone, Debug)]
-pub struct Notifier(pub(crate) Arc<Device>);
+pub struct Notifier {
+    pub(crate) devices: Vec<Arc<Device>>,
+    pub(crate) marks: Arc<Marks>,
+}
 
 impl Notifier {
     /// Makes the kernel drop the attributes of an inode, and its pages from `offset` on, `length` bytes or all with 0.
@@ -31,6 +35,21 @@ impl Notifier {
         self.notify(Code::FUSE_NOTIFY_INVAL_INODE, &[content.as_bytes()])
     }
 
+    /// Returns when the requests have their answers with which the kernel has begun to write back pages of an inode. Before Linux 6.16,
+    /// `drop_inode` does not wait for them. `background_max` is the limit of the session. This must not run in a thread that reads requests.
+    ///
+    /// # Errors
+    /// When the file system is not mounted any more.
+    pub fn until_written_back(&self, inode: u64, background_max: u16) -> io::Result<()> {
+        match self
+            .marks
+            .until_written_back(&self.devices, inode, background_max)
+        {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            waited => waited,
+        }
+    }
+
     /// Makes the kernel drop a name. Waits for operations that change the directory.
     ///
     /// # Errors
@@ -48,7 +67,7 @@ impl Notifier {
 
     /// Returns false if the kernel does not remember it.
     fn notify(&self, code: Code, content: &[&[u8]]) -> io::Result<bool> {
-        match self.0.send(0, code as i32, content) {
+        match self.devices[0].send(0, code as i32, content) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
             sent => sent.map(|()| true),
         }

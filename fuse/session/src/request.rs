@@ -189,6 +189,8 @@ pub enum Message<'a> {
         /// The number of the request.
         number: u64,
     },
+    /// It answers the notification with this number that has asked for cached data. It expects no reply.
+    Retrieved(u64),
 }
 
 /// Inodes that the kernel has forgotten, with the number of lookups that it has forgotten of each.
@@ -250,6 +252,7 @@ impl<'a> Message<'a> {
             Ok(Code::FUSE_FORGET) => body.forget(header.nodeid),
             Ok(Code::FUSE_BATCH_FORGET) => body.forget_many(),
             Ok(Code::FUSE_INTERRUPT) => body.interrupt(),
+            Ok(Code::FUSE_NOTIFY_REPLY) => Ok(Self::Retrieved(header.unique)),
             Ok(code) => match body.operation(code) {
                 Ok(Some(operation)) => Ok(Self::Request(Request {
                     header: about,

@@ -22,6 +22,7 @@ use crate::{
     notifier::Notifier,
     reply::Reply,
     request::{Forgotten, Message, Operation, Refused, Request},
+    write_backs::Marks,
 };
 
 /// The largest request without its data: a header, the arguments, and two names or an extended attribute.
@@ -82,6 +83,7 @@ pub struct Session {
     devices: Vec<Arc<Device>>,
     request_bytes: u32,
     handover: Handover,
+    marks: Arc<Marks>,
 }
 
 /// A request that a predecessor of this process has read and not answered.
@@ -139,6 +141,7 @@ impl Session {
             devices,
             request_bytes: limits.request_bytes,
             handover: handover.clone(),
+            marks: Arc::default(),
         })
     }
 
@@ -150,6 +153,7 @@ impl Session {
             devices: devices.collect(),
             request_bytes,
             handover: handover.clone(),
+            marks: Arc::default(),
         }
     }
 
@@ -211,7 +215,10 @@ impl Session {
 
     /// Sends notifications.
     pub fn notifier(&self) -> Notifier {
-        Notifier(self.devices[0].clone())
+        Notifier {
+            devices: self.devices.clone(),
+            marks: self.marks.clone(),
+        }
     }
 
     /// Reads requests in this thread, until the file system is unmounted. `thread` is a number below the `threads` of
@@ -279,6 +286,7 @@ impl Session {
             }
             Ok(Message::Forget(forgotten)) => handler.forget(forgotten),
             Ok(Message::Interrupt { number }) => self.interrupt(number, handler),
+            Ok(Message::Retrieved(number)) => self.marks.arrived(number),
             Err(refused) => refuse(device, refused),
         }
         None

@@ -3,8 +3,6 @@
 //! The kernel looks up the names that it has again and again. Older kernels take each error except ENOMEM as the end of the name, for
 //! all programs: getcwd(3) fails below it, and what is mounted there is detached.
 
-use std::sync::LazyLock;
-
 use client::Since;
 use files::FileSystem;
 use types::{
@@ -15,21 +13,10 @@ use types::{
 };
 
 use super::Core;
-use crate::options::Checker;
+use crate::{kernel_release, options::Checker};
 
 /// The oldest version of Linux that is known to keep a name after an error.
 const KEEPS_NAMES: (u32, u32) = (7, 3);
-
-static DROPS_NAMES: LazyLock<bool> = LazyLock::new(|| {
-    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease");
-    drops_names(&release.unwrap_or_default())
-});
-
-fn drops_names(release: &str) -> bool {
-    let mut numbers = release.split(|it: char| !it.is_ascii_digit());
-    let mut next = || numbers.next()?.parse::<u32>().ok();
-    next().zip(next()).is_none_or(|found| found < KEEPS_NAMES)
-}
 
 /// The answer to a lookup that has failed.
 #[derive(Debug)]
@@ -66,7 +53,10 @@ impl Core {
     ) -> FailedLookup {
         // If only the mount checks permissions, a program could keep the inode with O_PATH, and use it after the deferred error.
         let can_defer = self.checker == Checker::Kernel;
-        if is_gone(status) || matches!(name, b"." | b"..") || !can_defer && !*DROPS_NAMES {
+        if is_gone(status)
+            || matches!(name, b"." | b"..")
+            || !can_defer && !kernel_release::is_before(KEEPS_NAMES)
+        {
             return FailedLookup::Error;
         }
         match self.kernel_has((parent, name), status).await {
@@ -77,7 +67,7 @@ impl Core {
                 _ if can_defer => FailedLookup::Deferred(found),
                 _ => FailedLookup::NoMemory,
             },
-            Has::Perhaps if *DROPS_NAMES => FailedLookup::NoMemory,
+            Has::Perhaps if kernel_release::is_before(KEEPS_NAMES) => FailedLookup::NoMemory,
             Has::Perhaps => FailedLookup::Error,
         }
     }
@@ -100,21 +90,6 @@ impl Core {
             Some(last) => Has::With(last),
             None if inodes.is_resumed() => Has::Perhaps,
             None => Has::No,
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_kernel_counts_as_old_unless_it_is_known_to_be_new() {
-        for old in ["5.15.0-91-generic", "6.1.0-18-amd64\n", "6.18", "7", ""] {
-            assert!(drops_names(old), "{old}");
-        }
-        for new in ["7.3.0", "7.10-rc1", "8.0.1\n"] {
-            assert!(!drops_names(new), "{new}");
         }
     }
 }

@@ -97,6 +97,8 @@ pub enum Counter {
     RingLink,
     /// The last failure to write data.
     Failure,
+    /// When the last request for leases was sent that got an answer, in nanoseconds of `CLOCK_MONOTONIC`.
+    Polled,
 }
 
 /// Where bytes lie that are too large for a record: in the buffers of the process.

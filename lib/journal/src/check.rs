@@ -52,6 +52,8 @@ pub enum JournalError {
 pub struct Checked {
     dir: PathBuf,
     synced: u64,
+    /// The version of the last batch in the journals.
+    last: Option<u64>,
     /// The only journal and its content, if not even its first batch can be read. Only the tables tell whether that batch was synced, and
     /// fjall empties the journal when it opens them. So it is put back unless the database is accepted.
     unreadable: Option<(PathBuf, Vec<u8>)>,
@@ -105,6 +107,7 @@ pub fn check(dir: &Path) -> Result<Checked, JournalError> {
     Ok(Checked {
         dir: dir.to_owned(),
         synced,
+        last: position.version,
         unreadable,
     })
 }
@@ -140,7 +143,7 @@ impl Checked {
             return Err(JournalError::Behind { found, synced });
         }
         self.unreadable = None;
-        Ok(Versions::open(&self.dir, found))
+        Ok(Versions::open(&self.dir, found, self.last.unwrap_or(found)))
     }
 }
 

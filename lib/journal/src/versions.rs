@@ -45,6 +45,8 @@ impl Stamp {
 #[derive(Debug)]
 pub struct Versions {
     last: AtomicU64,
+    /// The same in the journal. It is lower if the end of the journal was lost and the tables have these changes.
+    journaled: AtomicU64,
     path: PathBuf,
     /// The file and what it says. `None` after it could not be written.
     synced: Mutex<Option<(File, u64)>>,
@@ -52,13 +54,14 @@ pub struct Versions {
 
 impl Versions {
     /// `last` must be synced. fjall does that when it opens a database.
-    pub(crate) fn open(dir: &Path, last: u64) -> Self {
+    pub(crate) fn open(dir: &Path, last: u64, journaled: u64) -> Self {
         let path = dir.join(SYNCED_FILE);
         let mut options = File::options();
         let opened = options.write(true).create(true).truncate(false).open(&path);
         let synced = store_synced(opened, last, &path);
         Self {
             last: AtomicU64::new(last),
+            journaled: AtomicU64::new(journaled),
             path,
             synced: Mutex::new(synced),
         }
@@ -72,7 +75,8 @@ impl Versions {
     /// The value of `VERSION_KEY` for the next batch. `version` must be higher than the last one, and `sequence` is what
     /// `Database::seqno` returns. If that batch fails, no other one may follow.
     pub fn stamp(&self, version: u64, sequence: u64) -> Vec<u8> {
-        let previous = self.last.swap(version, SeqCst);
+        self.last.store(version, SeqCst);
+        let previous = self.journaled.swap(version, SeqCst);
         [version, previous, sequence].map(u64::to_le_bytes).concat()
     }
 

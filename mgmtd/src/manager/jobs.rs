@@ -7,7 +7,7 @@ use types::{
     health::Overview,
     id::{JobId, NodeId},
     job::{Goal, JobChange, PlannedMove},
-    node::NodeKind,
+    node::{NodeKind, NodeStatus},
     status::{Status, StatusCode},
 };
 
@@ -180,7 +180,9 @@ fn check_not_last_meta(cluster: &Cluster, id: NodeId) -> Result<(), Status> {
         .routing
         .nodes
         .values()
-        .filter(|node| node.kind == NodeKind::Meta);
+        .filter(|node| node.kind == NodeKind::Meta)
+        // A dead predecessor may still be listed.
+        .filter(|node| node.id == id || node.status == NodeStatus::Alive);
     let staying = servers
         .map(|node| node.id)
         .filter(|id| cluster.jobs.with_goal(Goal::Remove(*id)).is_none());

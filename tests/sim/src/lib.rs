@@ -31,6 +31,7 @@ mod keys;
 mod linearize;
 mod manager;
 mod metadata;
+mod pauses;
 mod slow_device;
 mod world;
 

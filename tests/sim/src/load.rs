@@ -21,8 +21,7 @@ use types::{
     version::ChainTableVersion,
 };
 
-use self::mount::Mount;
-pub(crate) use self::mount::{is_locked, pauses};
+pub(crate) use self::mount::{Mount, is_locked};
 use crate::{
     context::Context,
     history::{Action, Begun, CELL_BYTES, CELLS, Outcome, ROW_BYTES, cell_bytes, row_of},
@@ -76,7 +75,7 @@ pub struct SimClient {
     buffers: BufPool,
     storage: StorageClient,
     /// Set if this client uses files instead of chunks.
-    mount: Option<Mount>,
+    pub(crate) mount: Option<Mount>,
     /// Stops the map subscription that a simulated client has.
     _shutdown: Option<Shutdown>,
 }

@@ -16,8 +16,7 @@ use crate::{
     context::Context,
     faults::Faults,
     history::{Action, CELLS},
-    load::pauses,
-    operator,
+    operator, pauses,
     scenario::{Load, Scenario},
     world::World,
 };

@@ -2,7 +2,7 @@
 
 use std::{
     fs::{self, File},
-    io::{self, ErrorKind, Write as _},
+    io::{self, ErrorKind, Seek as _, Write as _},
     path::Path,
     thread,
 };
@@ -54,7 +54,12 @@ fn fill(number: u64, directory: &Path) -> io::Result<()> {
             _ => {
                 let (flags, end) = (rustix::fs::FallocateFlags::empty(), round * 100_000);
                 rustix::fs::fallocate(&stream, flags, 0, end)?;
-                stream.write_all(&block)?;
+                if let Err(error) = stream.write_all(&block) {
+                    // The rest is a hole, which does not count, and the caller adds up lengths.
+                    let written = stream.stream_position()?;
+                    stream.set_len(written)?;
+                    return Err(error);
+                }
             }
         }
     }

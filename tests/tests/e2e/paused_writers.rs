@@ -250,7 +250,12 @@ fn old_changes_through_a_mapping_replace_nothing() {
 #[test]
 fn close_waits_if_a_client_without_leases_has_the_file_open() {
     let hosts = Hosts::new();
-    let other = SecondMount::invited(&hosts.cluster, "uncached", &[], &["-o", "cache=0"]);
+    let other = SecondMount::invited(
+        &hosts.cluster,
+        "uncached",
+        &["--keep-root"],
+        &["-o", "cache=0"],
+    );
     let there = File::create_new(other.path().join("shared")).expect("the file can be made");
     let here = open(&hosts.cluster.mount().join("shared"), false);
     let process = hosts.cluster.serving_pid();

@@ -583,7 +583,7 @@ impl FileSystem {
                 false => self.release_locks_of(holder).await,
             };
             let written = self.shared.errors.closed(file.inode, &handle.errors);
-            *file.flushed.lock() = Some((id, self.env().now()));
+            *file.flushed.lock() = Some((id.0, self.env().now()));
             reported.and(written).and(released)
         })
     }

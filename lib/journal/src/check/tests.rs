@@ -142,3 +142,16 @@ fn damage_in_the_synced_version_loses_nothing() {
         assert_eq!(fs::read(&path).unwrap(), good);
     }
 }
+
+#[test]
+fn a_store_whose_tables_are_ahead_of_its_accepted_journal_opens_again_and_again() {
+    let (dir, journal, batches) = written(BATCHES);
+    let store = Store::open(dir.path()).unwrap();
+    store.tree.rotate_memtable_and_wait().unwrap();
+    drop(store);
+    fs::write(&journal, &batches[0]).unwrap();
+    fs::remove_file(dir.path().join(SYNCED_FILE)).unwrap();
+    for number in BATCHES + 1..BATCHES + 4 {
+        Store::open(dir.path()).unwrap().write(number);
+    }
+}

@@ -1,7 +1,5 @@
 //! A client of the file layer. Each chunk of the history is a file with one chunk.
 
-pub(crate) mod pauses;
-
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use client::{Client, Listener};
@@ -49,9 +47,9 @@ impl Listener for Follower {
 
 /// See the module documentation.
 #[derive(Clone, Debug)]
-pub(super) struct Mount {
-    files: FileSystem,
-    number: u32,
+pub(crate) struct Mount {
+    pub(crate) files: FileSystem,
+    pub(crate) number: u32,
     root: Identity,
     /// The files that stay open. Programs lock them for each operation.
     shared: Arc<Mutex<BTreeMap<u32, (HandleId, InodeId)>>>,
@@ -184,7 +182,11 @@ impl Mount {
         Ok(done)
     }
 
-    async fn create(&self, name: &[u8], access: Access) -> Result<(HandleId, InodeId), Status> {
+    pub(crate) async fn create(
+        &self,
+        name: &[u8],
+        access: Access,
+    ) -> Result<(HandleId, InodeId), Status> {
         let mode = NewMode {
             mode: 0o644,
             umask: 0,
@@ -258,7 +260,7 @@ impl Mount {
         cut.map(|_| Vec::new())
     }
 
-    async fn read(&self, name: &[u8]) -> Result<Vec<u8>, Status> {
+    pub(crate) async fn read(&self, name: &[u8]) -> Result<Vec<u8>, Status> {
         let found = self
             .files
             .lookup(&self.root, self.files.top(), name)
@@ -269,7 +271,7 @@ impl Mount {
         read
     }
 
-    async fn close(&self, handle: HandleId) -> Result<(), Status> {
+    pub(crate) async fn close(&self, handle: HandleId) -> Result<(), Status> {
         let flushed = self.files.flush(handle, OWNER).await;
         self.files.close(handle);
         flushed

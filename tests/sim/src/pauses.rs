@@ -10,12 +10,11 @@ use files::Access;
 use net::Gone;
 use types::status::{Status, StatusCode};
 
-use super::Mount;
 use crate::{
     checks::synced_writes::{self, Event, Kind},
     history::{CELL_BYTES, cell_bytes},
     host::End,
-    load,
+    load::{self, Mount},
     world::World,
 };
 
@@ -130,6 +129,8 @@ impl Mount {
         env.sleep(up_to(env, length)).await;
         if pick(env, 2) == 0 {
             events.push(self.get(file).await?);
+            // Operations can take no simulated time, and the history would not show that the write is later.
+            env.sleep(Duration::from_millis(1)).await;
         }
         let idle = up_to(env, PAUSE_MAX / 3) * u32::from(pick(env, 2) == 0);
         events.push(self.put(file, Kind::Synced, 2, idle).await?);
