@@ -89,7 +89,7 @@ impl Truncates {
         let until = self.env.now() + CHANGES_LIMIT;
         let _working = self.locks.lock(inode).await;
         let mut found = self.load(inode).await?;
-        let mut pending = pending_of(&found);
+        let (mut pending, mut has_cut) = (pending_of(&found), false);
         while let Some(wanted) = &pending {
             let length = wanted.intent.length;
             let behind = self.chunks.behind(inode, &wanted.layout, length).await?;
@@ -105,6 +105,7 @@ impl Truncates {
             }
             // A loss of power must not bring back the old length of a file whose chunks are cut (protocol DU7).
             self.kv.sync().await?;
+            has_cut = true;
             match self.chunks.cut(inode, &wanted.layout, length, chunks).await {
                 Ok(()) if !more => break,
                 Ok(()) => {}
@@ -131,11 +132,16 @@ impl Truncates {
         let now_ns = self.env.wall().0;
         let deadline = self.env.now() + TRANSACTION_TIME;
         let kv = self.kv.on_behalf_of(author, &Arc::default());
-        transact(&self.env, &kv, deadline, |txn| {
+        let completed = transact(&self.env, &kv, deadline, |txn| {
             let pending = pending.clone();
             Box::pin(complete(txn, inode, (pending, held), entry, now_ns))
-        })
-        .await
+        });
+        let completed = completed.await?;
+        if has_cut {
+            // Readers get the old length for as long as the intent is stored, so the intent must not come back either.
+            self.kv.sync().await?;
+        }
+        Ok(completed)
     }
 
     async fn load(&self, inode: InodeId) -> Result<Inode, MetaError> {
