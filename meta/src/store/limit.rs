@@ -450,7 +450,7 @@ mod tests {
         assert_eq!(member.names, [(InodeId(7), b"a".to_vec())]);
         assert_eq!((member.turn_ns(), member.turnover), (Some(8), 9));
         let second =
-            b"\x02\x00\x01\x05\x01\x06\xac\x02\x90\x03\x00\x00\xac\x02\x01\x07\x01a\x02\x08\x09";
+            b"\x02\x00\x01\x05\x01\x06\xac\x02\x90\x03\x00\x00\xac\x02\x01\x07\x01a\x02\x00\x08\x09";
         assert_eq!(codec::encode(&member), second);
     }
 }
