@@ -103,9 +103,15 @@ fn files_can_be_linked_out_of_a_cache_and_get_no_second_name_in_it() {
         assert_eq!(refused.kind(), ErrorKind::PermissionDenied);
         fs::hard_link(&path, outside(number)).expect("a link out of a cache works");
     }
-    until_gone(&cache.join("5"));
-    assert_eq!(names(&cache), ["6", "7", "8"]);
-    fs::remove_file(cache.join("6")).expect("a file can be removed");
+    // A file whose close is still in the background stays (TR6), and the next one goes instead. So only the number is certain.
+    let left = wait::until("three files are counted and left", LIMIT, || {
+        let used = first(&cluster, "file caches")["used"]["bytes"].clone();
+        match names(&cache) {
+            left if left.len() == 3 && used == 900 * KIB => Ok(left),
+            left => Err(format!("{left:?} count with {used} bytes")),
+        }
+    });
+    fs::remove_file(cache.join(&left[0])).expect("a file can be removed");
     assert_eq!(first(&cluster, "file caches")["used"]["bytes"], 600 * KIB);
     for number in 0..9 {
         assert!(fs::read(outside(number)).expect("the other name stays") == [7; 300 * KIB]);
