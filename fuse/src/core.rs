@@ -10,6 +10,7 @@ mod failed_lookups;
 mod last_known;
 mod names;
 mod replaced;
+mod short_reads;
 mod virtual_files;
 mod write_back;
 
@@ -68,6 +69,7 @@ pub(crate) struct Core {
     cache_time: Duration,
     synchronous: Synchronous,
     pub(crate) repeating: Repeating,
+    short_reads: short_reads::ShortReads,
 }
 
 impl Core {
@@ -103,6 +105,7 @@ impl Core {
             cache_time: options.cache,
             synchronous: options.synchronous,
             repeating: Repeating::default(),
+            short_reads: short_reads::ShortReads::default(),
         }
     }
 

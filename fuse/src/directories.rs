@@ -53,6 +53,11 @@ impl KnownDirectory {
         self.seen = self.seen.max(asked);
     }
 
+    /// Whether it counted for a quota or a cache.
+    pub(crate) fn is_counted(&self) -> bool {
+        self.inode.is_counted()
+    }
+
     /// Its attributes after it was removed.
     pub(crate) fn removed(&self) -> Inode {
         Inode {

@@ -317,6 +317,11 @@ impl InodeTable {
         directory.is_some_and(|directory| directory.was_reached(at, names))
     }
 
+    /// Whether a request is under way that changes an inode.
+    pub(crate) fn is_changing(&self, inode: InodeId) -> bool {
+        self.changes.lock().contains_key(&inode)
+    }
+
     /// Notes that a request is about to be sent that changes an inode.
     pub(crate) fn change(&self, inode: InodeId) -> Change<'_> {
         *self.changes.lock().entry(inode).or_default() += 1;
@@ -363,7 +368,7 @@ impl InodeTable {
     /// How long the kernel may use attributes that it is about to be sent.
     pub(crate) fn validity(&self, inode: InodeId, since: Since) -> Duration {
         // After a change, the kernel drops the attributes, and then it could get this answer and keep it.
-        match self.changes.lock().contains_key(&inode) {
+        match self.is_changing(inode) {
             true => Duration::ZERO,
             false => self.leases.left(&Fact::Inode(inode), since),
         }

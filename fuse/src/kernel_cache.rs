@@ -210,6 +210,11 @@ impl PageCache for KernelCache {
         self.names.find(directory, name)
     }
 
+    fn is_unlimited(&self, directory: InodeId) -> bool {
+        let known = self.inodes.directory(directory);
+        known.is_some_and(|directory| !directory.is_counted())
+    }
+
     fn path(&self, inode: InodeId) -> Option<String> {
         self.inodes.path(inode)
     }

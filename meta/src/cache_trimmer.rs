@@ -7,7 +7,7 @@ use common::{
     env::Instant,
     worker::{Next, Worker},
 };
-use kv::{Kv as _, ReadMode};
+use kv::{Kv as _, ReadMode, transact};
 use types::{
     id::ChainTableId,
     inode::InodeData,
@@ -21,7 +21,7 @@ use crate::{
     duty,
     error::MetaError,
     limiters::Limiter,
-    ops::eviction::Search,
+    ops::{caches::SECOND_NS, eviction::Search},
     service::Namespace,
     store::{
         self,
@@ -38,8 +38,10 @@ const THOROUGH_EVERY: Duration = Duration::from_secs(20);
 const TRIM_TIME: Duration = Duration::from_secs(2);
 /// The time limit of a transaction.
 const TRANSACTION_TIME: Duration = Duration::from_secs(10);
-/// How many directories are read in one transaction.
+/// How many directories, or notes of emptied ones, are read in one transaction.
 const PAGE: usize = 1000;
+/// How long the names of emptied directories are kept at least (protocol TR15).
+const EMPTIED_KEPT_NS: u64 = 24 * 3600 * SECOND_NS;
 /// This part of the limit is kept free.
 const FREE_SHARE: u64 = 50;
 /// If a disk is fuller than this percentage, the caches on it lose a part of their bytes at each check.
@@ -55,6 +57,8 @@ pub struct CacheTrimmer {
     /// The searches that the last round has not finished. One round may be too short for a large directory.
     unfinished: BTreeMap<LimitId, Search>,
     last_thorough: Option<Instant>,
+    /// The last note of an emptied directory whose age was checked.
+    last_emptied: Vec<u8>,
 }
 
 impl CacheTrimmer {
@@ -65,6 +69,7 @@ impl CacheTrimmer {
             caches: BTreeMap::new(),
             unfinished: BTreeMap::new(),
             last_thorough: None,
+            last_emptied: Vec::new(),
         }
     }
 
@@ -100,7 +105,22 @@ impl CacheTrimmer {
                 Err(error) => result = result.and(Err(error)),
             }
         }
-        result
+        match self.caches.is_empty() {
+            true => result,
+            false => result.and(self.expire_emptied().await),
+        }
+    }
+
+    /// Checks the age of some notes of emptied directories.
+    async fn expire_emptied(&mut self) -> Result<(), MetaError> {
+        let (env, after) = (&self.namespace.env, &self.last_emptied);
+        let before_ns = env.wall().0.saturating_sub(EMPTIED_KEPT_NS);
+        let deadline = env.now() + TRANSACTION_TIME;
+        let expired = transact(env, &self.namespace.kv, deadline, |txn| {
+            Box::pin(limit::expire_emptied(txn, before_ns, after, PAGE))
+        });
+        self.last_emptied = expired.await?;
+        Ok(())
     }
 
     async fn list(&self) -> Result<Vec<(LimitId, Limits)>, MetaError> {

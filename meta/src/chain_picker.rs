@@ -54,6 +54,16 @@ impl ChainPicker {
         }
     }
 
+    /// The bytes that new files can take if their directory has no layout.
+    pub(crate) fn available(&self, routing: &RoutingInfo, space: &SpaceReply) -> u64 {
+        let newest = routing
+            .tables
+            .values()
+            .rfind(|table| table.id == DEFAULT_TABLE);
+        let chains = newest.map_or(&[][..], |table| &table.chains);
+        free_space::available(routing, space, chains, self.stripe_size)
+    }
+
     /// Stores how full the disks are. Returns how many chains have little space.
     pub fn note_space(&self, routing: &RoutingInfo, space: &SpaceReply) -> usize {
         let short_of_space = short_of_space(routing, space);

@@ -69,6 +69,55 @@ pub(crate) fn of_chains(
     chains.collect()
 }
 
+/// The bytes that files can take which are striped over `stripe` of these chains. Each disk divides its free space equally among them.
+pub(crate) fn available(
+    routing: &RoutingInfo,
+    space: &SpaceReply,
+    chains: &[ChainId],
+    stripe: u32,
+) -> u64 {
+    let disks_of = |chain: &ChainId| -> Vec<(NodeId, DiskIndex)> {
+        let targets = routing
+            .chains
+            .get(chain)
+            .into_iter()
+            .flat_map(|it| &it.targets);
+        let targets = targets.filter_map(|target| routing.targets.get(&target.id));
+        targets.map(|target| (target.node, target.disk)).collect()
+    };
+    let chains: Vec<_> = chains.iter().map(disks_of).collect();
+    let mut targets = BTreeMap::new();
+    for disk in chains.iter().flatten() {
+        *targets.entry(*disk).or_insert(0) += 1;
+    }
+    let working = space.disks.iter().filter(|disk| disk.failure.is_none());
+    let shares: BTreeMap<_, u64> = working
+        .filter_map(|disk| {
+            let id = (disk.node, disk.disk);
+            Some((id, of_disk(disk) / targets.get(&id)?))
+        })
+        .collect();
+    let least = |disks: &Vec<_>| disks.iter().filter_map(|it| shares.get(it)).copied().min();
+    striped(chains.iter().filter_map(least).collect(), stripe)
+}
+
+/// The same for chains with these free bytes. No chain takes more than its part of a stripe, so the others must have room for the rest.
+fn striped(mut free: Vec<u64>, stripe: u32) -> u64 {
+    free.sort_unstable();
+    let stripe = free.len().min(stripe as usize) as u128;
+    // The numbers come from the network, so the sum must not overflow.
+    let mut others: u128 = free.iter().copied().map(u128::from).sum();
+    let limits = (1..=stripe)
+        .rev()
+        .zip(free.iter().rev())
+        .map(|(parts, largest)| {
+            let limit = others * stripe / parts;
+            others -= u128::from(*largest);
+            limit
+        });
+    u64::try_from(limits.min().unwrap_or(0)).unwrap_or(u64::MAX)
+}
+
 /// `StatFsReply::full_chains` and `StatFsReply::filling_chains`.
 pub(crate) fn full_chains(
     routing: &RoutingInfo,
@@ -87,4 +136,19 @@ pub(crate) fn full_chains(
         those(|space| space.is_some_and(|space| space.is_nearly_full)),
         those(|space| space.is_none_or(|space| space.is_filling)),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_chain_stops_files_that_need_all_chains() {
+        assert_eq!(striped(vec![10, 10, 10], 16), 30);
+        assert_eq!(striped(vec![10, 0, 10], 3), 0);
+        assert_eq!(striped(vec![10, 0, 10], 2), 20);
+        assert_eq!(striped(vec![100, 1, 2], 2), 6);
+        assert_eq!(striped(vec![u64::MAX; 3], 1), u64::MAX);
+        assert_eq!(striped(Vec::new(), 16), 0);
+    }
 }

@@ -45,6 +45,7 @@ use types::{
 };
 
 pub use self::readers::OpenElsewhere;
+pub use self::recall::Reading;
 use self::{
     earlier::Earlier,
     questions::Questions,

@@ -72,6 +72,7 @@ use types::{
     version::TruncateVersion,
 };
 
+pub use crate::leases::Reading;
 use crate::{
     chain_picker::ChainPicker,
     error::MetaError,
@@ -92,8 +93,8 @@ pub trait Operation: uses::Using {
     const RECORDED: bool;
     /// Whether the operation may create an inode.
     const MAKES_INODE: bool = false;
-    /// Whether the operation opens a file, so that it waits for write leases even if it changes nothing (protocol DU2).
-    const OPENS: bool = false;
+    /// What the operation does if another client has the write lease of a file that it reads, although it changes nothing (protocol DU2).
+    const READING: Reading = Reading::Attributes;
 
     /// Whether the result of this request is stored.
     fn is_recorded(_request: &Self::Request) -> bool {
@@ -114,6 +115,9 @@ pub trait Operation: uses::Using {
     fn files(_response: &Self::Response) -> Vec<&Inode> {
         Vec::new()
     }
+
+    /// For `Reading::Names`: removes the attributes of files from a response, because other clients have written some of them.
+    fn drop_attributes(_response: &mut Self::Response) {}
 
     /// The hold of a request that may remove the last name of a file.
     fn hold(_request: &Self::Request) -> Option<&Hold> {

@@ -21,7 +21,7 @@ use kv::{Kv, ReadMode};
 use net::{Endpoint, protection::Afterwards};
 use role::{Addresses, DataDisk, KeyStore, Presence, Reports, Role, Running, StartError, Starting};
 use types::{
-    id::{ClientId, NodeId, ROOT_INODE},
+    id::{ClientId, DiskIndex, NodeId, ROOT_INODE},
     node::NodeKind,
     report::Measurements,
 };
@@ -184,9 +184,9 @@ async fn start(
     starting.add(routing.start(shutdown.signal()));
     starting.add(follow_principals(env, &endpoint, &mgmtd, shutdown.signal()));
     starting.add(keys.keep(env, &endpoint, &mgmtd, shutdown.signal()));
-    let (disk, backup_age) = (DataDisk::default(), BackupAge::default());
+    let (disk, measured) = (DataDisk::default(), Measured::default());
     let identity = (NodeId(config.node_id), NodeKind::Meta);
-    starting.report(reports(identity, &mgmtd, backup_age.clone()));
+    starting.report(reports(identity, &mgmtd, measured.clone()));
     let heartbeats = Presence {
         env: env.clone(),
         mgmtd,
@@ -209,16 +209,13 @@ async fn start(
         }
         None => starting.start(settled.then(LeaseForgetter::new(&namespace, leased))),
     }
-    starting.start(settled.then(StoreCheck::new(env, kv, readiness, backup_age)));
+    starting.start(settled.then(StoreCheck::new(env, kv, readiness, measured)));
     start_workers(config, &namespace, &mut starting, (&settled, &serves));
     Ok(starting)
 }
 
-fn reports(identity: (NodeId, NodeKind), mgmtd: &MgmtdClient, backup_age: BackupAge) -> Reports {
-    Reports::through(identity, mgmtd.clone()).measuring(move || Measurements {
-        backup_age_seconds: *backup_age.lock(),
-        ..Measurements::default()
-    })
+fn reports(identity: (NodeId, NodeKind), mgmtd: &MgmtdClient, measured: Measured) -> Reports {
+    Reports::through(identity, mgmtd.clone()).measuring(move || measured.lock().clone())
 }
 
 /// Starts the workers of the namespace. Most of them wait until this server serves.
@@ -274,25 +271,25 @@ fn namespace(
     Namespace::new(env, kv, Arc::new(storage), Arc::new(cluster), picker)
 }
 
-/// The age of the newest backup, in seconds.
-type BackupAge = Arc<Mutex<Option<u64>>>;
+/// What `StoreCheck` has found, for the reports to the managers.
+type Measured = Arc<Mutex<Measurements>>;
 
-/// Checks whether the store still works, and when it was backed up. A store that has failed does not work again until it is reopened.
+/// Checks whether the store still works and has space, and when it was backed up. A store that has failed does not work again until it is reopened.
 struct StoreCheck {
     env: Env,
     kv: Arc<dyn Kv>,
     readiness: Readiness,
-    backup_age: BackupAge,
+    measured: Measured,
 }
 
 impl StoreCheck {
-    fn new(env: &Env, kv: Arc<dyn Kv>, readiness: Readiness, backup_age: BackupAge) -> Self {
+    fn new(env: &Env, kv: Arc<dyn Kv>, readiness: Readiness, measured: Measured) -> Self {
         let env = env.clone();
         Self {
             env,
             kv,
             readiness,
-            backup_age,
+            measured,
         }
     }
 }
@@ -310,8 +307,10 @@ impl Worker for StoreCheck {
         }
         if let Ok(taken) = store::last_backup::load(&mut *txn).await {
             let age = |taken_ns| self.env.wall().0.saturating_sub(taken_ns) / 1_000_000_000;
-            *self.backup_age.lock() = taken.map(age);
+            self.measured.lock().backup_age_seconds = taken.map(age);
         }
+        let refusing = self.kv.is_full().then_some(DiskIndex(0));
+        self.measured.lock().refusing = Vec::from_iter(refusing);
         Next::Wait(CHECK_INTERVAL)
     }
 

@@ -41,7 +41,7 @@ use crate::{
     error::{MetaError, Need},
     free_space,
     inode_ids::InodeIds,
-    leases::{Author, LeasedKv, Leases, Patience},
+    leases::{Author, LeasedKv, Leases, Patience, Reading},
     limiters::Limiters,
     merge,
     ops::{self, AskedChains, Context, Operation, close},
@@ -163,7 +163,11 @@ impl Namespace {
         let mut ctx = self.context(caller, fresh);
         let author = Author {
             expected: M::hold(request).and_then(|hold| hold.expected),
-            opens: M::OPENS,
+            reading: match M::READING {
+                // A library client lists a directory for the attributes.
+                Reading::Names if !self.leases.has_term(caller.client) => Reading::Attributes,
+                reading => reading,
+            },
             ..author_of(caller, deadline)
         };
         let kv = self.kv.on_behalf_of(Some(author), &ctx.open_elsewhere);
@@ -192,12 +196,15 @@ impl Namespace {
                         // Until then, it cannot end sessions of the previous server.
                         self.leases.until_terms_end(Some(caller.client)).await;
                     }
-                    let response = result.map_err(|error| match error {
+                    let mut response = result.map_err(|error| match error {
                         MetaError::NotFound { parent } if hides_names => {
                             MetaError::NotFoundUnlisted { parent }
                         }
                         error => error,
                     })?;
+                    if author.reading == Reading::Names && kv.has_old() {
+                        M::drop_attributes(&mut response);
+                    }
                     let is_new = is_new && !hides_names;
                     lent.keep_if(M::written(request, &response));
                     return Ok(Ran { response, is_new });
@@ -298,11 +305,12 @@ impl Namespace {
         let disks = space.disks.iter().filter(|disk| disk.failure.is_none());
         // The numbers come from the network, so the sum must not overflow.
         let free = disks.map(free_space::of_disk).fold(0, u64::saturating_add);
-        let (full_chains, filling_chains) =
-            free_space::full_chains(&self.cluster.routing(), &space);
+        let routing = self.cluster.routing();
+        let (full_chains, filling_chains) = free_space::full_chains(&routing, &space);
         Ok(StatFsReply {
             capacity_bytes: space.capacity_bytes / replicas,
             free_bytes: free / replicas,
+            available_bytes: self.picker.available(&routing, &space).min(free / replicas),
             inode_count: counted.inode_count,
             full_chains,
             filling_chains,
@@ -485,7 +493,7 @@ fn author_of(caller: &Caller, deadline: Instant) -> Author {
         client: caller.client,
         deadline,
         expected: None,
-        opens: false,
+        reading: Reading::Attributes,
     }
 }
 

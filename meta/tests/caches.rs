@@ -9,16 +9,16 @@ use types::{
     lock::{FileLock, LockMode},
     rpc::meta::{
         AttrChange, CacheUse, CreateUnnamed, CreateUnnamedRequest, LockChange, MakeNode, NoteUses,
-        RenameMode, SetAttr, SetCache, SetLock, SetLockRequest, SetQuota, Sync, SyncRequest,
+        RenameMode, Rmdir, SetAttr, SetCache, SetLock, SetLockRequest, SetQuota, Sync, SyncRequest,
     },
     status::StatusCode,
     user::Identity,
 };
 
 use crate::{
-    check::check,
+    check::{check, scan},
     limits::{MIB, bytes, request},
-    support::{FaultRates, ROOT, World, fifo, report, set_attr},
+    support::{FaultRates, ROOT, World, fifo, named, report, set_attr},
 };
 
 impl World {
@@ -320,4 +320,35 @@ async fn what_is_immutable_or_append_only_stays_and_so_do_the_names_in_such_a_di
         assert_eq!(world.names(directory).await, ["kept"]);
         world.assert_whole(top, "whole").await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_directory_that_was_emptied_while_it_was_filled_cannot_be_renamed() {
+    let world = World::new().await;
+    let top = world.limited("c", LimitKind::Cache, bytes(8 * MIB)).await;
+    for name in ["soon", "late"] {
+        let below = world.mkdir(world.mkdir(top, name).await, "below").await;
+        world.store(below, "first", MIB).await;
+    }
+    world.shrink(top).await;
+    assert!(world.names(top).await.is_empty());
+    let make_and_rename = async |parent, name| {
+        world.mkdir(parent, name).await;
+        let renamed = world.rename((parent, name), (top, "model"), RenameMode::Replace);
+        renamed.await
+    };
+    let refused = Err(StatusCode::DataLost);
+    assert_eq!(make_and_rename(top, "soon").await, refused);
+    let soon = world.lookup(top, "soon").await.unwrap().id;
+    assert_eq!(make_and_rename(soon, "below").await, refused);
+    assert_eq!(make_and_rename(soon, "other").await, Ok(()));
+    // The program starts again.
+    world.run::<Rmdir>(named(soon, "below")).await.unwrap();
+    assert_eq!(make_and_rename(soon, "below").await, Ok(()));
+    assert_eq!(scan(&*world.kv, b"LEMP").await.len(), 2);
+    tokio::time::advance(Duration::from_hours(25)).await;
+    world.trim().await;
+    assert_eq!(scan(&*world.kv, b"LEMP").await.len(), 0);
+    assert_eq!(make_and_rename(top, "late").await, Ok(()));
+    check(&*world.kv).await;
 }

@@ -5,7 +5,7 @@ use std::{pin::pin, sync::Arc, time::Duration};
 use meta::{chunks::Step, ops::Operation, store::inode};
 use types::{
     inode::{Inode, InodeData},
-    rpc::meta::{AttrChange, Open, OpenRequest, SetAttr},
+    rpc::meta::{AttrChange, GetWriters, InodeRequest, Open, OpenRequest, SetAttr},
     status::StatusCode,
     user::Identity,
 };
@@ -137,6 +137,12 @@ async fn requests_that_need_the_file_finish_the_truncate_first() {
     let (_, opened) = world.open(file.id).await.unwrap();
     assert_eq!(opened.length(), 10);
     assert_eq!(world.chunks.bytes_of(file.id), 10);
+
+    // A reader that misses a chunk must not take it for a hole.
+    let file = written(&world, "read", 3 * CHUNK).await;
+    begin(&world, &file, 15).await;
+    let asked = world.run::<GetWriters>(InodeRequest { inode: file.id });
+    assert_eq!(asked.await.unwrap().0.length(), 15);
 
     let file = written(&world, "created", 3 * CHUNK).await;
     begin(&world, &file, 20).await;

@@ -64,6 +64,7 @@ impl Reports {
         if report.kind != NodeKind::Storage {
             report.measured = Measurements {
                 backup_age_seconds,
+                refusing: std::mem::take(&mut report.measured.refusing),
                 ..Measurements::default()
             };
         }

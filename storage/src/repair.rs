@@ -5,6 +5,8 @@
 //! position. Until then reads of it fail here. When no other replica has that version, the chunk stays damaged: its
 //! next update or a resync may repair it, and the next read queues it again. Some such chunks are also tried again now and then, and
 //! operators are told about them (OP24).
+//!
+//! Targets that do not serve are asked too. After a restart of a whole chain, they wait for a resync that the damaged chunk would stop.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -78,7 +80,7 @@ async fn repair(node: &Node, target: &Target, chunk: ChunkId) {
         match try_once(node, target, chunk).await {
             Ok(()) => {
                 metrics::repaired();
-                tracing::info!(target = target.id.0, %chunk, "damaged chunk repaired");
+                tracing::info!(target = target.id.0, %chunk, "damaged chunk repaired, or removed meanwhile");
                 return;
             }
             Err(status) => {
@@ -129,9 +131,16 @@ async fn try_once(node: &Node, target: &Target, chunk: ChunkId) -> Result<(), St
     if !meta.exists {
         return Ok(());
     }
-    let mut last = Status::new(StatusCode::ChunkCorrupt, "no other target serves");
-    for other in view.chain.serving().filter(|other| *other != target.id) {
-        match fetch(node, &view, other, &meta).await {
+    let mut last = Status::new(StatusCode::ChunkCorrupt, "the chain has no other target");
+    let mut others = view.chain.targets.clone();
+    others.retain(|other| other.id != target.id);
+    others.sort_by_key(|other| other.state != PublicState::Serving);
+    for other in others {
+        let mode = match other.state {
+            PublicState::Serving => ReadMode::Linearizable,
+            _ => ReadMode::Stored,
+        };
+        match fetch(node, &view, (other.id, mode), &meta).await {
             Ok(content) => return put(target, &view, &meta, content).await,
             Err(status) => last = status,
         }
@@ -143,7 +152,7 @@ async fn try_once(node: &Node, target: &Target, chunk: ChunkId) -> Result<(), St
 async fn fetch(
     node: &Node,
     view: &View,
-    other: TargetId,
+    (other, mode): (TargetId, ReadMode),
     meta: &ChunkMeta,
 ) -> Result<SharedBuf, Status> {
     let address = address_of(&node.routing.current(), other)?;
@@ -160,7 +169,7 @@ async fn fetch(
     };
     let request = ReadRequest {
         reads: vec![item],
-        mode: ReadMode::Linearizable,
+        mode,
     };
     let length = meta.length as usize;
     let bulk = Bulk {

@@ -166,28 +166,24 @@ impl Scrubber {
         }
     }
 
-    /// Asks for the repair of a damaged chunk, if another target of its chain serves.
+    /// Asks for the repair of a damaged chunk, if its chain has another target.
     fn found(&mut self, damage: ScrubDamage) {
         metrics::scrub_damaged(self.index);
         self.count(|counts| counts.damaged += 1);
         let ScrubDamage { key, error } = damage;
         let status = Status::from(error);
         let target = self.node.target(key.target);
-        let helper = target.as_ref().and_then(|target| {
-            let view = target.view();
-            view.chain.serving().find(|other| *other != target.id)
-        });
-        match (target, helper) {
-            (Some(target), Some(_)) => {
+        match target.filter(|target| target.view().chain.targets.len() > 1) {
+            Some(target) => {
                 self.node.report_damage(&target, key.chunk, &status);
                 self.repairing.insert(key);
             }
-            _ => {
+            None => {
                 tracing::error!(
                     target = key.target.0,
                     chunk = %key.chunk,
                     %status,
-                    "scrub found damage, and no other target of the chain serves to repair it from"
+                    "scrub found damage, and the chain has no other target to repair it from"
                 );
                 let (target, chunk) = (key.target, key.chunk);
                 self.node.note_unrepaired(Damage { target, chunk });

@@ -70,7 +70,10 @@ async fn read_range(
         } else {
             target.view()
         };
-        node.check(&target, &now, serving)?;
+        // An old version may have bytes that were cut off before this client was allowed to read the file.
+        if mode != ReadMode::Stored || incoming.limited().is_some() {
+            node.check(&target, &now, serving)?;
+        }
         match choose_version(&target, mode, item.chunk)? {
             Choice::NotFound => {
                 let why = format!("chunk {} does not exist", item.chunk);

@@ -81,7 +81,7 @@ impl FileSystem {
     }
 
     /// # Errors
-    /// `DataLost` if another client has changed the content of a file since this time; `Stale` if the file was removed.
+    /// `DataLost` if another client has changed the content of a file since this time, or has removed the file.
     pub(crate) async fn check_unchanged(
         &self,
         file: &OpenFile,
@@ -94,7 +94,7 @@ impl FileSystem {
             session: None,
         };
         let is_unchanged = if self.env().makes_mistake("send-old-data") {
-            true
+            Ok(true)
         } else if file.was_lent.load(Ordering::Relaxed) {
             let session = self.new_session();
             unchanged.session = Some(self.keep_session(inode, session));
@@ -103,15 +103,16 @@ impl FileSystem {
                 session,
                 since_ns,
             };
-            self.until_answered::<Reclaim>(&request).await?
+            self.until_answered::<Reclaim>(&request).await
         } else {
             let request = InodeRequest { inode };
-            let found = self.until_answered::<GetAttr>(&request).await?;
-            !found.was_written_by_others(self.shared.client.id, since_ns)
+            let found = self.until_answered::<GetAttr>(&request).await;
+            found.map(|found| !found.was_written_by_others(self.shared.client.id, since_ns))
         };
-        if !is_unchanged {
+        let is_removed = matches!(&is_unchanged, Err(status) if status.code == StatusCode::Stale);
+        if is_removed || !is_unchanged? {
             let message = format!(
-                "data of inode {inode} had to wait, because this client was suspended or could not reach the cluster; another one writes the file or has written it meanwhile, so the older data is discarded"
+                "data of inode {inode} had to wait, because this client was suspended or could not reach the cluster; another one writes the file, or has written or removed it meanwhile, so the older data is discarded"
             );
             return Err(Status::new(StatusCode::DataLost, message));
         }

@@ -44,8 +44,6 @@ struct Page {
     attributes: bool,
     reply: ReadDirReply,
     since: Since,
-    /// A predecessor of this process has fetched it. The attributes are missing, although `attributes` may be set.
-    is_kept: bool,
 }
 
 /// A position as a successor finds it. It has the names of the page, because the numbers of entries are valid only together
@@ -111,6 +109,7 @@ impl DirStream {
     pub(crate) fn resume(kept: KeptStream, since: Since) -> Self {
         let page = kept.page.map(|page| Page {
             first: page.first,
+            // They are missing, but fetching the page again would change the numbers of its entries.
             attributes: true,
             reply: ReadDirReply {
                 entries: page.names.into_iter().map(entry_of).collect(),
@@ -118,18 +117,12 @@ impl DirStream {
                 parent: page.parent,
             },
             since,
-            is_kept: true,
         });
         Self {
             inode: kept.inode,
             starts: kept.starts,
             page,
         }
-    }
-
-    /// Whether the attributes of the current page are missing.
-    pub(crate) fn is_kept(&self) -> bool {
-        self.page.as_ref().is_some_and(|page| page.is_kept)
     }
 
     /// Starts again, with the names that exist now (rewinddir(3)).
@@ -181,7 +174,6 @@ impl DirStream {
             attributes: request.attributes,
             reply,
             since,
-            is_kept: false,
         };
         let last = page.reply.entries.last();
         let progress = last.is_some();
@@ -345,14 +337,12 @@ mod tests {
             server.get(&mut stream, number, true);
         }
         let mut stream = DirStream::resume(stream.kept(), now());
-        assert!(stream.is_kept());
         server.fetched = 0;
         // The first 2,000 names are gone.
         server.removed = 2000;
         let names = server.get(&mut stream, 1400, true);
         assert_eq!((names[0].as_str(), server.fetched), ("01398", 0));
         assert_eq!(server.get(&mut stream, 2306, true)[0], "02304");
-        assert!(!stream.is_kept());
     }
 
     #[test]

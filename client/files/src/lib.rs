@@ -198,6 +198,11 @@ pub trait PageCache: fmt::Debug + Send + Sync {
         None
     }
 
+    /// Whether a directory is known to count for no quota and no cache.
+    fn is_unlimited(&self, _directory: InodeId) -> bool {
+        false
+    }
+
     /// The last known path of a file, for messages about it.
     fn path(&self, inode: InodeId) -> Option<String>;
 }
@@ -640,14 +645,24 @@ impl FileSystem {
 
     /// The inode as the metadata server knows it now.
     async fn fetch(&self, identity: &Identity, file: &OpenFile) -> Result<Inode, Status> {
+        self.fetch_by::<GetAttr>(identity, file, |inode| inode)
+            .await
+    }
+
+    /// The same with a request whose response contains the inode.
+    async fn fetch_by<M: Rpc<Request = InodeRequest>>(
+        &self,
+        identity: &Identity,
+        file: &OpenFile,
+        inode_in: fn(&M::Response) -> &Inode,
+    ) -> Result<M::Response, Status> {
         let (request, outdated) = (InodeRequest { inode: file.inode }, file.outdated());
         let answers = time_limit::answers().unwrap_or_else(|| self.leases().asks());
-        let asked = self.ask::<GetAttr>(identity, &request);
-        let inode = Self::noting(&answers, asked).await?;
-        file.learn(&inode);
+        let response = Self::noting(&answers, self.ask::<M>(identity, &request)).await?;
+        file.learn(inode_in(&response));
         file.refreshed(outdated);
         file.is_known_since(answers.since());
-        Ok(inode)
+        Ok(response)
     }
 
     /// Whether a file is open for writing here, or was and has writes that are not reported.

@@ -377,6 +377,11 @@ impl OpenFile {
         has_holes || offset - offset % size > end
     }
 
+    /// The same for an append. It skips no chunk, but can fill a hole at the end. Only a quota or a cache is worth a count for that.
+    pub(crate) fn append_changes_holes(&self) -> bool {
+        self.counted().is_some_and(|it| it.data < it.length)
+    }
+
     /// The same for the buffered writes. Each may skip chunks if another client has truncated the file since it was made.
     pub(crate) fn buffer_changes_holes(&self) -> bool {
         let buffer = self.buffer.lock();

@@ -27,9 +27,9 @@ const FRESH: Duration = Duration::from_secs(5);
 /// The most answers that are remembered.
 const ANSWERS_MAX: usize = 1024;
 
-/// For some directories that are counted: whether their bytes are limited, and until when this answer is used.
+/// For some inodes that are counted: the top of the quota that limits their bytes, and until when this answer is used.
 #[derive(Debug, Default)]
-pub(crate) struct KnownQuotas(Mutex<BTreeMap<InodeId, (bool, Instant)>>);
+pub(crate) struct KnownQuotas(Mutex<BTreeMap<InodeId, (Option<InodeId>, Instant)>>);
 
 /// Where a write puts its bytes.
 #[derive(Clone, Copy, Debug)]
@@ -152,7 +152,7 @@ impl FileSystem {
         // Later, the file may be in another directory.
         let until = handle.opened + FRESH;
         if let Some(directory) = directory.filter(|_| self.env().now() < until)
-            && !self.limits_bytes(directory).await
+            && self.byte_quota(directory).await == Ok(None)
         {
             handle.allowance.lock().unlimited_until = Some(until);
             return Ok(());
@@ -251,23 +251,35 @@ impl FileSystem {
             .await;
     }
 
-    /// Whether a quota may limit the bytes of a directory.
-    async fn limits_bytes(&self, directory: InodeId) -> bool {
+    /// The top of the quota that limits the bytes of an inode.
+    async fn byte_quota(&self, inode: InodeId) -> Result<Option<InodeId>, Status> {
         let (now, known) = (self.env().now(), &self.shared.quotas.0);
-        let answer = known.lock().get(&directory).copied();
-        if let Some((is_limited, _)) = answer.filter(|(_, until)| now < *until) {
-            return is_limited;
+        let answer = known.lock().get(&inode).copied();
+        if let Some((top, _)) = answer.filter(|(_, until)| now < *until) {
+            return Ok(top);
         }
-        let Ok(quota) = self.quota(directory).await else {
-            return true;
-        };
-        let is_limited = quota.is_some_and(|quota| quota.limits.bytes.is_some());
+        let quota = self.quota(inode).await?;
+        let top = quota.and_then(|quota| quota.limits.bytes.and(Some(quota.id.top)));
         let mut known = known.lock();
         if known.len() >= ANSWERS_MAX {
             known.clear();
         }
-        known.insert(directory, (is_limited, now + FRESH));
-        is_limited
+        known.insert(inode, (top, now + FRESH));
+        Ok(top)
+    }
+
+    /// Whether a file may begin to count for a quota with a name in `directory`. The metadata server must know its length before it can admit
+    /// it. `from` is the file, or the directory that it leaves.
+    pub(crate) async fn enters_quota(&self, from: InodeId, directory: InodeId) -> bool {
+        let cache = self.shared.page_cache.as_ref();
+        if from == directory || cache.is_some_and(|cache| cache.is_unlimited(directory)) {
+            return false;
+        }
+        match self.byte_quota(directory).await {
+            Ok(None) => false,
+            Ok(top) => self.byte_quota(from).await != Ok(top),
+            Err(_) => true,
+        }
     }
 
     /// Sets or removes the limits of a cache directory. **The cluster removes files from it.** See [`client::set_limits`].

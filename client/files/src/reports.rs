@@ -173,7 +173,9 @@ impl FileSystem {
         self.write_back(file).await?;
         self.shared.errors.synced(file.inode, &handle.errors)?;
         // The metadata server may have lost power since the session ended early, and a report needs a session.
-        let _writing = match handle.can_write {
+        // A file that has become immutable gets none, and all that was written before is reported.
+        let is_frozen = file.check_flags(true).is_err() && !file.is_dirty();
+        let _writing = match handle.can_write && !is_frozen {
             true => Some(self.writing(handle).await?),
             false => None,
         };

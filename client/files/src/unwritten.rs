@@ -9,6 +9,7 @@ use discovery::OPERATION_LIMIT;
 use futures::{StreamExt as _, future::BoxFuture, stream};
 use serde::{Deserialize, Serialize};
 use types::{
+    id::InodeId,
     rpc::meta::{GetAttr, InodeRequest},
     status::{Status, StatusCode},
     user::Identity,
@@ -57,6 +58,12 @@ impl FileSystem {
     pub fn sync_all(&self) -> BoxFuture<'_, Result<(), Status>> {
         Box::pin(async move {
             let unwritten = self.write_all().await;
+            // No program can sync these, so they would be reported for ever.
+            for (inode, _, is_removed) in self.failures().await {
+                if is_removed {
+                    self.shared.errors.forget(inode);
+                }
+            }
             // The metadata server syncs its whole store.
             let synced = self.sync_dir(&Identity::of_client(), self.top()).await;
             match unwritten.into_iter().next() {
@@ -92,23 +99,32 @@ impl FileSystem {
         written.filter_map(std::future::ready).collect().await
     }
 
-    /// The files with lost data that no `sync` has reported, unless they were removed.
+    /// The files with lost data that no `sync` has reported. Removed ones count only if their data was discarded after an interruption,
+    /// because another host may have moved them elsewhere without it (protocol DU3).
     async fn lost(&self) -> Vec<Unwritten> {
-        let deadline = self.env().now() + REMOVED_LIMIT;
-        let failures = self.shared.errors.all_unseen().into_iter();
-        let lost = failures.map(|(inode, status)| async move {
-            let (own, request) = (Identity::of_client(), InodeRequest { inode });
-            let found = time_limit::run(deadline, self.ask::<GetAttr>(&own, &request)).await;
-            let is_removed = found.is_err_and(|error| error.code == StatusCode::Stale);
-            (!is_removed).then(|| Unwritten {
+        let failures = self.failures().await.into_iter();
+        failures
+            .filter(|(_, status, is_removed)| !is_removed || status.code == StatusCode::DataLost)
+            .map(|(inode, status, _)| Unwritten {
                 file: self.describe(inode),
                 status,
                 is_lost: true,
             })
+            .collect()
+    }
+
+    /// The failures that no `sync` has reported, and whether their files were removed.
+    async fn failures(&self) -> Vec<(InodeId, Status, bool)> {
+        let deadline = self.env().now() + REMOVED_LIMIT;
+        let failures = self.shared.errors.all_unseen().into_iter();
+        let asked = failures.map(|(inode, status)| async move {
+            let (own, request) = (Identity::of_client(), InodeRequest { inode });
+            let found = time_limit::run(deadline, self.ask::<GetAttr>(&own, &request)).await;
+            let is_removed = found.is_err_and(|error| error.code == StatusCode::Stale);
+            (inode, status, is_removed)
         });
-        let lost: Vec<_> = lost.collect();
-        let lost = stream::iter(lost).buffered(PARALLEL);
-        lost.filter_map(std::future::ready).collect().await
+        let asked: Vec<_> = asked.collect();
+        stream::iter(asked).buffered(PARALLEL).collect().await
     }
 
     /// What is lost because this client ends now. Also writes it to the log.

@@ -269,6 +269,8 @@ impl FileSystem {
             let file = self.describe(open.file.inode);
             tracing::error!(file, offset, %status, "changes through a mapping are lost");
             self.shared.errors.add(open.file.inode, status.clone());
+            // Otherwise programs of this host would go on reading the changes.
+            self.invalidate_later(&open.file);
         }
     }
 
@@ -305,7 +307,10 @@ impl FileSystem {
             return Err(source);
         }
         let version = file.truncate_version();
-        let changes_holes = !appends && file.changes_holes(offset);
+        let changes_holes = match appends {
+            true => file.append_changes_holes(),
+            false => file.changes_holes(offset),
+        };
         let locks = &self.shared.locks;
         let is_locked = locks.has(file.inode) || is_mapped && locks.manages_any(file.inode);
         let is_lent = file.is_lent(self.leases());
@@ -427,8 +432,8 @@ impl FileSystem {
     /// Makes what was written to a file visible to other clients before it gets another name. Programs replace a file
     /// by renaming a new one. Returns why data of the file is lost, if no program has been told by an fsync.
     ///
-    /// If the new name does not exist, so that no other file can be lost, and only this client uses the file, nothing has to be sent: as
-    /// after a close, the metadata server asks for it when another client wants to use the file (protocol LE10).
+    /// Unless the caller `waits`, nothing is sent if only this client uses the file: as after a close, the metadata server asks for it when
+    /// another client wants to use the file (protocol LE10).
     ///
     /// # Errors
     /// As `write_back`.
@@ -437,7 +442,7 @@ impl FileSystem {
         identity: &Identity,
         parent: InodeId,
         name: &[u8],
-        replaces: bool,
+        waits: bool,
     ) -> Result<Option<Status>, Status> {
         let is_quiet = !self.shared.files.are_dirty() && self.shared.errors.is_empty();
         if is_quiet && !self.shared.resuming.is_active() {
@@ -449,7 +454,7 @@ impl FileSystem {
         };
         if let Some(file) = self.shared.files.get(inode) {
             drop(time_limit::wait(self.env(), file.resuming.read()).await?);
-            if replaces || !file.is_lent(self.leases()) {
+            if waits || !file.is_lent(self.leases()) {
                 self.report_writes(&file).await?;
             } else {
                 file.was_lent.store(true, Ordering::Relaxed);

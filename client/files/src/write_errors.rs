@@ -169,7 +169,7 @@ impl WriteErrors {
         unseen.collect()
     }
 
-    /// The file was emptied, so nothing of it is missing.
+    /// The file was emptied or removed, so nothing of it is missing.
     pub(crate) fn forget(&self, inode: InodeId) {
         self.0.lock().files.remove(&inode);
     }

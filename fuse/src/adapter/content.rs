@@ -37,10 +37,16 @@ impl Adapter {
             let bytes = usize::try_from(size).unwrap_or(usize::MAX);
             // If this fails, the time limit of the operation has passed, and the read returns the error.
             let _memory = core.files.reserve_read(user, bytes).await;
+            let before = core.files.known_length(file.0);
             match core.read(file, offset, size, flags).await {
                 Ok(buf) => {
                     let content = buf.as_deref().unwrap_or_default();
                     if fills_pages {
+                        let missing = bytes.saturating_sub(content.len()) as u64;
+                        let range = offset..offset.saturating_add(size.into());
+                        if missing > 0 && !core.may_read_short(file, range, missing, before).await {
+                            return reply.error(Errno::IO.raw_os_error());
+                        }
                         core.cache.fills_pages(file.1, (offset, size), content);
                     }
                     reply.data(content);

@@ -25,7 +25,7 @@ impl Adapter {
         let earlier = self.deferred.take(header, parent);
         let thread = header.thread;
         let is_repeated = self.core.repeating.has(thread, self.core.env().now());
-        let is_checked = earlier.is_none() && self.core.checker == Checker::Kernel;
+        let is_checked = earlier.is_none() && self.core.has_kernel_checked(header.uid, parent);
         match (is_checked && !is_repeated)
             .then(|| self.core.known_name(parent, name))
             .flatten()

@@ -162,7 +162,7 @@ impl Space {
             fragment,
             blocks: capacity / u64::from(fragment),
             free: free / u64::from(fragment),
-            available: free.min(space.free_bytes) / u64::from(fragment),
+            available: free.min(space.available_bytes) / u64::from(fragment),
             inodes,
             inodes_free,
         }
@@ -201,13 +201,17 @@ mod tests {
             &StatFsReply {
                 capacity_bytes: 1 << 30,
                 free_bytes: (1 << 20) + 5,
+                available_bytes: 1 << 19,
                 inode_count: 3,
                 full_chains: Vec::new(),
                 filling_chains: Vec::new(),
             },
             None,
         );
-        assert_eq!((space.blocks, space.free), (1 << 18, 256));
+        assert_eq!(
+            (space.blocks, space.free, space.available),
+            (1 << 18, 256, 128)
+        );
         assert_eq!(space.inodes - space.inodes_free, 3);
     }
 
@@ -217,6 +221,7 @@ mod tests {
             &StatFsReply {
                 capacity_bytes: 100 << 50,
                 free_bytes: 1 << 50,
+                available_bytes: 1 << 50,
                 inode_count: 1 << 30,
                 full_chains: Vec::new(),
                 filling_chains: Vec::new(),

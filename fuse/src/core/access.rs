@@ -41,6 +41,16 @@ impl Core {
         }
     }
 
+    /// Whether the kernel has checked the right of this user to search a directory, as the servers would. It does not know that root is replaced.
+    pub(crate) fn has_kernel_checked(&self, user: u32, directory: InodeId) -> bool {
+        if self.checker == Checker::Mount || user != 0 {
+            return self.checker == Checker::Kernel;
+        }
+        let acting = self.acting(&Identity::root());
+        let may_search = |(directory, _): (Inode, _)| acting.may(&directory, EXECUTE);
+        acting.uid == 0 || self.known_since(directory).is_some_and(may_search)
+    }
+
     /// Checks what access(2) asks for.
     pub(crate) async fn access(
         &self,

@@ -345,7 +345,9 @@ impl Core {
         let old = inodes.change(from.0);
         let new = (from.0 != to.0).then(|| inodes.change(to.0));
         let changed = self.files.rename(identity, from, to, mode);
-        let changed = FileSystem::noting(&old.answers, changed).await;
+        let changed = FileSystem::noting(&old.answers, changed);
+        let changed = self.in_directory(identity, from.0, changed);
+        let changed = self.in_directory(identity, to.0, changed).await;
         for name in [from, to] {
             self.cache.names.changed(name);
         }
@@ -385,8 +387,12 @@ impl Core {
         handle: Option<HandleId>,
     ) -> Result<Inode, Status> {
         let under_way = self.cache.inodes.change(inode);
+        let truncates = change.length.is_some();
         let changed = self.files.set_attributes(identity, inode, change, handle);
         let changed = FileSystem::noting(&under_way.answers, changed).await?;
+        if truncates {
+            self.short_reads.truncated(inode, self.env().now());
+        }
         under_way.done(&changed);
         if inode == self.top.0 {
             self.top_attributes.set(changed.clone());

@@ -104,7 +104,10 @@ fn subscriber(
     format: LogFormat,
     writer: BoxMakeWriter,
 ) -> (impl Subscriber + Send + Sync, ChangeFilter) {
-    let lines = tracing_subscriber::fmt::layer().with_writer(writer);
+    // Its report of a line that it cannot write would panic if standard error is a closed terminal.
+    let lines = tracing_subscriber::fmt::layer()
+        .log_internal_errors(false)
+        .with_writer(writer);
     let lines = match format {
         LogFormat::Text => lines.with_ansi(false).boxed(),
         LogFormat::Json => lines.json().boxed(),

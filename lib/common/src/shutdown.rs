@@ -49,8 +49,8 @@ impl ShutdownSignal {
     }
 }
 
-/// Completes on SIGINT (Ctrl-C) or SIGTERM. These signals no longer kill the process as soon as this function was
-/// called, even before the first poll.
+/// Completes on SIGINT (Ctrl-C), SIGHUP (a closed terminal) or SIGTERM. These signals no longer kill the process as soon as this function was
+/// called, even before the first poll. Under nohup(1), SIGHUP stays ignored.
 ///
 /// # Errors
 /// When the handlers cannot be installed.
@@ -61,28 +61,41 @@ pub fn termination() -> impl Future<Output = std::io::Result<()>> {
 /// The signal that asks a process to end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Termination {
-    /// SIGINT, which Ctrl-C sends.
+    /// SIGINT, which Ctrl-C sends, or SIGHUP.
     Interrupt,
     /// SIGTERM.
     Terminate,
 }
 
-/// Like `termination`, and says which signal has come. If both have, that is SIGINT.
+/// Like `termination`, and says which signal has come. If both kinds have, that is `Interrupt`.
 ///
 /// # Errors
 /// When the handlers cannot be installed.
 pub fn termination_signal() -> impl Future<Output = std::io::Result<Termination>> {
     use tokio::signal::unix::{SignalKind, signal};
-    let handlers = signal(SignalKind::interrupt())
-        .and_then(|interrupt| Ok((interrupt, signal(SignalKind::terminate())?)));
+    let hangup = match is_ignored(SignalKind::hangup().as_raw_value()) {
+        true => SignalKind::interrupt(),
+        false => SignalKind::hangup(),
+    };
+    let [interrupt, hangup, terminate] =
+        [SignalKind::interrupt(), hangup, SignalKind::terminate()].map(signal);
     async {
-        let (mut interrupt, mut terminate) = handlers?;
+        let (mut interrupt, mut hangup, mut terminate) = (interrupt?, hangup?, terminate?);
         tokio::select! {
             biased;
             _ = interrupt.recv() => Ok(Termination::Interrupt),
+            _ = hangup.recv() => Ok(Termination::Interrupt),
             _ = terminate.recv() => Ok(Termination::Terminate),
         }
     }
+}
+
+/// Whether this process ignores a signal, according to proc_pid_status(5).
+fn is_ignored(signal: i32) -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
+    mask.is_some_and(|mask| mask >> (signal - 1) & 1 == 1)
 }
 
 #[cfg(test)]

@@ -197,6 +197,10 @@ impl Kv for EmbeddedKv {
     fn freeze(&self) -> Result<Option<Arc<dyn Frozen>>, KvError> {
         Ok(Some(Arc::new(self.shared.snapshot()?)))
     }
+
+    fn is_full(&self) -> bool {
+        self.shared.space.free().is_below_reserve()
+    }
 }
 
 #[async_trait]

@@ -220,6 +220,10 @@ impl Kv for FaultyKv {
     fn freeze(&self) -> Result<Option<Arc<dyn Frozen>>, KvError> {
         self.inner.freeze()
     }
+
+    fn is_full(&self) -> bool {
+        self.inner.is_full()
+    }
 }
 
 struct FaultyTransaction {

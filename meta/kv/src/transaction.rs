@@ -101,6 +101,11 @@ pub trait Kv: Send + Sync + fmt::Debug + 'static {
     fn freeze(&self) -> Result<Option<Arc<dyn Frozen>>, KvError> {
         Ok(None)
     }
+
+    /// Whether commits that add data fail with `Full` now.
+    fn is_full(&self) -> bool {
+        false
+    }
 }
 
 /// A version of a store. While it is in use, the store keeps data that was overwritten or removed since.

@@ -1,6 +1,6 @@
 //! Gives write leases, and waits until they are given back (protocol LE10, DU1 and DU2).
 //!
-//! **A request that has waited long enough fails or gets old attributes, but it never ends a lease.** The client would send its data later,
+//! **A request that has waited long enough fails or gets no attributes, but it never ends a lease.** The client would send its data later,
 //! and replace what others have written since.
 
 use std::time::Duration;
@@ -14,7 +14,7 @@ use types::{
 
 use super::Leases;
 
-/// How long a request waits for a write lease. Then it gets the known attributes, or its client sends it again.
+/// How long a request waits for a write lease. Then it goes on without attributes, or its client sends it again.
 pub(super) const RECALL_LIMIT: Duration = Duration::from_secs(5);
 /// How often a request that waits checks whether the client is gone.
 pub(super) const CHECK_EVERY: Duration = Duration::from_millis(200);
@@ -22,12 +22,23 @@ pub(super) const CHECK_EVERY: Duration = Duration::from_millis(200);
 // An attempt must not end before the server has said why it waits.
 const _: () = assert!(exceeds(META_ATTEMPT_LIMIT, &[RECALL_LIMIT]));
 
+/// How much an operation needs of what other clients have written to the files that it reads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reading {
+    /// It lists a directory. After a while, a client with leases gets the names without the attributes of files.
+    Names,
+    /// Everything that was written before the request.
+    Attributes,
+    /// It opens a file, so no other client may have the write lease when it ends.
+    Content,
+}
+
 /// What a request does if a write lease is not given back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Patience {
-    /// It only returns attributes, and takes those that are known when others have waited for this client for `RECALL_LIMIT`.
+    /// It goes on without what was written when others have waited for this client for `RECALL_LIMIT`.
     Looks,
-    /// It opens or changes the file, and fails before this deadline.
+    /// It shows, opens or changes the file, and fails before this deadline.
     Needs(Instant),
 }
 

@@ -24,7 +24,7 @@ use types::{
     lease::Fact,
 };
 
-use super::{Leases, OpenElsewhere, Patience};
+use super::{Leases, OpenElsewhere, Patience, Reading};
 use crate::store::{
     dentry, directory_times,
     garbage::{self, Garbage},
@@ -43,8 +43,7 @@ pub(crate) struct Author {
     pub(crate) deadline: Instant,
     /// See `Hold::expected`. Before any other file is removed, the author is asked whether it has the file open.
     pub(crate) expected: Option<InodeId>,
-    /// It opens a file, so it needs everything that other clients have written to it.
-    pub(crate) opens: bool,
+    pub(crate) reading: Reading,
 }
 
 /// See the module documentation. Cheap to clone.
@@ -122,6 +121,10 @@ impl Kv for LeasedKv {
     fn freeze(&self) -> Result<Option<Arc<dyn Frozen>>, KvError> {
         self.inner.freeze()
     }
+
+    fn is_full(&self) -> bool {
+        self.inner.is_full()
+    }
 }
 
 struct LeasedTransaction {
@@ -170,14 +173,16 @@ impl LeasedTransaction {
         }
         let before = self.recalled.count.fetch_add(1, Ordering::Relaxed);
         let changes = !self.inner.conflicts().writes.is_empty();
-        if author.opens || changes && before < RECALLS_MAX {
-            return Some(Patience::Needs(author.deadline));
+        let needs = Some(Patience::Needs(author.deadline));
+        match (author.reading, before) {
+            (Reading::Content, _) | (Reading::Attributes, 0) => needs,
+            (_, ..RECALLS_MAX) if changes => needs,
+            (Reading::Names, 0) => Some(Patience::Looks),
+            _ => {
+                self.recalled.has_old.store(true, Ordering::Relaxed);
+                None
+            }
         }
-        if before == 0 {
-            return Some(Patience::Looks);
-        }
-        self.recalled.has_old.store(true, Ordering::Relaxed);
-        None
     }
 
     /// Commits when all other clients have been told what changes.

@@ -19,7 +19,7 @@ fn author(client: ClientId) -> Option<Author> {
         client,
         deadline: Env::real().now() + Duration::from_secs(1000),
         expected: None,
-        opens: false,
+        reading: Reading::Attributes,
     })
 }
 

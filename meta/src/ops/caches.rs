@@ -14,7 +14,7 @@ use crate::{
     store::limit::{self, Counter, Member},
 };
 
-pub(super) const SECOND_NS: u64 = 1_000_000_000;
+pub(crate) const SECOND_NS: u64 = 1_000_000_000;
 /// A use is stored only if the file has gone this part of its way to removal, by bytes or by age. Otherwise each read would be a write.
 const NOTED_SHARE: u64 = 8;
 /// It is stored in any case after this many seconds.

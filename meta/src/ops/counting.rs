@@ -224,6 +224,9 @@ pub(super) async fn enter(
         new.names.clear();
         if let Some(name) = name {
             add_cached_name(txn, ctx, (inode, &mut new), (directory.id, name)).await?;
+            if let Some(top) = tops.cache.filter(|_| inode.kind() == FileKind::Directory) {
+                new.is_incomplete = limit::take_emptied(txn, top, (directory.id, name)).await?;
+            }
         }
     }
     for kind in LimitKind::ALL {
@@ -320,7 +323,7 @@ pub(super) async fn moved(
         return Err(MetaError::OtherLimits);
     }
     let mut new = old.clone();
-    if tops.cache.is_some() && tops.cache == old.tops.cache {
+    if let Some(top) = tops.cache.filter(|_| tops.cache == old.tops.cache) {
         new.names.retain(|it| (it.0, &*it.1) != (from.id, old_name));
         add_cached_name(txn, ctx, (&inode, &mut new), (to.id, name)).await?;
         if is_directory {
@@ -328,6 +331,7 @@ pub(super) async fn moved(
             if old.is_incomplete {
                 return Err(MetaError::Incomplete { inode: inode.id });
             }
+            limit::take_emptied(txn, top, (to.id, name)).await?;
             new.removal = Removal::InTurn;
             touch(txn, ctx, &mut new).await?;
         }

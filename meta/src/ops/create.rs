@@ -15,7 +15,9 @@ use types::{
     version::TruncateVersion,
 };
 
-use super::{Context, Operation, add_inode, counting, new_inode, new_name, open, seen_name, shown};
+use super::{
+    Context, Operation, Reading, add_inode, counting, new_inode, new_name, open, seen_name, shown,
+};
 use crate::{
     chain_picker,
     error::MetaError,
@@ -27,7 +29,7 @@ use crate::{
 impl Operation for Create {
     const RECORDED: bool = true;
     const MAKES_INODE: bool = true;
-    const OPENS: bool = true;
+    const READING: Reading = Reading::Content;
 
     fn first_reads(request: &CreateRequest) -> Vec<Vec<u8>> {
         resolve::keys_to_change(request.parent, &request.name)

@@ -347,7 +347,8 @@ impl Eviction<'_> {
         Ok(true)
     }
 
-    /// Removes a directory in `Region::Single` that has lost its last name, and those above it that become empty.
+    /// Removes a directory in `Region::Single` that has lost its last name, and those above it that become empty. A program may make
+    /// them again and go on filling them, so their names are noted.
     async fn remove_emptied(&mut self, mut directory: InodeId) -> Result<(), MetaError> {
         while directory != self.id.top {
             let member = limit::load_member(self.txn, directory).await?;
@@ -358,6 +359,7 @@ impl Eviction<'_> {
             if !self.remove_directory(directory, (*parent, name)).await? {
                 break;
             }
+            limit::note_emptied(self.txn, self.id.top, (*parent, name), self.ctx.now_ns).await?;
             directory = *parent;
         }
         Ok(())

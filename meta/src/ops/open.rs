@@ -14,7 +14,7 @@ use types::{
     session::FileSession,
 };
 
-use super::{Context, Operation, shown};
+use super::{Context, Operation, Reading, shown};
 use crate::{
     error::{MetaError, Need},
     permission::{self, Access},
@@ -27,7 +27,7 @@ const ANYBODY_EXECUTES: u32 = 0o111;
 #[async_trait]
 impl Operation for Open {
     const RECORDED: bool = false;
-    const OPENS: bool = true;
+    const READING: Reading = Reading::Content;
 
     fn seen(_request: &OpenRequest, inode: &Inode) -> Vec<Fact> {
         vec![Fact::Inode(inode.id)]
@@ -77,7 +77,7 @@ impl Operation for Open {
 #[async_trait]
 impl Operation for Run {
     const RECORDED: bool = false;
-    const OPENS: bool = true;
+    const READING: Reading = Reading::Content;
 
     fn seen(_request: &RunRequest, inode: &Inode) -> Vec<Fact> {
         vec![Fact::Inode(inode.id)]
@@ -121,7 +121,7 @@ impl Operation for Run {
 #[async_trait]
 impl Operation for Reclaim {
     const RECORDED: bool = false;
-    const OPENS: bool = true;
+    const READING: Reading = Reading::Content;
 
     async fn run(
         txn: &mut dyn Transaction,
@@ -181,16 +181,21 @@ pub(super) async fn begin_session(
     inode: &Inode,
     session: SessionId,
 ) -> Result<(), MetaError> {
-    if let InodeData::File {
-        truncating: Some(_),
-        ..
-    } = inode.data
-    {
-        return Err(MetaError::Needs(Need::FinishTruncate(inode.id)));
-    }
+    check_not_truncating(inode)?;
     check_not_foreign(txn, ctx, inode.id, session).await?;
     store_session(txn, ctx, inode.id, session);
     Ok(())
+}
+
+/// Makes the operation run again after an unfinished truncate of the file.
+pub(super) fn check_not_truncating(inode: &Inode) -> Result<(), MetaError> {
+    match inode.data {
+        InodeData::File {
+            truncating: Some(_),
+            ..
+        } => Err(MetaError::Needs(Need::FinishTruncate(inode.id))),
+        _ => Ok(()),
+    }
 }
 
 /// Refuses a client with a grant that would take over the session of another key (protocol AU9).

@@ -13,7 +13,7 @@ use types::{
     rpc::meta::{ReadDir, ReadDirEntry, ReadDirReply, ReadDirRequest},
 };
 
-use super::{Context, Operation, shown};
+use super::{Context, Operation, Reading, shown};
 use crate::{
     error::MetaError,
     permission::{self, Access},
@@ -27,6 +27,7 @@ pub const PAGE_MAX: usize = 1024;
 #[async_trait]
 impl Operation for ReadDir {
     const RECORDED: bool = false;
+    const READING: Reading = Reading::Names;
 
     fn seen(request: &ReadDirRequest, reply: &ReadDirReply) -> Vec<Fact> {
         let inodes = reply
@@ -41,6 +42,12 @@ impl Operation for ReadDir {
     fn files(reply: &ReadDirReply) -> Vec<&Inode> {
         let entries = reply.entries.iter();
         entries.filter_map(|entry| entry.inode.as_ref()).collect()
+    }
+
+    fn drop_attributes(reply: &mut ReadDirReply) {
+        for entry in &mut reply.entries {
+            entry.inode.take_if(|inode| inode.kind() == FileKind::File);
+        }
     }
 
     async fn run(

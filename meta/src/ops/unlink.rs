@@ -66,6 +66,8 @@ pub(super) async fn drop_link(
         store::inode::store(txn, &inode);
         return Ok(None);
     }
+    // The caller may have moved the file elsewhere, without data that a silent client still has. That client must report it (protocol DU3).
+    inode.written_by(ctx.caller.client, ctx.now_ns);
     // Only files have sessions, so it is unknown whether another inode is in use.
     let is_file = inode.kind() == FileKind::File;
     let hold = hold.filter(|hold| is_file && hold.inodes.contains(&inode.id));

@@ -5,6 +5,7 @@
 //! - `MEMB` + inode id -> `Member`, for each inode that `is_counted`.
 //! - `LRUS` + top directory + time of the last use + inode id -> nothing, for the files and whole directories that a cache may remove.
 //! - `LHLD` + top directory + inode id -> nothing, for each file of a quota for which its clients may hold more than they need.
+//! - `LEMP` + top directory + checksum of the path below it + name -> time, for each directory that a cache has emptied and removed lately.
 //!
 //! Invariant: the bytes and files of a directory are the sums over its members, also after its limits were removed. `replace` keeps it.
 
@@ -28,6 +29,10 @@ pub(super) const COUNTER: [u8; 4] = *b"LNUM";
 pub(super) const MEMBER: [u8; 4] = *b"MEMB";
 pub(super) const LAST_USE: [u8; 4] = *b"LRUS";
 pub(super) const HELD: [u8; 4] = *b"LHLD";
+pub(super) const EMPTIED: [u8; 4] = *b"LEMP";
+
+/// How many bytes of a path tell the notes of emptied directories apart (PATH_MAX).
+const EMPTIED_PATH_MAX: usize = 4096;
 
 /// The time in the order of uses of what has `Removal::Now`. It is before that of any use.
 pub const AT_ONCE_NS: u64 = 0;
@@ -236,6 +241,9 @@ pub fn store(txn: &mut dyn Transaction, id: LimitId, limits: Option<&Limits>) {
         Some(limits) => txn.set(&limit_key(LIMITS, id), &codec::encode(limits)),
         None => txn.clear(&limit_key(LIMITS, id)),
     }
+    if limits.is_none() && id.kind == LimitKind::Cache {
+        txn.clear_range(KeyRange::prefix(&inode_key(EMPTIED, id.top)));
+    }
 }
 
 /// Up to `limit` directories with limits, in the order of their keys, from the one after `after` on. Conflicts with nothing.
@@ -435,6 +443,83 @@ pub fn restore_use(txn: &mut dyn Transaction, inode: InodeId, member: &Member) {
     if let Some(key) = member.use_key(inode) {
         txn.set(&key, b"");
     }
+}
+
+/// It has the path instead of the directory above, because that can be removed and made again too. If two paths have one checksum, a rename
+/// fails once that could have succeeded.
+async fn emptied_key(
+    txn: &mut dyn Transaction,
+    top: InodeId,
+    (mut directory, name): (InodeId, &[u8]),
+) -> Result<Vec<u8>, MetaError> {
+    let mut path = Vec::new();
+    while directory != top && path.len() < EMPTIED_PATH_MAX {
+        let Some((parent, name)) = load_member(txn, directory).await?.names.pop() else {
+            break;
+        };
+        path.extend(name);
+        path.push(b'/');
+        directory = parent;
+    }
+    let checksum = crc32c::crc32c(&path).to_be_bytes();
+    Ok([&inode_key(EMPTIED, top)[..], &checksum, name].concat())
+}
+
+/// Notes that a cache has emptied and removed the directory with this name.
+pub async fn note_emptied(
+    txn: &mut dyn Transaction,
+    top: InodeId,
+    name: (InodeId, &[u8]),
+    now_ns: u64,
+) -> Result<(), MetaError> {
+    let key = emptied_key(txn, top, name).await?;
+    txn.set(&key, &now_ns.to_le_bytes());
+    Ok(())
+}
+
+/// Removes that note, and returns whether there was one. It does not count in a directory that has lost nothing, because a program has begun
+/// that one anew.
+pub async fn take_emptied(
+    txn: &mut dyn Transaction,
+    top: InodeId,
+    name: (InodeId, &[u8]),
+) -> Result<bool, MetaError> {
+    if name.0 != top && !load_member(txn, name.0).await?.is_incomplete {
+        return Ok(false);
+    }
+    let key = emptied_key(txn, top, name).await?;
+    let is_noted = txn.get(&key, ReadMode::Serializable).await?.is_some();
+    if is_noted {
+        txn.clear(&key);
+    }
+    Ok(is_noted)
+}
+
+/// Removes the notes from before `before_ns` among the next `limit` ones behind the key `after`. Returns the key behind which the next call
+/// continues, which is empty after the last note.
+pub async fn expire_emptied(
+    txn: &mut dyn Transaction,
+    before_ns: u64,
+    after: &[u8],
+    limit: usize,
+) -> Result<Vec<u8>, MetaError> {
+    let mut range = KeyRange::prefix(&EMPTIED);
+    if !after.is_empty() {
+        range.begin = KeyRange::single(after).end;
+    }
+    let options = RangeOptions {
+        limit,
+        reverse: false,
+    };
+    let page = txn.get_range(range, options, ReadMode::Snapshot).await?;
+    for (key, value) in &page.items {
+        if counters::number(key, value)? < before_ns {
+            txn.add_read_conflict(KeyRange::single(key));
+            txn.clear(key);
+        }
+    }
+    let last = page.items.last().filter(|_| page.more);
+    Ok(last.map(|(key, _)| key.to_vec()).unwrap_or_default())
 }
 
 #[cfg(test)]

@@ -111,6 +111,7 @@ pub fn read(key: &[u8], value: &[u8]) -> Result<Record, MetaError> {
         | limit::LIMITS
         | limit::LAST_USE
         | limit::HELD
+        | limit::EMPTIED
         | last_backup::KEY
         | leased::PREFIX
         | id_block::PREFIX

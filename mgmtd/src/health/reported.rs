@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use common::text;
-use types::{release::RELEASE, setting::Effect};
+use types::{node::NodeKind, release::RELEASE, setting::Effect};
 
 use super::{Judge, Kind, micros, some_of};
 use crate::facts::usual_and_slow;
@@ -84,7 +84,13 @@ impl Judge<'_> {
     fn refusals(&mut self) {
         for report in self.facts.reports.values() {
             let (node, refusing) = (report.node, &report.measured.refusing);
-            if !refusing.is_empty() {
+            if report.kind == NodeKind::Meta && !refusing.is_empty() {
+                let text = format!(
+                    "no file can be made or changed, because the disk of metadata server {node} has too little space left"
+                );
+                let remedy = "make space on the file system of its data directory";
+                self.add(Kind::DiskRefusing, format!("node {node}"), text, remedy);
+            } else if report.kind == NodeKind::Storage && !refusing.is_empty() {
                 let named = some_of(
                     refusing
                         .iter()

@@ -47,10 +47,11 @@ pub(crate) fn choose(mode: ReadMode, meta: Option<&ChunkMeta>, confirmed: Confir
         return Choice::NotFound;
     };
     match (mode, confirmed) {
-        (ReadMode::Uncommitted, _) if meta.pending.is_some() => take(meta, Side::Pending),
-        (ReadMode::Uncommitted, _) | (ReadMode::Linearizable, Confirmed::Yes) => {
-            take(meta, Side::Committed)
+        (ReadMode::Uncommitted | ReadMode::Stored, _) if meta.pending.is_some() => {
+            take(meta, Side::Pending)
         }
+        (ReadMode::Uncommitted | ReadMode::Stored, _)
+        | (ReadMode::Linearizable, Confirmed::Yes) => take(meta, Side::Committed),
         (ReadMode::Linearizable, Confirmed::Perhaps) => Choice::Confirm,
     }
 }

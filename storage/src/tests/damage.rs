@@ -7,7 +7,16 @@ use std::{
 };
 
 use engine::{BLOCK_BYTES, ReadVersion};
-use types::{chunk::ChunkId, rpc::storage::ReadMode, status::StatusCode, version::ChunkVersion};
+use types::{
+    chunk::ChunkId,
+    rpc::storage::ReadMode,
+    status::StatusCode,
+    target::{
+        LocalState,
+        PublicState::{Offline, Serving, Syncing, Waiting},
+    },
+    version::ChunkVersion,
+};
 
 use super::cluster::{Cluster, SMALL_UPDATE_BYTES, chunk};
 
@@ -92,4 +101,23 @@ async fn a_follower_with_a_damaged_chunk_is_sent_the_whole() {
             .unwrap();
         assert_eq!(bytes, content(b"healthy words"), "target {id}");
     }
+}
+
+/// Found with `SEED=904214 PLACES=1 tests/durability/run damage-storage`.
+#[tokio::test]
+async fn the_only_serving_target_is_repaired_from_one_that_waits_for_its_resync() {
+    let cluster = Cluster::start(3).await;
+    let write = async |start| cluster.write(1, chunk(0), 0, &content(start)).await;
+    write(b"older bytes").await.unwrap();
+    cluster.set_chain(&[(1, Serving), (3, Serving), (2, Offline)]);
+    for id in 1..=3 {
+        cluster.wait_chain(id).await;
+    }
+    write(b"newer bytes").await.unwrap();
+    rot(&cluster, 1, chunk(0)).await;
+    cluster.set_chain(&[(1, Serving), (2, Syncing), (3, Waiting)]);
+    cluster.wait_local(2, LocalState::UpToDate).await;
+    let read = cluster.read(1, chunk(0), ReadMode::Linearizable).await;
+    assert_eq!(read.unwrap().0, content(b"newer bytes"));
+    assert_eq!(cluster.contents(1), cluster.contents(2));
 }

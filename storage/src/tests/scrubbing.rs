@@ -81,6 +81,7 @@ async fn damage_that_nobody_can_repair_is_counted_and_left() {
     let alone: [(u64, PublicState); 2] = [(1, Serving), (2, Offline)];
     cluster.set_chain(&alone);
     cluster.wait_chain(1).await;
+    cluster.kill(2).await;
     rot(&cluster, 1, chunk(0)).await;
     let mut scrubber = scrubber(&cluster, 1);
     rounds(&cluster, &mut scrubber, 1).await;

@@ -33,6 +33,20 @@ fn expect_refused(dir: &Path, scripts: &[&str]) {
     }
 }
 
+/// The kernel lets a program change an append-only file through a mapping. The change is refused, and disappears on this host too.
+const MAPPED: &str = "
+import mmap, os, sys, time
+view = mmap.mmap(os.open(sys.argv[1], os.O_RDWR | os.O_APPEND), 3)
+view[:] = b'six'
+try:
+    view.flush()
+    sys.exit('the change was accepted')
+except PermissionError:
+    deadline = time.monotonic() + 30
+while view[:] != b'one':
+    assert time.monotonic() < deadline, view[:]
+";
+
 #[test]
 fn flags_protect_a_file_on_all_mounts() {
     if !is_root() {
@@ -47,6 +61,7 @@ fn flags_protect_a_file_on_all_mounts() {
     set_flags(&here, IFlags::IMMUTABLE).expect("root may");
     let late = open.write_all_at(b"x", 0).map_err(|error| error.kind());
     assert_eq!(late, Err(ErrorKind::PermissionDenied));
+    open.sync_all().expect("what was written before is stored");
     drop(open);
     let seen = ioctl_getflags(File::open(&there).expect("it can be opened"));
     assert_eq!(seen, Ok(IFlags::IMMUTABLE));
@@ -72,6 +87,7 @@ fn flags_protect_a_file_on_all_mounts() {
     let overwritten = appender.write_all_at(b"x", 0).map_err(|error| error.kind());
     assert_eq!(overwritten, Err(ErrorKind::PermissionDenied));
     drop(appender);
+    run::ok("python3", ["-c", MAPPED, &here.display().to_string()]);
     assert_eq!(fs::read(&there).expect("it can be read"), b"one two");
     let other = set_flags(&there, IFlags::NODUMP);
     assert_eq!(other, Err(rustix::io::Errno::NOTSUP));

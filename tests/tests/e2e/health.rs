@@ -45,6 +45,29 @@ impl SmallFileSystem {
         run::ok("mount", [Path::new("-oloop"), &image, &dir]);
         Self(dir)
     }
+
+    /// A new one, to which the data directory of a server has moved.
+    fn under(cluster: &Cluster, server: &str) -> Self {
+        let small = Self::at(cluster.dir().join("small"));
+        cluster.kill(server);
+        run::ok("mv", [&cluster.dir().join(server).join("data"), &small.0]);
+        cluster.configure(server, "data", &format!("{:?}", small.0.join("data")));
+        cluster.start(server);
+        small
+    }
+
+    /// Makes a file that leaves 100 MiB, which is less than the reserve of a server.
+    fn fill(&self) -> PathBuf {
+        let (filler, length) = (
+            self.0.join("filler"),
+            available_bytes(&self.0) - (100 << 20),
+        );
+        run::ok(
+            "fallocate",
+            ["-l", &length.to_string(), &filler.display().to_string()],
+        );
+        filler
+    }
 }
 
 impl Drop for SmallFileSystem {
@@ -67,15 +90,13 @@ fn write_synced(path: &Path) -> io::Result<()> {
 
 #[test]
 fn a_file_system_that_another_program_fills_shows_in_df_and_status() {
-    let cluster = Cluster::up(&["--storage", "1", "--replicas", "1", "--chains", "1"]);
+    // The other disk has space, but each file needs both.
+    let cluster = Cluster::up(&["--storage", "2", "--replicas", "2", "--chains", "2"]);
     let (mount, small) = (
         cluster.mount(),
-        SmallFileSystem::at(cluster.dir().join("small")),
+        SmallFileSystem::under(&cluster, "storage-1"),
     );
-    cluster.kill("storage-1");
-    run::ok("mv", [&cluster.dir().join("storage-1/data"), &small.0]);
-    cluster.configure("storage-1", "data", &format!("{:?}", small.0.join("data")));
-    cluster.start("storage-1");
+    cluster.wait_all_serving();
     write_synced(&mount.join("kept")).expect("there is space");
     let until_df = |what: &str, holds: fn(u64) -> bool| {
         wait::until(what, LIMIT, || {
@@ -90,15 +111,7 @@ fn a_file_system_that_another_program_fills_shows_in_df_and_status() {
     });
     until_healthy(&cluster);
 
-    // What is left is less than the reserve of the disk.
-    let (filler, length) = (
-        small.0.join("filler"),
-        available_bytes(&small.0) - (100 << 20),
-    );
-    run::ok(
-        "fallocate",
-        ["-l", &length.to_string(), &filler.display().to_string()],
-    );
+    let filler = small.fill();
     until_df("df to show it before a write fails", |bytes| {
         bytes < 32 << 20
     });
@@ -119,6 +132,23 @@ fn a_file_system_that_another_program_fills_shows_in_df_and_status() {
     until_healthy(&cluster);
     until_df("the space to come back", |bytes| bytes > 400 << 20);
     write_synced(&mount.join("again")).expect("there is space again");
+}
+
+#[test]
+fn a_metadata_server_that_refuses_changes_for_lack_of_space_is_an_error() {
+    let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);
+    let small = SmallFileSystem::under(&cluster, "meta-1");
+    let filler = small.fill();
+    let make = || fs::create_dir(cluster.mount().join("new")).map_err(|error| error.kind());
+    assert_eq!(make(), Err(io::ErrorKind::StorageFull));
+    let check = until_check(&cluster, "disk-refusing", "error");
+    assert!(
+        check["text"].to_string().contains("metadata server 101"),
+        "{check}"
+    );
+    fs::remove_file(filler).expect("a file can be removed");
+    until_healthy(&cluster);
+    assert_eq!(make(), Ok(()));
 }
 
 #[test]

@@ -170,3 +170,36 @@ fn holes_and_changes_by_another_host_are_no_loss() {
     let [here, there] = [&cluster.mount(), second.path()].map(|mount| mount.display().to_string());
     run::ok("python3", ["-c", CHANGING, &here, &there]);
 }
+
+/// A program reads a file through the page cache while it is truncated once.
+const TRUNCATED: &str = r"
+import os, sys, threading
+here, there = sys.argv[1:]
+for number in range(60):
+    name, length, found, has_read = f'/file-{number}', [0, 5000][number % 2], [], threading.Event()
+    with open(here + name, 'wb') as file:
+        file.write(b'x' * (3 << 20))
+    file = os.open([here, there, there][number % 3] + name, os.O_RDONLY)
+    def read():
+        while found[-1:] != [(length, 0)]:
+            os.posix_fadvise(file, 0, 0, os.POSIX_FADV_DONTNEED)
+            data = os.pread(file, 1 << 20, 0)
+            found.append((len(data), data.count(0)))
+            has_read.set()
+    reader = threading.Thread(target=read)
+    reader.start()
+    assert has_read.wait(60)
+    os.truncate(here + name, length)
+    reader.join()
+    os.close(file)
+    assert found[-1] == (length, 0) and not any(zeros for _, zeros in found), (name, found)
+";
+
+/// Protocol L5.
+#[test]
+fn bytes_that_a_truncate_removes_do_not_read_as_zeros() {
+    let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);
+    let second = SecondMount::new(&cluster);
+    let [here, there] = [&cluster.mount(), second.path()].map(|mount| mount.display().to_string());
+    run::ok("python3", ["-c", TRUNCATED, &here, &there]);
+}

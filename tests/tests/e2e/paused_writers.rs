@@ -156,7 +156,11 @@ fn others_wait_for_a_writer_that_pauses_for_four_seconds() {
 /// It counts as dead, so the second host finds the files as they were before.
 #[test]
 fn a_writer_that_pauses_for_thirty_seconds_replaces_nothing() {
-    pause_writer(30, |_| ()).check("");
+    let hosts = pause_writer(30, |_| ());
+    hosts.check("");
+    // No program can sync the file that was moved away without its data.
+    let ended = run::penstock([Path::new("umount"), &hosts.cluster.mount()]);
+    ended.expect_error(1, &["not complete", "moved (inode"]);
 }
 
 #[test]
@@ -167,17 +171,30 @@ fn a_restarted_server_makes_others_wait_for_a_writer_that_pauses() {
 #[test]
 fn others_wait_for_a_writer_whose_storage_nodes_are_away() {
     let hosts = Hosts::new();
+    let uncached = SecondMount::with_options(&hosts.cluster, "uncached", "cache=0");
+    let lister = SecondMount::named(&hosts.cluster, "lister");
     hosts.close_unsent();
     let begun = wait::now();
     hosts.use_files(|| {
-        // A listing does not wait for the data.
-        for entry in fs::read_dir(hosts.second.path()).expect("it can be listed") {
-            entry
-                .and_then(|it| it.metadata())
-                .expect("it has attributes");
-        }
-        wait::pause(Duration::from_secs(14).saturating_sub(wait::now() - begun));
-        hosts.cluster.start("storage-1");
+        // A listing does not wait for the data, but tar(1) and `find -empty` must not see an empty file.
+        let names = fs::read_dir(lister.path()).expect("it can be listed");
+        assert_eq!(names.flatten().count(), NAMES.len() + 1);
+        std::thread::scope(|scope| {
+            for mount in [&hosts.second, &uncached] {
+                scope.spawn(|| {
+                    let found = fs::metadata(mount.path().join("unused"));
+                    assert_eq!(found.expect("it has attributes").len(), OLD.len() as u64);
+                });
+            }
+            // The kernel uses the length that a lookup has given it, however old that is.
+            scope.spawn(|| {
+                let file = File::open(lister.path().join("unused")).expect("it can be opened");
+                let (_reader, writer) = std::io::pipe().expect("a pipe");
+                assert_eq!(rustix::fs::sendfile(writer, file, None, 100), Ok(OLD.len()));
+            });
+            wait::pause(Duration::from_secs(14).saturating_sub(wait::now() - begun));
+            hosts.cluster.start("storage-1");
+        });
     });
     hosts.check(OLD);
 }
@@ -191,6 +208,19 @@ fn a_writer_that_returns_to_a_restarted_server_replaces_nothing() {
     hosts.use_files(|| hosts.cluster.start("storage-1"));
     hosts.restart_metadata();
     drop(paused);
+    hosts.check("");
+}
+
+/// Neither does the next process of the mount, which sends what the paused one has left.
+#[test]
+fn the_successor_of_a_writer_that_was_silent_replaces_nothing() {
+    let hosts = Hosts::new();
+    hosts.close_unsent();
+    let silent = hosts.cluster.serving_pid();
+    process::signal(silent, Signal::STOP);
+    hosts.use_files(|| hosts.cluster.start("storage-1"));
+    hosts.restart_metadata();
+    process::signal(silent, Signal::KILL);
     hosts.check("");
 }
 

@@ -72,7 +72,12 @@ fn access_says_what_happens_with_each_kind_of_grant() {
         }
         mount
     };
-    check("usual", "", "", &[(1000, first), (1001, second)]);
+    let mount = check("usual", "", "", &[(1000, first), (1001, second)]);
+    // The mount knows the name now, and the kernel does not know that root is replaced.
+    as_user(1000, mount.path(), "cat dir-1000/file").expect_ok("the owner");
+    let read = fs::read(mount.path().join("dir-1000/file")).map_err(|error| error.kind());
+    assert_eq!(read, Err(std::io::ErrorKind::PermissionDenied));
+    drop(mount);
     let exact = [(1000, first), (0, anonymous)];
     check("exact", "", "nodefault_permissions", &exact);
     let reader = [(1000, "10 00 00 10 101 000 000 ")];

@@ -116,3 +116,26 @@ fn a_file_stops_counting_with_its_last_name_in_the_quota() {
     }
     until_used(&cluster, 0);
 }
+
+#[test]
+fn neither_a_new_name_after_a_close_nor_an_append_behind_a_hole_avoids_the_quota() {
+    let (cluster, team) = with_team();
+    set_quota(&cluster);
+    let (large, data) = (cluster.mount().join("large"), vec![7; 20 << 20]);
+    for name in [fs::rename, fs::hard_link].repeat(3) {
+        fs::write(&large, &data).expect("there is no quota here");
+        let named = name(&large, team.join("large")).map_err(|error| error.kind());
+        assert_eq!(named, Err(ErrorKind::QuotaExceeded));
+        fs::remove_file(&large).expect("it has kept its name");
+    }
+    // A chunk holds all bytes up to the last one that was written.
+    let file = File::options()
+        .create(true)
+        .append(true)
+        .open(team.join("log"));
+    let mut file = file.expect("a file can be made");
+    file.set_len(MIB - 1).expect("a file can be extended");
+    file.write_all(b"x").expect("a byte can be appended");
+    drop(file);
+    until_used(&cluster, MIB);
+}

@@ -2,10 +2,13 @@
 
 use std::{
     fs::{self, File},
-    io::Write as _,
-    os::unix::fs::{OpenOptionsExt as _, symlink},
-    path::Path,
-    process::Command,
+    io::{Read as _, Write as _},
+    os::unix::{
+        fs::{OpenOptionsExt as _, symlink},
+        process::CommandExt as _,
+    },
+    path::{Path, PathBuf},
+    process::{Child, Command, Stdio},
     thread,
     time::Duration,
 };
@@ -16,7 +19,7 @@ use rustix::{
 };
 use tests::{binary, cluster::Cluster, process, run, second_mount::SecondMount, wait};
 
-use super::grants::admin;
+use super::grants::{admin, is_root};
 
 const ONE_NODE: [&str; 4] = ["--storage", "1", "--replicas", "1"];
 /// For how long the storage node does not answer. What does not wait for it returns much earlier.
@@ -79,20 +82,144 @@ fn a_machine_can_be_switched_off_after_it_has_unmounted() {
     }
 }
 
+/// Fills a file through a mapping whose descriptor is closed, says so, and waits.
+const MAPPER: &str = "
+import ctypes, os, sys
+data, libc = open(sys.argv[2], 'rb').read(), ctypes.CDLL(None)
+libc.mmap.restype = ctypes.c_void_p
+file = os.open(sys.argv[1], os.O_RDWR | os.O_CREAT)
+os.ftruncate(file, len(data))
+address = libc.mmap(None, ctypes.c_size_t(len(data)), 3, 1, file, ctypes.c_long(0))
+os.close(file)
+ctypes.memmove(address, data, len(data))
+print(flush=True)
+sys.stdin.read()
+";
+
+fn until_ended(pid: u32) {
+    wait::until("the process to end", LIMIT, || {
+        let has_ended = !process::is_alive(pid);
+        has_ended.then_some(()).ok_or(String::from("it runs"))
+    });
+}
+
 #[test]
-fn the_serving_process_writes_its_data_if_its_holder_is_killed() {
+fn the_serving_process_writes_its_data_and_mappings_if_its_holder_is_killed() {
     let cluster = Cluster::up(&ONE_NODE);
     let mount = SecondMount::new(&cluster);
     let (holder, serving) = (mount.holder_pid(), mount.serving_pid());
+    let source = cluster.local("source");
+    fs::write(&source, content()).expect("a local file can be written");
+    let mut python = Command::new("python3");
+    python
+        .args(["-c", MAPPER])
+        .args([mount.path().join("mapped"), source]);
+    let started = python.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
+    let mut mapper = started.expect("python3 is installed");
+    let said = mapper.stdout.as_mut().expect("a pipe").read_exact(&mut [0]);
+    said.expect("it has filled the file");
     warm_up(mount.path());
     during_a_pause(&cluster, || {
         fs::write(mount.path().join("result"), content()).expect("the file can be written");
         process::signal(holder, Signal::KILL);
     });
-    wait::until("the serving process to end", LIMIT, || {
-        let has_ended = !process::is_alive(serving);
-        has_ended.then_some(()).ok_or(String::from("it runs"))
+    until_ended(serving);
+    mapper.wait().expect("it ends");
+    for name in ["result", "mapped"] {
+        expect_whole(&cluster.mount().join(name));
+    }
+}
+
+/// Mounts in the foreground, in a process group of its own. `wrapper` is the program that starts the mount.
+fn in_foreground(cluster: &Cluster, wrapper: &str, name: &str) -> (Child, PathBuf) {
+    let dir = cluster.local(name);
+    fs::create_dir_all(&dir).expect("a directory can be made");
+    let mut command = Command::new(wrapper);
+    command
+        .arg(binary::path())
+        .args(["mount", "--foreground"])
+        .arg(&dir);
+    command
+        .arg("--cluster")
+        .arg(cluster.dir().join("cluster.toml"));
+    let started = command
+        .process_group(0)
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn();
+    let mut holder = started.expect("the program can be started");
+    let said = holder
+        .stdout
+        .take()
+        .expect("a pipe")
+        .read_exact(&mut [0; 6]);
+    said.expect("it says that it is ready");
+    warm_up(&dir);
+    (holder, dir)
+}
+
+#[test]
+fn a_mount_whose_terminal_is_closed_writes_its_data() {
+    let cluster = Cluster::up(&ONE_NODE);
+    for wrapper in ["env", "nohup"] {
+        let (mut holder, dir) = in_foreground(&cluster, wrapper, wrapper);
+        let send = |signal| kill_process_group(Pid::from_child(&holder), signal);
+        during_a_pause(&cluster, || {
+            fs::write(dir.join(wrapper), content()).expect("the file can be written");
+            send(Signal::HUP).expect("our own processes can be signalled");
+        });
+        if wrapper == "nohup" {
+            expect_whole(&dir.join(wrapper));
+            send(Signal::TERM).expect("it still runs");
+        }
+        assert!(holder.wait().expect("it ends").success(), "{wrapper}");
+        expect_whole(&cluster.mount().join(wrapper));
+    }
+}
+
+#[test]
+fn a_mount_whose_serving_process_dies_while_it_ends_fails() {
+    let cluster = Cluster::up(&ONE_NODE);
+    let (holder, dir) = in_foreground(&cluster, "env", "second");
+    let serving = process::child_of(holder.id()).expect("a process serves");
+    let storage = cluster.pid("storage-1");
+    process::signal(storage, Signal::STOP);
+    fs::write(dir.join("result"), content()).expect("the file can be written");
+    process::signal(holder.id(), Signal::TERM);
+    wait::until("the mount to be released", LIMIT, || {
+        let is_released = !dir.join("first").exists();
+        is_released
+            .then_some(())
+            .ok_or(String::from("it is mounted"))
     });
+    process::signal(serving, Signal::KILL);
+    process::signal(storage, Signal::CONT);
+    let ended = holder.wait_with_output().expect("it ends");
+    let said = String::from_utf8_lossy(&ended.stderr);
+    assert!(
+        ended.status.code() == Some(1) && said.contains("may be lost"),
+        "{ended:?}"
+    );
+}
+
+#[test]
+fn umount_writes_the_data_and_does_not_wait_for_a_bind_mount() {
+    if !is_root() {
+        return;
+    }
+    let cluster = Cluster::up(&ONE_NODE);
+    let (mount, bound) = (SecondMount::new(&cluster), cluster.local("bound"));
+    let holder = mount.holder_pid();
+    fs::create_dir(&bound).expect("a directory can be made");
+    run::ok("mount", [Path::new("--bind"), mount.path(), &bound]);
+    warm_up(mount.path());
+    during_a_pause(&cluster, || {
+        fs::write(mount.path().join("result"), content()).expect("the file can be written");
+        run::penstock([Path::new("umount"), mount.path()]).expect_ok("umount");
+        assert!(bound.join("result").exists());
+        switch_off(holder);
+    });
+    run::ok("umount", [Path::new("--lazy"), &bound]);
     expect_whole(&cluster.mount().join("result"));
 }
 

@@ -31,7 +31,7 @@ pub struct DirEntry {
     /// What that is.
     pub kind: FileKind,
     /// The inode's attributes, if they were asked for. `.` and `..` have none, and others can have none after this process has
-    /// taken over from another one.
+    /// taken over from another one, or while another client writes a file of the directory.
     pub attributes: Option<Inode>,
     /// The number of the next entry, at which `readdir` continues.
     pub next: u64,
@@ -156,7 +156,6 @@ impl FileSystem {
                 let mut found = 0;
                 for (entry, next) in some.zip(wanted + 1..) {
                     found += 1;
-                    let content = (content, stream.is_kept());
                     entries.extend(self.dir_entry(identity, entry, next, content).await?);
                 }
                 // An empty reply would mean the end of the directory. So this continues if all entries of the page have
@@ -193,13 +192,13 @@ impl FileSystem {
         Ok(())
     }
 
-    /// `None` when the entry was removed since the page was read. With `is_kept`, the page has no attributes.
+    /// `None` when the entry was removed since the page was read.
     async fn dir_entry(
         &self,
         identity: &Identity,
         entry: &ReadDirEntry,
         next: u64,
-        (content, is_kept): (ListContent, bool),
+        content: ListContent,
     ) -> Result<Option<DirEntry>, Status> {
         let attributes = match (&entry.inode, content) {
             (Some(inode), ListContent::Attributes) => {
@@ -215,8 +214,6 @@ impl FileSystem {
                     Err(status) => return Err(status),
                 }
             }
-            // The server found the name, but no longer the inode.
-            (None, ListContent::Attributes) if !is_kept => return Ok(None),
             _ => None,
         };
         Ok(Some(DirEntry {

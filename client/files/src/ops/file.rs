@@ -491,6 +491,9 @@ impl FileSystem {
             let (written, result) = appended.await;
             (*end, *done) = (*end + written as u64, *done + written);
             if written > 0 {
+                if file.append_changes_holes() {
+                    file.changed_holes();
+                }
                 file.wrote(*end, began);
             }
             match result {

@@ -99,6 +99,11 @@ impl FileSystem {
     ) -> BoxFuture<'a, Result<NewName, Status>> {
         Box::pin(async move {
             let file = self.shared.files.get(inode);
+            if let Some(file) = file.as_ref().filter(|file| file.is_dirty())
+                && self.enters_quota(inode, parent).await
+            {
+                self.report_writes(file).await?;
+            }
             let request = LinkRequest {
                 inode,
                 session: file.and_then(|file| file.session_without_name()),
@@ -251,7 +256,8 @@ impl FileSystem {
         (parent, name): (InodeId, &[u8]),
         (new_parent, new_name): (InodeId, &[u8]),
     ) -> Result<ChangedNames, Status> {
-        let _lost = self.settle_name(identity, parent, name, false).await?;
+        let waits = self.shared.files.are_dirty() && self.enters_quota(parent, new_parent).await;
+        let _lost = self.settle_name(identity, parent, name, waits).await?;
         let request = RenameRequest {
             parent,
             name: name.to_vec(),

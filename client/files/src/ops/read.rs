@@ -6,7 +6,8 @@ use client::Found;
 use common::buf::RegisteredBuf;
 use futures::future::BoxFuture;
 use types::{
-    rpc::meta::{GetWriters, InodeRequest},
+    inode::Inode,
+    rpc::meta::GetWriters,
     status::{Status, StatusCode},
 };
 
@@ -127,6 +128,11 @@ impl FileSystem {
         })
     }
 
+    /// Where reads of an open file end, as far as this client knows. `None` if the handle is not open.
+    pub fn known_length(&self, handle: HandleId) -> Option<u64> {
+        Some(self.shared.handles.file(handle).ok()?.file.length())
+    }
+
     async fn read_file(
         &self,
         handle: HandleId,
@@ -156,10 +162,8 @@ impl FileSystem {
         mut read: Attempt,
     ) -> Result<Attempt, Status> {
         let (file, mut before) = (&handle.file, None);
-        let request = InodeRequest { inode: file.inode };
         for _ in 0..READS_MAX {
-            let (inode, is_written) = self.ask::<GetWriters>(&handle.identity, &request).await?;
-            file.learn(&inode);
+            let (inode, is_written) = self.fetch_writers(handle).await?;
             if is_written || !inode.is_dense() || !file.seems_dense() {
                 return Ok(read.within(left(file, offset)));
             }
@@ -185,6 +189,13 @@ impl FileSystem {
              the file, or run `penstock admin file accept-loss` to read zeros there"
         );
         Err(Status::new(StatusCode::DataLost, message))
+    }
+
+    /// The inode when no truncate of it is under way, and whether other clients have it open for writing.
+    async fn fetch_writers(&self, handle: &FileHandle) -> Result<(Inode, bool), Status> {
+        let (identity, file) = (&handle.identity, &handle.file);
+        self.fetch_by::<GetWriters>(identity, file, |(inode, _)| inode)
+            .await
     }
 
     async fn attempt(
@@ -214,7 +225,7 @@ impl FileSystem {
         if found == Found::NotAll {
             // Missing chunks can be a hole only if the file still exists with this length. Otherwise they were removed, and
             // their bytes were not zeros.
-            Box::pin(self.fetch(&handle.identity, file)).await?;
+            Box::pin(self.fetch_writers(handle)).await?;
         } else if file.was_changed(self.leases(), began) {
             // Another client may have cut the file, and a third one may be writing it again. Bytes behind the end are not in the file before
             // their length was reported.

@@ -664,7 +664,7 @@ pub struct ReadDirEntry {
     pub name: Vec<u8>,
     /// The directory entry.
     pub dentry: Dentry,
-    /// The inode, if it was requested and has not been removed meanwhile.
+    /// The inode, if it was requested. Files can have none while another client writes one of them (protocol DU2).
     pub inode: Option<Inode>,
 }
 
@@ -684,8 +684,10 @@ pub struct ReadDirReply {
 pub struct StatFsReply {
     /// Total bytes.
     pub capacity_bytes: u64,
-    /// Free bytes that new files can use.
+    /// The free bytes of all disks.
     pub free_bytes: u64,
+    /// The part of them that new files can use if their directory has no layout. A chain takes no more than its fullest disk.
+    pub available_bytes: u64,
     /// The approximate number of inodes.
     pub inode_count: u64,
     /// Chains that may soon refuse new chunks, because one of their disks is nearly full.

@@ -75,8 +75,12 @@ impl Space {
 }
 
 impl FreeSpace {
+    pub(super) fn is_below_reserve(self) -> bool {
+        self.free_bytes < self.reserve_bytes
+    }
+
     pub(super) fn admits(self, writes: &WriteBuffer) -> bool {
-        self.free_bytes >= self.reserve_bytes
+        !self.is_below_reserve()
             || (self.free_bytes >= self.reserve_bytes / REMOVAL_PARTS && writes.removes())
     }
 

@@ -67,7 +67,7 @@ async fn the_lease_of_a_client_whose_chains_are_away_does_not_end() {
     let other = (InodeId(301), SessionId(2));
     assert!(leases.lend(WRITER, LENT, true) && leases.lend(WRITER, other, true));
     let requests = async {
-        // Lookups wait once for each client, and not for each file.
+        // Listings wait once for each client, and not for each file.
         let begun = env.now();
         for file in [FILE, FILE, other.0] {
             assert_eq!(
