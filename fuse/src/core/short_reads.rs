@@ -86,10 +86,14 @@ impl Core {
         before: Option<u64>,
     ) -> bool {
         let (env, reads, inodes) = (self.env(), &self.short_reads, &self.cache.inodes);
+        let has_shrunk = self.files.known_length(handle) < before;
         // The kernel asks for no page that lies behind the end that it knows.
-        let is_cut = missing >= PAGE || self.files.known_length(handle) < before;
-        // A write can leave a page incomplete. The kernel reads it without read-ahead, so the program would get the error.
-        let may_fail = is_cut && (range.end - range.start > PAGE || !self.files.is_written(inode));
+        let is_cut = has_shrunk || missing >= PAGE;
+        // A write or a failed read can leave a page incomplete. The kernel reads it without read-ahead, so the program would get the error.
+        let may_fail = match range.end - range.start > PAGE {
+            true => is_cut,
+            false => has_shrunk && !self.files.was_written(handle),
+        };
         match reads.judge(inode, range, may_fail, env.now()) {
             Verdict::Fail => return false,
             // A program that reads after its own truncate must not wait.

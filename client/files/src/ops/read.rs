@@ -133,6 +133,12 @@ impl FileSystem {
         Some(self.shared.handles.file(handle).ok()?.file.length())
     }
 
+    /// Whether this client has written an open file, or could have, since it was first opened here.
+    pub fn was_written(&self, handle: HandleId) -> bool {
+        let open = self.shared.handles.file(handle);
+        open.is_ok_and(|open| open.file.has_writers() || open.file.was_written())
+    }
+
     async fn read_file(
         &self,
         handle: HandleId,
