@@ -74,7 +74,7 @@ async fn a_file_open_for_writing_stays_until_its_last_close() {
         // It can even be opened again through /proc/self/fd.
         let (third, _) = world.open(inode).await.unwrap();
         world.close(inode, third, None).await.unwrap();
-        world.close(inode, session, length).await.unwrap();
+        world.close_removed(inode, session, length).await;
     }
     assert_eq!(world.open(inode).await.err(), Some(StatusCode::Stale));
     collector.collect().await;
@@ -110,7 +110,7 @@ async fn a_reader_holds_what_it_unlinks_or_replaces() {
         collector.collect().await;
         assert!(!is_gone(&world, inode).await);
         assert_eq!(world.get(inode).await.unwrap().nlink, 0);
-        world.close(inode, session, None).await.unwrap();
+        world.close_removed(inode, session, None).await;
         collector.collect().await;
         assert!(is_gone(&world, inode).await);
     }
@@ -272,7 +272,7 @@ async fn a_tree_disappears_at_once_and_its_content_is_collected() {
     assert_eq!(world.get(open).await.unwrap().nlink, 0);
     assert_eq!(scan(&*world.kv, b"DENT").await.len(), 1);
     assert_eq!(world.chunks.count(), 2);
-    world.close(open, session, None).await.unwrap();
+    world.close_removed(open, session, None).await;
     world.collector().collect().await;
     assert_eq!(world.chunks.count(), 1);
     assert_eq!(scan(&*world.kv, b"GCQU").await.len(), 0);

@@ -248,7 +248,9 @@ async fn stored_results_are_removed_after_half_an_hour() {
         .env
         .sleep(prune::RESULT_KEPT / 2 + Duration::from_secs(1))
         .await;
-    assert_eq!(pruner.prune().await, Ok(1));
+    assert_eq!(scan(&*world.kv, b"ANSW").await.len(), 2);
+    // Its count is 0 if it has repeated a commit whose result was unknown.
+    pruner.prune().await.unwrap();
     assert_eq!(scan(&*world.kv, b"ANSW").await.len(), 1);
     check(&*world.kv).await;
 }

@@ -569,7 +569,7 @@ async fn clients_are_asked_for_spare_bytes_and_closed_files_before_a_refusal() {
                     continue;
                 };
                 if asked == removed {
-                    world.close(removed, closed, None).await.unwrap();
+                    world.close_removed(removed, closed, None).await;
                 } else if asked == inode {
                     let request = ReserveRequest {
                         inode,

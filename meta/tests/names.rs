@@ -387,7 +387,7 @@ async fn a_file_without_a_name_ends_with_its_session_or_gets_one() {
             let linked = world.run::<Link>(link(Some(session))).await.unwrap();
             assert_eq!(linked.inode.nlink, 1);
         }
-        world.close(file.id, session, None).await.unwrap();
+        world.close_removed(file.id, session, None).await;
         let left = world.get(file.id).await.map(|inode| inode.nlink);
         let expected = if gets_name {
             Ok(1)

@@ -138,8 +138,7 @@ async fn a_removed_file_keeps_its_session_until_the_last_close() {
         assert_eq!((closed.length(), closed.nlink), (7, u32::from(has_name)));
         let sessions = scan(&*world.kv, b"INOS").await.len();
         assert_eq!(sessions, usize::from(!has_name));
-        let last = world.close(file.id, session, None).await;
-        assert!(last.is_ok());
+        world.close_removed(file.id, session, None).await;
         assert_eq!(scan(&*world.kv, b"INOS").await.len(), 0);
         if has_name {
             world.unlink(ROOT, "a").await.unwrap();

@@ -475,6 +475,21 @@ impl World {
         .await
     }
 
+    /// Ends a session that may be the last one of a file without names. If the result of a commit can be unknown, the next attempt may find the
+    /// file gone. Clients take that for the end of the session too.
+    pub(crate) async fn close_removed(
+        &self,
+        inode: InodeId,
+        session: SessionId,
+        length: Option<LengthReport>,
+    ) {
+        let may_repeat = std::env::var_os("PENSTOCK_FDB_FAULTS").is_some();
+        match self.close(inode, session, length).await {
+            Err(StatusCode::Stale) if may_repeat => {}
+            closed => drop(closed.unwrap()),
+        }
+    }
+
     pub(crate) async fn names(&self, inode: InodeId) -> Vec<String> {
         let reply = self.list(inode).await.unwrap();
         assert!(!reply.more);
