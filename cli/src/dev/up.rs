@@ -28,8 +28,9 @@ use crate::{
     mount_table, out,
 };
 
-/// How long the mount may take to write and read one small file.
-const CHECK_LIMIT: Duration = Duration::from_secs(15);
+/// How long the mount may take to write and read one small file. Programs that look up the files of a dead mount can block the directory
+/// until its write leases end (protocol DU2).
+const CHECK_LIMIT: Duration = types::lease::SILENCE_LIMIT.saturating_add(Duration::from_secs(15));
 
 /// Runs the command.
 pub(crate) async fn run(env: &Env, args: &DevUpArgs) -> anyhow::Result<()> {
