@@ -44,9 +44,8 @@ impl FileSystem {
     /// files for which this has failed within 60 s, and those with lost data that no [`sync`](Self::sync) has reported.
     pub fn write_all(&self) -> BoxFuture<'_, Vec<Unwritten>> {
         Box::pin(async move {
-            let deadline = self.env().now() + OPERATION_LIMIT;
-            let mut unwritten = time_limit::run(deadline, self.write_dirty()).await;
-            unwritten.extend(self.lost().await);
+            let mut unwritten = self.write_dirty_in_time().await;
+            unwritten.extend(self.lost(self.failures().await));
             unwritten
         })
     }
@@ -57,13 +56,13 @@ impl FileSystem {
     /// That of the first file that [`write_all`](Self::write_all) returns.
     pub fn sync_all(&self) -> BoxFuture<'_, Result<(), Status>> {
         Box::pin(async move {
-            let unwritten = self.write_all().await;
-            // No program can sync these, so they would be reported for ever.
-            for (inode, _, is_removed) in self.failures().await {
-                if is_removed {
-                    self.shared.errors.forget(inode);
-                }
+            let mut unwritten = self.write_dirty_in_time().await;
+            let failures = self.failures().await;
+            // No program can sync removed files, so they would be reported for ever.
+            for (inode, ..) in failures.iter().filter(|(.., is_removed)| *is_removed) {
+                self.shared.errors.forget(*inode);
             }
+            unwritten.extend(self.lost(failures));
             // The metadata server syncs its whole store.
             let synced = self.sync_dir(&Identity::of_client(), self.top()).await;
             match unwritten.into_iter().next() {
@@ -71,6 +70,10 @@ impl FileSystem {
                 None => synced,
             }
         })
+    }
+
+    async fn write_dirty_in_time(&self) -> Vec<Unwritten> {
+        time_limit::run(self.env().now() + OPERATION_LIMIT, self.write_dirty()).await
     }
 
     async fn write_dirty(&self) -> Vec<Unwritten> {
@@ -101,9 +104,9 @@ impl FileSystem {
 
     /// The files with lost data that no `sync` has reported. Removed ones count only if their data was discarded after an interruption,
     /// because another host may have moved them elsewhere without it (protocol DU3).
-    async fn lost(&self) -> Vec<Unwritten> {
-        let failures = self.failures().await.into_iter();
+    fn lost(&self, failures: Vec<(InodeId, Status, bool)>) -> Vec<Unwritten> {
         failures
+            .into_iter()
             .filter(|(_, status, is_removed)| !is_removed || status.code == StatusCode::DataLost)
             .map(|(inode, status, _)| Unwritten {
                 file: self.describe(inode),
@@ -149,7 +152,7 @@ impl FileSystem {
         for Unwritten { file, status, .. } in &unwritten {
             tracing::error!(file, %status, "data that a program has written is lost");
         }
-        unwritten.extend(self.lost().await);
+        unwritten.extend(self.lost(self.failures().await));
         unwritten
     }
 }

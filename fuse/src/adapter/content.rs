@@ -37,7 +37,9 @@ impl Adapter {
             let bytes = usize::try_from(size).unwrap_or(usize::MAX);
             // If this fails, the time limit of the operation has passed, and the read returns the error.
             let _memory = core.files.reserve_read(user, bytes).await;
-            let before = core.files.known_length(file.0);
+            let before = fills_pages
+                .then(|| core.files.known_length(file.0))
+                .flatten();
             match core.read(file, offset, size, flags).await {
                 Ok(buf) => {
                     let content = buf.as_deref().unwrap_or_default();
