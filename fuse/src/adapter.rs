@@ -86,7 +86,7 @@ fn reply_entry(
     (inode, since): (&Inode, Since),
     (directory, name): (InodeId, &[u8]),
     answers: Answers,
-    send: impl FnOnce(&Entry) -> bool,
+    send: impl FnOnce(&Entry) -> bool + Send + 'static,
 ) {
     let inodes = &core.cache.inodes;
     // Before the answer, because the kernel may forget the inode right after it.
@@ -103,9 +103,12 @@ fn reply_entry(
             _ => core.name_validity((directory, name), inode, since),
         },
     };
-    if !send(&entry) {
-        core.cache.forget(inode.id, 1);
-    }
+    let (cache, inode) = (core.cache.clone(), inode.id);
+    core.cache.answer(&[inode], move || {
+        if !send(&entry) {
+            cache.forget(inode, 1);
+        }
+    });
 }
 
 /// Records how long an operation takes.
@@ -324,7 +327,9 @@ impl Adapter {
             match work(core.clone()).await {
                 Ok((inode, since)) => {
                     let (found, place) = ((&inode, since), (directory, &*name));
-                    reply_entry(&core, found, place, answers, |entry| reply.entry(entry));
+                    reply_entry(&core, found, place, answers, move |entry| {
+                        reply.entry(entry)
+                    });
                 }
                 Err(status) => reply.error(errno::of(operation, &status)),
             }

@@ -69,7 +69,6 @@ pub(crate) struct Core {
     cache_time: Duration,
     synchronous: Synchronous,
     pub(crate) repeating: Repeating,
-    short_reads: short_reads::ShortReads,
 }
 
 impl Core {
@@ -105,7 +104,6 @@ impl Core {
             cache_time: options.cache,
             synchronous: options.synchronous,
             repeating: Repeating::default(),
-            short_reads: short_reads::ShortReads::default(),
         }
     }
 

@@ -23,7 +23,10 @@ use types::{
     version::TruncateVersion,
 };
 
-use crate::directories::KnownDirectory;
+use crate::{
+    directories::KnownDirectory,
+    kernel_length::{KernelLength, ShortRead, Verdict},
+};
 
 /// Directories that were moved while their names were read could form a circle.
 const DEPTH_MAX: usize = 1000;
@@ -57,6 +60,10 @@ struct Remembered {
     found: Option<Instant>,
     /// Which attributes it was sent since it last dropped them.
     sent: Sent,
+    /// Which length it may have.
+    length: KernelLength,
+    /// The mode, the owner and the group that it was sent last.
+    permissions: [u32; 3],
     /// How often it was sent attributes.
     answers: u64,
     /// Its pages are at least as new as this content.
@@ -87,7 +94,12 @@ enum Sent {
 
 impl Remembered {
     /// Notes that the kernel is sent these attributes.
-    fn sent(&mut self, inode: &Inode) {
+    fn sent(&mut self, inode: &Inode, now: Instant) {
+        let permissions = [inode.mode, inode.uid, inode.gid];
+        if std::mem::replace(&mut self.permissions, permissions) != permissions {
+            self.length.skip_growth();
+        }
+        self.length.sent(inode.length(), now);
         let content = ContentStamp::of(inode);
         self.sent = match self.sent {
             Sent::Nothing => Sent::Of(content),
@@ -97,8 +109,16 @@ impl Remembered {
         self.answers += 1;
     }
 
-    fn learn(&mut self, inode: &Inode, since: Since) {
-        self.sent(inode);
+    /// An inode of which the previous process of the mount may have told the kernel.
+    fn resumed() -> Self {
+        Self {
+            sent: Sent::Several,
+            ..Self::default()
+        }
+    }
+
+    fn learn(&mut self, inode: &Inode, since: Since, now: Instant) {
+        self.sent(inode, now);
         self.knows(inode, since);
     }
 
@@ -167,8 +187,7 @@ impl InodeTable {
             let mut table = self.inodes.lock();
             table.entry(inode).or_insert_with(|| Remembered {
                 lookups: 1,
-                sent: Sent::Several,
-                ..Remembered::default()
+                ..Remembered::resumed()
             });
         }
     }
@@ -176,18 +195,18 @@ impl InodeTable {
     /// Counts a lookup by the kernel, which is sent these attributes.
     pub(crate) fn remember(&self, inode: &Inode, since: Since) {
         let (mut table, is_resumed) = (self.inodes.lock(), self.is_resumed.load(Ordering::Relaxed));
-        let remembered = table.entry(inode.id).or_insert_with(|| Remembered {
-            sent: match is_resumed {
-                true => Sent::Several,
-                false => Sent::Nothing,
-            },
+        let remembered = table.entry(inode.id).or_insert_with(|| match is_resumed {
+            true => Remembered::resumed(),
             // The kernel has no pages of an inode that it does not know.
-            pages: (!is_resumed).then(|| ContentStamp::of(inode)),
-            ..Remembered::default()
+            false => Remembered {
+                pages: Some(ContentStamp::of(inode)),
+                ..Remembered::default()
+            },
         });
+        let now = self.leases.now();
         remembered.lookups += 1;
-        remembered.found = Some(self.leases.now());
-        remembered.learn(inode, since);
+        remembered.found = Some(now);
+        remembered.learn(inode, since, now);
         if let Some(directory) = &mut remembered.directory {
             directory.found(inode, since.asked);
         }
@@ -377,15 +396,38 @@ impl InodeTable {
     /// Notes that the kernel gets the inode's attributes.
     pub(crate) fn learn(&self, inode: &Inode, since: Since) {
         if let Some(remembered) = self.inodes.lock().get_mut(&inode.id) {
-            remembered.learn(inode, since);
+            remembered.learn(inode, since, self.leases.now());
         }
     }
 
     /// Notes that the kernel gets attributes that are noted already, or that are not current any more.
     pub(crate) fn sent(&self, inode: &Inode) {
         if let Some(remembered) = self.inodes.lock().get_mut(&inode.id) {
-            remembered.sent(inode);
+            remembered.sent(inode, self.leases.now());
         }
+    }
+
+    /// Runs an event of `KernelLength`, if the kernel remembers the file.
+    pub(crate) fn with_length<T>(
+        &self,
+        inode: InodeId,
+        event: impl FnOnce(&mut KernelLength, Instant) -> T,
+    ) -> Option<T> {
+        let mut table = self.inodes.lock();
+        Some(event(&mut table.get_mut(&inode)?.length, self.leases.now()))
+    }
+
+    /// See `KernelLength::notify`.
+    pub(crate) fn notify(&self, inodes: &[InodeId]) -> Option<Instant> {
+        let held = |inode: &InodeId| self.with_length(*inode, KernelLength::notify)?;
+        inodes.iter().filter_map(held).max()
+    }
+
+    /// See `KernelLength::judge`.
+    pub(crate) fn judge(&self, inode: InodeId, read: &ShortRead) -> Verdict {
+        let is_changing = self.is_changing(inode);
+        let verdict = self.with_length(inode, |length, now| length.judge(read, is_changing, now));
+        verdict.unwrap_or(Verdict::Answer)
     }
 
     /// Notes the attributes from an answer that does not contain them for the kernel.

@@ -15,6 +15,7 @@ use common::{
 use files::{Access, HandleId, PageCache, Permit, Resumed, UserPermits};
 use fuse_session::{Notifier, abi};
 use futures::future::BoxFuture;
+use tokio::runtime::Handle;
 use types::{
     id::InodeId,
     inode::Inode,
@@ -24,6 +25,7 @@ use types::{
 use crate::{
     flags,
     inode_table::{ContentStamp, InodeTable},
+    kernel_length::{Growth, KernelLength},
     kernel_release,
     known_names::KnownNames,
     page_images::PageImages,
@@ -33,6 +35,8 @@ use crate::{
 
 /// Threads that wait for the kernel on behalf of one user: a small part of those that the runtime has for such work.
 const WAITING_MAX: usize = 32;
+/// The user for whose permits files grow.
+const GROWING_USER: u32 = u32::MAX;
 
 /// How often the kernel is told of a change of an inode that it does not seem to know, and the pause after each time.
 const DROPS_MAX: usize = 20;
@@ -49,6 +53,8 @@ pub(crate) enum Stale {
     ChangedPages,
     /// The attributes, and the pages from the first byte up to the second one.
     SomePages(u64, u64),
+    /// The attributes and all pages. Then it takes this length, if that is greater than its own.
+    PagesBefore(u64),
 }
 
 /// Receives these notifications: the kernel, or a test.
@@ -77,7 +83,7 @@ impl Listener for Kernel {
         let (offset, length) = match what {
             // With a negative offset the kernel keeps the pages.
             Stale::Attributes => (-1, 0),
-            Stale::Pages | Stale::ChangedPages => (0, 0),
+            Stale::Pages | Stale::ChangedPages | Stale::PagesBefore(_) => (0, 0),
             Stale::SomePages(start, end) => (signed(start), signed(end - start)),
         };
         let number = self.top.number(inode);
@@ -85,6 +91,9 @@ impl Listener for Kernel {
         if what == Stale::ChangedPages && kernel_release::is_before(WAITS_FOR_WRITE_BACK) {
             self.notifier
                 .until_written_back(number, self.background_max)?;
+        }
+        if let Stale::PagesBefore(length) = what {
+            self.notifier.grow_inode(number, length)?;
         }
         Ok(is_known)
     }
@@ -160,6 +169,8 @@ pub(crate) struct KernelCache {
     listener: OnceLock<Arc<dyn Listener>>,
     waiting: UserPermits,
     refreshes: Refreshes,
+    growths: Refreshes,
+    runtime: Handle,
 }
 
 impl fmt::Debug for KernelCache {
@@ -221,7 +232,7 @@ impl PageCache for KernelCache {
 }
 
 impl KernelCache {
-    /// `leases` say for how long the kernel may keep something.
+    /// `leases` say for how long the kernel may keep something. Must be called on the runtime.
     pub(crate) fn new(env: &Env, leases: &Leases, top: Top) -> Self {
         Self {
             env: env.clone(),
@@ -232,6 +243,8 @@ impl KernelCache {
             listener: OnceLock::new(),
             waiting: UserPermits::new(WAITING_MAX),
             refreshes: Refreshes::default(),
+            growths: Refreshes::default(),
+            runtime: Handle::current(),
         }
     }
 
@@ -388,6 +401,74 @@ impl KernelCache {
         }
     }
 
+    /// Runs `send`, which answers the kernel with the lengths of these inodes: at once, or when no zeros are in the way (`KernelLength`).
+    pub(crate) fn answer(
+        self: &Arc<Self>,
+        inodes: &[InodeId],
+        send: impl FnOnce() + Send + 'static,
+    ) {
+        let growing = inodes
+            .iter()
+            .copied()
+            .filter(|inode| self.growth(*inode).is_some());
+        let growing: Vec<InodeId> = growing.collect();
+        if growing.is_empty() {
+            return send();
+        }
+        let (cache, _context) = (self.clone(), self.runtime.enter());
+        let _task = self.env.spawn("growing-files", async move {
+            for inode in growing {
+                cache.growths.share(inode, cache.grow(inode)).await;
+            }
+            send();
+        });
+    }
+
+    /// The same for a write that ends at `end`.
+    pub(crate) fn answer_write(
+        self: &Arc<Self>,
+        inode: InodeId,
+        end: u64,
+        is_direct: bool,
+        send: impl FnOnce() + Send + 'static,
+    ) {
+        let held = self.inodes.with_length(inode, |length, now| {
+            let held = length.notify(now);
+            if held.is_none() {
+                length.written(end, is_direct, now);
+            }
+            held
+        });
+        match held.flatten() {
+            Some(until) => {
+                let (cache, _context) = (self.clone(), self.runtime.enter());
+                let _task = self.env.spawn("held-writes", async move {
+                    cache.env.sleep_until(until).await;
+                    cache.answer_write(inode, end, is_direct, send);
+                });
+            }
+            None if is_direct => self.answer(&[inode], send),
+            // The kernel has locked the pages, so it could not drop them now.
+            None => send(),
+        }
+    }
+
+    fn growth(&self, inode: InodeId) -> Option<Growth> {
+        self.inodes
+            .with_length(inode, |length, _| length.growth())?
+    }
+
+    /// The notification makes the kernel ignore the length in the answer, so it brings the length itself.
+    async fn grow(&self, inode: InodeId) {
+        let permit = self.waiting.acquire(GROWING_USER).await;
+        if let Some(growth) = self.growth(inode) {
+            self.notify(inode, Stale::PagesBefore(growth.length), Some(permit))
+                .await;
+            self.inodes
+                .with_length(inode, |length, now| length.grown(growth, now));
+        }
+    }
+
     /// Makes the kernel drop the attributes that other clients are about to change. Its pages stay: before it reads from them, it asks
     /// for the attributes again.
     pub(crate) async fn told(&self, changed: &[Fact]) {
@@ -400,18 +481,23 @@ impl KernelCache {
         let mut inodes: Vec<_> = changed.iter().flat_map(Fact::inodes).collect();
         inodes.retain(|inode| self.inodes.is_remembered(*inode));
         for _ in 0..DROPS_MAX {
-            let listener = listener.clone();
+            self.before_notification(&inodes).await;
+            let (listener, notified) = (listener.clone(), inodes.clone());
             // In one of the threads for such work, because the kernel may write back pages of an inode that it forgets.
             let dropped = self.env.blocking(move || {
                 let mut unknown = Vec::new();
-                for inode in inodes {
+                for inode in notified {
                     if !listener.drop_stale(inode, Stale::Attributes)? {
                         unknown.push(inode);
                     }
                 }
                 io::Result::Ok(unknown)
             });
-            match dropped.await {
+            let dropped = dropped.await;
+            for inode in &inodes {
+                self.inodes.with_length(*inode, KernelLength::disturb);
+            }
+            match dropped {
                 // The kernel does not know an inode yet if it has not processed the first answer about it, which can have old
                 // attributes. It does not know others either that it has forgotten.
                 Ok(unknown) => inodes = unknown,
@@ -461,12 +547,20 @@ impl KernelCache {
         }
     }
 
+    /// Waits until the kernel has taken the lengths from short reads, which it would ignore after a notification.
+    async fn before_notification(&self, inodes: &[InodeId]) {
+        while let Some(until) = self.inodes.notify(inodes) {
+            self.env.sleep_until(until).await;
+        }
+    }
+
     /// Returns whether the kernel has dropped it. `permit` counts until the thread that waits for the kernel ends, even
     /// if the caller does not wait that long.
     async fn notify(&self, inode: InodeId, what: Stale, permit: Option<Permit>) -> bool {
         let Some(listener) = self.listener.get().cloned() else {
             return false;
         };
+        self.before_notification(&[inode]).await;
         let dropped = self.env.blocking(move || {
             let dropped = listener.drop_stale(inode, what);
             drop(permit);

@@ -18,6 +18,7 @@ mod flags;
 mod groups;
 mod inode_table;
 mod kernel_cache;
+mod kernel_length;
 mod kernel_release;
 mod known_names;
 mod metrics;

@@ -332,11 +332,6 @@ impl OpenFile {
         self.view.lock().has_writers() || !self.buffer.lock().is_empty()
     }
 
-    /// Whether the chains have acknowledged a write since the file was opened here.
-    pub(crate) fn was_written(&self) -> bool {
-        self.view.lock().written > 0
-    }
-
     /// The user of a program that writes the file; root if there is none.
     pub(crate) fn user(&self) -> u32 {
         let view = self.view.lock();

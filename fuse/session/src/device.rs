@@ -285,6 +285,30 @@ impl Device {
         rustix::io::writev(&self.file, &parts[..=content.len()])?;
         Ok(())
     }
+
+    /// Sends a notification that ends with one more byte, which the kernel cannot read. It fails with EFAULT when it comes to that byte.
+    pub(crate) fn send_with_bad_byte(&self, code: i32, content: &[u8]) -> io::Result<()> {
+        let length = size_of::<abi::fuse_out_header>() + content.len() + 1;
+        let header = abi::fuse_out_header {
+            len: u32::try_from(length).unwrap_or(u32::MAX),
+            error: code,
+            unique: 0,
+        };
+        let mut message = [header.as_bytes(), content].concat();
+        let parts = [
+            (message.as_mut_ptr(), length - 1),
+            (std::ptr::null_mut(), 1),
+        ];
+        let parts = parts.map(|(start, iov_len)| libc::iovec {
+            iov_base: start.cast(),
+            iov_len,
+        });
+        // SAFETY: `parts` has two entries. The kernel only reads what they point to, and checks the addresses.
+        match unsafe { libc::writev(self.file.as_raw_fd(), parts.as_ptr(), 2) } {
+            -1 => Err(io::Error::last_os_error()),
+            _ => Ok(()),
+        }
+    }
 }
 
 /// The number of an interrupt is that of its request with this bit (`FUSE_INT_REQ_BIT` in the kernel).

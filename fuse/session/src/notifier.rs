@@ -35,6 +35,32 @@ impl Notifier {
         self.notify(Code::FUSE_NOTIFY_INVAL_INODE, &[content.as_bytes()])
     }
 
+    /// Raises the length that the kernel has of a file, and changes none of its bytes. This must not run in a thread that reads requests.
+    ///
+    /// Only the notification that stores bytes does that. The kernel raises the length first (`fuse_notify_store` in Linux), and then finds
+    /// that it cannot read the bytes.
+    ///
+    /// # Errors
+    /// When the file system is not mounted any more.
+    pub fn grow_inode(&self, inode: u64, length: u64) -> io::Result<()> {
+        let Some(offset) = length.checked_sub(1) else {
+            return Ok(());
+        };
+        let content = abi::fuse_notify_store_out {
+            nodeid: inode,
+            offset,
+            size: 1,
+            padding: 0,
+        };
+        let code = Code::FUSE_NOTIFY_STORE as i32;
+        match self.devices[0].send_with_bad_byte(code, content.as_bytes()) {
+            Err(error) if matches!(error.raw_os_error(), Some(libc::EFAULT | libc::ENOENT)) => {
+                Ok(())
+            }
+            sent => sent,
+        }
+    }
+
     /// Returns when the requests have their answers with which the kernel has begun to write back pages of an inode. Before Linux 6.16,
     /// `drop_inode` does not wait for them. `background_max` is the limit of the session. This must not run in a thread that reads requests.
     ///

@@ -37,23 +37,19 @@ impl Adapter {
             let bytes = usize::try_from(size).unwrap_or(usize::MAX);
             // If this fails, the time limit of the operation has passed, and the read returns the error.
             let _memory = core.files.reserve_read(user, bytes).await;
-            let before = fills_pages
-                .then(|| core.files.known_length(file.0))
-                .flatten();
-            match core.read(file, offset, size, flags).await {
-                Ok(buf) => {
-                    let content = buf.as_deref().unwrap_or_default();
-                    if fills_pages {
-                        let missing = bytes.saturating_sub(content.len()) as u64;
-                        let range = offset..offset.saturating_add(size.into());
-                        if missing > 0 && !core.may_read_short(file, range, missing, before).await {
-                            return reply.error(Errno::IO.raw_os_error());
-                        }
-                        core.cache.fills_pages(file.1, (offset, size), content);
-                    }
-                    reply.data(content);
+            let read = match fills_pages {
+                true => {
+                    let read = core.read_pages(file, (offset, size), flags, header.thread);
+                    read.await
                 }
-                Err(status) => reply.error(errno::of("read", &status)),
+                false => {
+                    let read = core.read(file, offset, size, flags).await;
+                    read.map_err(|status| errno::of("read", &status))
+                }
+            };
+            match read {
+                Ok(buf) => reply.data(buf.as_deref().unwrap_or_default()),
+                Err(errno) => reply.error(errno),
             }
         };
         self.run(header, Needs::Storage, "read", work);
@@ -77,6 +73,12 @@ impl Adapter {
         if !is_direct {
             self.core.cache.images.written(inode, offset, data);
         }
+        let answer = move |core: &Core, reply: Reply, written: u32| {
+            let (end, send) = (offset.saturating_add(written.into()), move || {
+                reply.written(written)
+            });
+            core.cache.answer_write(inode, end, is_direct, send);
+        };
         let is_buffered = flags::is_buffered(flags, options);
         // An append must not be in the file twice if a successor repeats it.
         let origin = options.appends.then(|| files.origin(header.number));
@@ -84,7 +86,7 @@ impl Adapter {
         if is_buffered
             && let Some(written) = self.write_behind(handle, offset, data, options, begun)
         {
-            return reply.written(written);
+            return answer(&self.core, reply, written);
         }
         let origin = origin.unwrap_or_else(|| files.origin(header.number));
         let memory = self.runtime.block_on(files.reserve_memory(data.len()));
@@ -100,7 +102,7 @@ impl Adapter {
                 false => files.write(handle, offset, data.freeze(), options).await,
             };
             match written {
-                Ok(written) => reply.written(u32::try_from(written).unwrap_or(u32::MAX)),
+                Ok(written) => answer(&core, reply, u32::try_from(written).unwrap_or(u32::MAX)),
                 Err(status) => reply.error(errno::of("write", &status)),
             }
             drop(memory);
@@ -149,8 +151,16 @@ impl Adapter {
             if allocation.zeroes {
                 core.cache.images.zeroed(inode, range.clone());
             }
+            let end = match mode & libc::FALLOC_FL_KEEP_SIZE {
+                0 => range.end,
+                _ => 0,
+            };
             let allocated = core.files.allocate(&identity, handle, range, allocation);
-            allocated.await
+            allocated.await?;
+            core.cache
+                .inodes
+                .with_length(inode, |it, now| it.written(end, false, now));
+            Ok(())
         };
         self.run_empty((header, Needs::Storage), "fallocate", reply, work);
     }

@@ -138,13 +138,17 @@ impl Adapter {
     /// `send` sends the attributes in the form that the kernel has asked for.
     fn getattr(&self, header: Header, reply: Reply, send: fn(Reply, &Inode, Duration)) {
         let inode = self.inode(header.inode);
-        if let Some((inode, valid)) = self.core.known(inode) {
-            return send(reply, &inode, valid);
+        let answer = move |core: &Core, reply, (found, valid): (Inode, Duration)| {
+            core.cache
+                .answer(&[inode], move || send(reply, &found, valid));
+        };
+        if let Some(found) = self.core.known(inode) {
+            return answer(&self.core, reply, found);
         }
         let identity = self.identity(header);
         let work = move |core: Arc<Core>| async move {
             match core.stat(&identity, inode).await {
-                Ok((inode, valid)) => send(reply, &inode, valid),
+                Ok(found) => answer(&core, reply, found),
                 Err(status) => reply.error(core.failed_use(header.thread, "getattr", &status)),
             }
         };
@@ -169,6 +173,7 @@ impl Adapter {
             None => Needs::Metadata,
         };
         let work = move |core: Arc<Core>| async move {
+            let inodes = &core.cache.inodes;
             let changed = core.set_attributes(&identity, inode, change, handle).await;
             let changed = match changed {
                 Ok(changed) => changed,
@@ -176,9 +181,15 @@ impl Adapter {
             };
             if let Some(length) = length {
                 core.cache.images.zeroed(inode, length..u64::MAX);
+                inodes.with_length(inode, |it, now| it.truncated(length, header.thread, now));
             }
-            core.cache.inodes.sent(&changed);
-            reply.attributes(&attr::of(&changed), Duration::ZERO);
+            inodes.sent(&changed);
+            let send = move || reply.attributes(&attr::of(&changed), Duration::ZERO);
+            match length {
+                // The kernel could not drop changed pages now.
+                Some(_) => send(),
+                None => core.cache.answer(&[inode], send),
+            }
         };
         self.run(header, needs, "setattr", work);
     }

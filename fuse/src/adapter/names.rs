@@ -33,7 +33,7 @@ impl Adapter {
             Some(Some((inode, since))) => {
                 self.deferred.found(header, inode.id);
                 let (found, place) = ((&inode, since), (parent, name));
-                let send = |entry: &Entry| reply.entry(entry);
+                let send = move |entry: &Entry| reply.entry(entry);
                 return reply_entry(&self.core, found, place, Answers::Question, send);
             }
             Some(None) => return reply.error(Errno::NOENT.raw_os_error()),
@@ -67,7 +67,9 @@ impl Adapter {
                     (last, Answers::Failure)
                 }
             };
-            reply_entry(&core, (&inode, since), place, answers, |it| reply.entry(it));
+            reply_entry(&core, (&inode, since), place, answers, move |it| {
+                reply.entry(it)
+            });
         };
         self.run(header, Needs::Metadata, "lookup", work);
     }
@@ -184,10 +186,11 @@ impl Adapter {
                 false => Answers::Change,
             };
             let (found, place) = ((&created.inode, since), (parent, &*name));
-            reply_entry(&core, found, place, answers, |entry| {
-                let is_sent = reply.created(entry, created.handle.0, flags);
+            let (owner, handle) = (core.clone(), created.handle);
+            reply_entry(&core, found, place, answers, move |entry| {
+                let is_sent = reply.created(entry, handle.0, flags);
                 if !is_sent {
-                    core.close(created.handle);
+                    owner.close(handle);
                 }
                 is_sent
             });

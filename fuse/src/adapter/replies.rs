@@ -123,11 +123,14 @@ pub(super) fn attributes(
             remembered.push(inode.id);
         }
     }
-    if !reply.entries(&entries) {
-        for inode in remembered {
-            core.cache.forget(inode, 1);
+    let cache = core.cache.clone();
+    core.cache.answer(&remembered.clone(), move || {
+        if !reply.entries(&entries) {
+            for inode in remembered {
+                cache.forget(inode, 1);
+            }
         }
-    }
+    });
 }
 
 /// Space and inodes in the units of statfs(2).

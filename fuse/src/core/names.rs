@@ -22,6 +22,7 @@ use super::{
 use crate::{
     flags,
     inode_table::Change,
+    kernel_length::KernelLength,
     known_names::LISTED_MAX,
     options::{Checker, Synchronous},
 };
@@ -387,17 +388,15 @@ impl Core {
         handle: Option<HandleId>,
     ) -> Result<Inode, Status> {
         let under_way = self.cache.inodes.change(inode);
-        let truncates = change.length.is_some();
         let changed = self.files.set_attributes(identity, inode, change, handle);
         let changed = FileSystem::noting(&under_way.answers, changed).await?;
-        if truncates {
-            self.short_reads.truncated(inode, self.env().now());
-        }
-        under_way.done(&changed);
         if inode == self.top.0 {
             self.top_attributes.set(changed.clone());
         }
         self.sync_if(Synchronous::Everything).await?;
+        // For short reads, a truncate lasts until its answer.
+        self.cache.inodes.with_length(inode, KernelLength::disturb);
+        under_way.done(&changed);
         Ok(changed)
     }
 

@@ -128,17 +128,6 @@ impl FileSystem {
         })
     }
 
-    /// Where reads of an open file end, as far as this client knows. `None` if the handle is not open.
-    pub fn known_length(&self, handle: HandleId) -> Option<u64> {
-        Some(self.shared.handles.file(handle).ok()?.file.length())
-    }
-
-    /// Whether this client has written an open file, or could have, since it was first opened here.
-    pub fn was_written(&self, handle: HandleId) -> bool {
-        let open = self.shared.handles.file(handle);
-        open.is_ok_and(|open| open.file.has_writers() || open.file.was_written())
-    }
-
     async fn read_file(
         &self,
         handle: HandleId,
