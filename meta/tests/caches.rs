@@ -352,3 +352,50 @@ async fn a_directory_that_was_emptied_while_it_was_filled_cannot_be_renamed() {
     assert_eq!(make_and_rename(top, "late").await, Ok(()));
     check(&*world.kv).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_directory_that_went_with_a_renamed_one_while_it_was_filled_cannot_be_renamed() {
+    let world = World::new().await;
+    let top = world.limited("c", LimitKind::Cache, bytes(8 * MIB)).await;
+    let (below, _) = world.unpack(top, "package", MIB).await;
+    let filled = world.mkdir(below, "filled").await;
+    world.store(filled, "first", MIB).await;
+    world.shrink(top).await;
+    assert!(world.names(top).await.is_empty());
+    // Another program makes and removes a directory of the path.
+    world.mkdir(top, "package").await;
+    world.run::<Rmdir>(named(top, "package")).await.unwrap();
+    let below = world
+        .mkdir(world.mkdir(top, "package").await, "below")
+        .await;
+    for expected in [Err(StatusCode::DataLost), Ok(())] {
+        world.mkdir(below, "filled").await;
+        let renamed = world.rename((below, "filled"), (below, "done"), RenameMode::Replace);
+        assert_eq!(renamed.await, expected);
+        let left = if expected.is_ok() { "done" } else { "filled" };
+        world.run::<Rmdir>(named(below, left)).await.unwrap();
+    }
+    check(&*world.kv).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_paths_in_a_renamed_directory_that_has_stayed_can_be_used_again() {
+    let world = World::new().await;
+    let top = world.limited("c", LimitKind::Cache, bytes(8 * MIB)).await;
+    world.unpack(top, "package", MIB).await;
+    let package = world.lookup(top, "package").await.unwrap().id;
+    // The check comes to this name last.
+    let kept = world.store(package, "kept", 10).await;
+    let change = AttrChange {
+        flags: Some(InodeFlags::IMMUTABLE),
+        ..AttrChange::default()
+    };
+    world.run::<SetAttr>(set_attr(kept, change)).await.unwrap();
+    world.shrink(top).await;
+    assert_eq!(scan(&*world.kv, b"LEMP").await.len(), 2);
+    world.run::<Rmdir>(named(package, "empty")).await.unwrap();
+    world.mkdir(package, "empty").await;
+    let renamed = world.rename((package, "empty"), (package, "done"), RenameMode::Replace);
+    assert_eq!(renamed.await, Ok(()));
+    check(&*world.kv).await;
+}

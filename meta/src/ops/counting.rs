@@ -225,7 +225,7 @@ pub(super) async fn enter(
         if let Some(name) = name {
             add_cached_name(txn, ctx, (inode, &mut new), (directory.id, name)).await?;
             if let Some(top) = tops.cache.filter(|_| inode.kind() == FileKind::Directory) {
-                new.is_incomplete = limit::take_emptied(txn, top, (directory.id, name)).await?;
+                new.is_incomplete = name_directory(txn, ctx, top, (directory.id, name)).await?;
             }
         }
     }
@@ -233,6 +233,23 @@ pub(super) async fn enter(
         admit(txn, ctx, kind, (&old, &new)).await?;
     }
     save(txn, inode, (&old, &new)).await
+}
+
+/// Notes that a directory gets a name in a cache. Returns whether the cache has lately removed one with the same path.
+async fn name_directory(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    top: InodeId,
+    name: Location<'_>,
+) -> Result<bool, MetaError> {
+    let path = limit::CachedPath::load(txn, top, name).await?;
+    // This ends a check of the whole directory, which could miss the new path.
+    if let Some((whole, old)) = &path.whole {
+        let mut new = old.clone();
+        touch(txn, ctx, &mut new).await?;
+        limit::replace(txn, *whole, old, &new);
+    }
+    path.take_emptied(txn).await
 }
 
 /// Counts a further name of an inode, in a directory that has this quota.
@@ -331,7 +348,7 @@ pub(super) async fn moved(
             if old.is_incomplete {
                 return Err(MetaError::Incomplete { inode: inode.id });
             }
-            limit::take_emptied(txn, top, (to.id, name)).await?;
+            name_directory(txn, ctx, top, (to.id, name)).await?;
             new.removal = Removal::InTurn;
             touch(txn, ctx, &mut new).await?;
         }

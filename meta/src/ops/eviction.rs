@@ -111,6 +111,8 @@ struct Eviction<'a> {
     /// A directory has got a new turn that may be before those of the remaining entries.
     is_reordered: bool,
     regions: BTreeMap<InodeId, Region>,
+    /// The directories that `mark_incomplete` has passed.
+    marked: BTreeSet<InodeId>,
 }
 
 /// Removes the oldest things of a cache until at most `kept_bytes` are left, those that are too old, and those with `Removal::Now`. Skips what
@@ -147,6 +149,7 @@ pub(crate) async fn evict(
         visits: 0,
         is_reordered: false,
         regions: BTreeMap::new(),
+        marked: BTreeSet::new(),
     };
     eviction.walk().await?;
     for (turn_ns, inode) in entries {
@@ -307,15 +310,13 @@ impl Eviction<'_> {
 
     /// Notes that a directory in `Region::Single` has lost something, and so have those above it. A program may still be filling them.
     async fn mark_incomplete(&mut self, mut directory: InodeId) -> Result<(), MetaError> {
-        while directory != self.id.top {
+        while directory != self.id.top && self.marked.insert(directory) {
             let old = limit::load_member(self.txn, directory).await?;
-            // The directories above a marked one are marked too, because it cannot be renamed.
-            if old.is_incomplete {
-                break;
+            if !old.is_incomplete {
+                let mut new = old.clone();
+                new.is_incomplete = true;
+                limit::replace(self.txn, directory, &old, &new);
             }
-            let mut new = old.clone();
-            new.is_incomplete = true;
-            limit::replace(self.txn, directory, &old, &new);
             match store::inode::require(self.txn, directory, MODE).await?.data {
                 InodeData::Directory { parent, .. } => directory = parent,
                 _ => break,
@@ -347,8 +348,14 @@ impl Eviction<'_> {
         Ok(true)
     }
 
-    /// Removes a directory in `Region::Single` that has lost its last name, and those above it that become empty. A program may make
-    /// them again and go on filling them, so their names are noted.
+    /// Notes the path of a directory that goes. A program may make it again and go on filling it.
+    async fn note_emptied(&mut self, name: (InodeId, &[u8])) -> Result<(), MetaError> {
+        let path = limit::CachedPath::load(self.txn, self.id.top, name).await?;
+        path.note_emptied(self.txn, self.ctx.now_ns);
+        Ok(())
+    }
+
+    /// Removes a directory in `Region::Single` that has lost its last name, and those above it that become empty.
     async fn remove_emptied(&mut self, mut directory: InodeId) -> Result<(), MetaError> {
         while directory != self.id.top {
             let member = limit::load_member(self.txn, directory).await?;
@@ -359,7 +366,7 @@ impl Eviction<'_> {
             if !self.remove_directory(directory, (*parent, name)).await? {
                 break;
             }
-            limit::note_emptied(self.txn, self.id.top, (*parent, name), self.ctx.now_ns).await?;
+            self.note_emptied((*parent, name)).await?;
             directory = *parent;
         }
         Ok(())
@@ -422,6 +429,10 @@ impl Eviction<'_> {
                     return Ok(false);
                 }
             } else if inode.kind() == FileKind::Directory {
+                // All paths vanish at once, before the second walk.
+                if !removes {
+                    self.note_emptied((directory, &after)).await?;
+                }
                 walk.levels.push(Level { directory, after });
                 walk.levels.push(Level::first(inode.id));
                 return Ok(true);
@@ -473,6 +484,7 @@ impl Eviction<'_> {
         store::dentry::clear(self.txn, *parent, name);
         store::dentry::store(self.txn, *parent, &hidden, &dentry);
         store::directory_times::raise(self.txn, *parent, self.ctx.now_ns);
+        self.note_emptied((*parent, name)).await?;
         self.mark_incomplete(*parent).await?;
         inode.times.changed(self.ctx.now_ns);
         store::inode::store(self.txn, &inode);

@@ -5,7 +5,7 @@
 //! - `MEMB` + inode id -> `Member`, for each inode that `is_counted`.
 //! - `LRUS` + top directory + time of the last use + inode id -> nothing, for the files and whole directories that a cache may remove.
 //! - `LHLD` + top directory + inode id -> nothing, for each file of a quota for which its clients may hold more than they need.
-//! - `LEMP` + top directory + checksum of the path below it + name -> time, for each directory that a cache has emptied and removed lately.
+//! - `LEMP` + top directory + checksum of the path below it + name -> time and perhaps a whole directory, for each directory that a cache has removed lately.
 //!
 //! Invariant: the bytes and files of a directory are the sums over its members, also after its limits were removed. `replace` keeps it.
 
@@ -445,54 +445,69 @@ pub fn restore_use(txn: &mut dyn Transaction, inode: InodeId, member: &Member) {
     }
 }
 
-/// It has the path instead of the directory above, because that can be removed and made again too. If two paths have one checksum, a rename
-/// fails once that could have succeeded.
-async fn emptied_key(
-    txn: &mut dyn Transaction,
-    top: InodeId,
-    (mut directory, name): (InodeId, &[u8]),
-) -> Result<Vec<u8>, MetaError> {
-    let mut path = Vec::new();
-    while directory != top && path.len() < EMPTIED_PATH_MAX {
-        let Some((parent, name)) = load_member(txn, directory).await?.names.pop() else {
-            break;
+/// The place of a name in a cache.
+#[derive(Debug)]
+pub struct CachedPath {
+    /// The key of its note. It has the path instead of the directory above, because that can be removed and made again too. If two paths have
+    /// one checksum, a rename fails once that could have succeeded.
+    key: Vec<u8>,
+    /// The outermost whole directory above it (protocol TR15).
+    pub whole: Option<(InodeId, Member)>,
+}
+
+impl CachedPath {
+    /// Reads the records of all directories between a name and the top of its cache.
+    pub async fn load(
+        txn: &mut dyn Transaction,
+        top: InodeId,
+        (mut directory, name): (InodeId, &[u8]),
+    ) -> Result<Self, MetaError> {
+        let (mut path, mut whole) = (Vec::new(), None);
+        while directory != top && path.len() < EMPTIED_PATH_MAX {
+            let member = load_member(txn, directory).await?;
+            let Some((parent, name)) = member.names.last().cloned() else {
+                break;
+            };
+            if member.turn_ns().is_some() {
+                whole = Some((directory, member));
+            }
+            path.extend(name);
+            path.push(b'/');
+            directory = parent;
+        }
+        let checksum = crc32c::crc32c(&path).to_be_bytes();
+        let key = [&inode_key(EMPTIED, top)[..], &checksum, name].concat();
+        Ok(Self { key, whole })
+    }
+
+    /// Notes that the cache has removed the directory with this path, or will if it removes the whole directory above it.
+    pub fn note_emptied(&self, txn: &mut dyn Transaction, now_ns: u64) {
+        let whole = self.whole.as_ref().map(|(whole, _)| whole.0);
+        let value = [now_ns].into_iter().chain(whole).flat_map(u64::to_le_bytes);
+        txn.set(&self.key, &value.collect::<Vec<u8>>());
+    }
+
+    /// Removes that note, and returns whether the cache has removed the directory.
+    pub async fn take_emptied(&self, txn: &mut dyn Transaction) -> Result<bool, MetaError> {
+        let Some(value) = txn.get(&self.key, ReadMode::Serializable).await? else {
+            return Ok(false);
         };
-        path.extend(name);
-        path.push(b'/');
-        directory = parent;
+        txn.clear(&self.key);
+        match split_emptied(&self.key, &value)?.1 {
+            Some(whole) => Ok(load_member(txn, whole).await?.removal != Removal::InTurn),
+            None => Ok(true),
+        }
     }
-    let checksum = crc32c::crc32c(&path).to_be_bytes();
-    Ok([&inode_key(EMPTIED, top)[..], &checksum, name].concat())
 }
 
-/// Notes that a cache has emptied and removed the directory with this name.
-pub async fn note_emptied(
-    txn: &mut dyn Transaction,
-    top: InodeId,
-    name: (InodeId, &[u8]),
-    now_ns: u64,
-) -> Result<(), MetaError> {
-    let key = emptied_key(txn, top, name).await?;
-    txn.set(&key, &now_ns.to_le_bytes());
-    Ok(())
-}
-
-/// Removes that note, and returns whether there was one. It does not count in a directory that has lost nothing, because a program has begun
-/// that one anew.
-pub async fn take_emptied(
-    txn: &mut dyn Transaction,
-    top: InodeId,
-    name: (InodeId, &[u8]),
-) -> Result<bool, MetaError> {
-    if name.0 != top && !load_member(txn, name.0).await?.is_incomplete {
-        return Ok(false);
-    }
-    let key = emptied_key(txn, top, name).await?;
-    let is_noted = txn.get(&key, ReadMode::Serializable).await?.is_some();
-    if is_noted {
-        txn.clear(&key);
-    }
-    Ok(is_noted)
+/// The time of a note, and its whole directory.
+fn split_emptied(key: &[u8], value: &[u8]) -> Result<(u64, Option<InodeId>), MetaError> {
+    let (time, whole) = value.split_at_checked(8).ok_or_else(|| bad_key(key))?;
+    let whole = (!whole.is_empty()).then(|| counters::number(key, whole));
+    Ok((
+        counters::number(key, time)?,
+        whole.transpose()?.map(InodeId),
+    ))
 }
 
 /// Removes the notes from before `before_ns` among the next `limit` ones behind the key `after`. Returns the key behind which the next call
@@ -513,7 +528,7 @@ pub async fn expire_emptied(
     };
     let page = txn.get_range(range, options, ReadMode::Snapshot).await?;
     for (key, value) in &page.items {
-        if counters::number(key, value)? < before_ns {
+        if split_emptied(key, value)?.0 < before_ns {
             txn.add_read_conflict(KeyRange::single(key));
             txn.clear(key);
         }
