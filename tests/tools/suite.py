@@ -1,4 +1,4 @@
-"""What the suites with real processes share (tests/cases, tests/durability): the program, a cluster, and namespaces for both."""
+"""What the suites with real processes share (tests/suites/cases, tests/suites/durability): the program, a cluster, and namespaces for both."""
 
 import os
 import subprocess
@@ -64,7 +64,7 @@ def isolate():
     script = [PYTHON, "-B", "-u", os.path.abspath(sys.argv[0]), *sys.argv[1:]]
     if os.geteuid() != 0:
         os.execvp("sudo", ["sudo", "--preserve-env", *script])
-    # The guest of tests/rdma has only this file system with O_DIRECT.
+    # The guest of tests/suites/rdma has only this file system with O_DIRECT.
     with tempfile.TemporaryDirectory(dir="/disks" if os.path.exists("/run/guest/command") else "/var/tmp") as work:
         os.chmod(work, 0o755)
         settings = {"SUITE_IS_ISOLATED": "1", "TMPDIR": work, "PYTHONPATH": str(TOP / "tests/tools"), "PYTHONDONTWRITEBYTECODE": "1"}

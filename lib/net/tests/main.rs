@@ -5,7 +5,7 @@ mod protection;
 
 use conformance::Subject;
 
-/// On hosts without an RDMA card, the tests for RDMA are skipped, unless `REQUIRE_RDMA` is set. tests/rdma/run has a
+/// On hosts without an RDMA card, the tests for RDMA are skipped, unless `REQUIRE_RDMA` is set. tests/suites/rdma/run has a
 /// virtual machine with such cards.
 fn unless_skipped(subject: Result<Subject, String>) -> Option<Subject> {
     let skip = |reason: &String| {

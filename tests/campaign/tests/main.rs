@@ -1,4 +1,4 @@
-//! A short sample of the campaign. `tests/campaign.sh` runs it at full length.
+//! A short sample of the campaign. `tests/suites/campaign/run` runs it at full length.
 
 use std::{env, process::Command};
 

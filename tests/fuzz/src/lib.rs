@@ -263,7 +263,7 @@ pub fn run(work: impl Future<Output = ()>) {
     runtime.expect("a runtime").block_on(work);
 }
 
-/// Writes the initial inputs to the directory that `tests/fuzz/run` names.
+/// Writes the initial inputs to the directory that `tests/suites/fuzz/run` names.
 pub fn write_seeds(seeds: Vec<Vec<u8>>) {
     let Some(dir) = std::env::var_os("PENSTOCK_FUZZ_SEEDS") else {
         return;

@@ -172,11 +172,11 @@ fn ip(arguments: &str) {
     assert!(status.unwrap().success(), "ip {arguments}");
 }
 
-/// Changes the network, so it runs only in the virtual machine of tests/rdma/guest.
+/// Changes the network, so it runs only in the virtual machine of tests/suites/rdma/guest.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn calls_fail_while_the_link_is_down_and_then_use_rdma_again() {
     if !std::path::Path::new("/run/guest/command").exists() {
-        eprintln!("skipped: only in the virtual machine of tests/rdma/guest");
+        eprintln!("skipped: only in the virtual machine of tests/suites/rdma/guest");
         return;
     }
     let (env, shutdown) = (Env::real(), Shutdown::new());

@@ -1,0 +1,11 @@
+# Sourced by the tests and benchmarks of the wheel, with a name for their files as "$1". Does what tests/tools/prepare.sh does, builds the
+# wheel, and installs it in the environment $suite.
+"$top/scripts/packages" gcc:gcc fusermount3:fuse3
+suite=$("$top/tests/suites/python/install")
+source "$top/tests/tools/prepare.sh" "${CARGO_TARGET_DIR:-$top/target}/$1"
+# Without compiled modules, each process would need ten seconds to import PyTorch.
+unset PYTHONDONTWRITEBYTECODE
+export PYTHONPYCACHEPREFIX=$suite/compiled
+
+"$top/client/python/build" "$work/wheels" >&2
+"$suite/bin/python" -m pip --quiet --disable-pip-version-check install --force-reinstall --no-deps "$work"/wheels/penstock-*.whl
