@@ -298,6 +298,10 @@ impl Leases {
     /// Whether another client may have changed this fact since `Since::told` returned this number. False if this client has had no term since
     /// `began`: then it is not told of changes, and its reads must not wait for a metadata server that may be away.
     pub fn was_told_since(&self, fact: &Fact, told: u64, began: Instant) -> bool {
+        let began = match self.env.makes_mistake("forget-notices") {
+            true => self.env.now(),
+            false => began,
+        };
         let state = self.state.lock();
         if !matches!(state.validity, Validity::Leased(until) if until > began) {
             return false;

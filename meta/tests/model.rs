@@ -11,6 +11,7 @@ mod plain;
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use common::testing::by_effort;
 use futures::future::join_all;
 use meta::prune::RESULT_KEPT;
 use types::{
@@ -29,8 +30,6 @@ use crate::{
     support::{CHUNK_SIZE, FaultRates, ROOT, World, create, named, rename, report, unlink},
 };
 
-/// The number of operations of all clients together. `PENSTOCK_STEPS` overrides it.
-const STEPS: u64 = 1_000_000;
 const CLIENTS: u64 = 3;
 /// Operations of each client between two comparisons.
 const ROUND: u64 = 300;
@@ -66,7 +65,7 @@ async fn random_operations_match_the_model() {
         fault_one_in: 0,
         crash_one_in: 0,
     };
-    run_clients(no_faults, STEPS / 20).await;
+    run_clients(no_faults, by_effort(2000, 50_000, 1_000_000)).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -75,8 +74,12 @@ async fn random_operations_match_the_model_despite_crashes_and_failed_commits() 
         fault_one_in: 10,
         crash_one_in: 100,
     };
-    let steps = std::env::var("PENSTOCK_STEPS");
-    let steps = steps.map_or(STEPS, |steps| steps.parse().expect("PENSTOCK_STEPS"));
+    // The number of operations of all clients together.
+    let steps = match std::env::var(crate::store::VARIABLE).as_deref() {
+        Ok("embedded") => by_effort(3000, 60_000, 1_000_000),
+        Ok("fdb") => by_effort(3000, 5000, 100_000),
+        _ => by_effort(10_000, 1_000_000, 20_000_000),
+    };
     let world = run_clients(faults, steps).await;
     let crashes = world.crashes();
     assert!(crashes > steps / 1000, "the server died {crashes} times");

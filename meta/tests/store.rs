@@ -22,22 +22,19 @@ use kv::{
 };
 use tempfile::TempDir;
 
-const VARIABLE: &str = "PENSTOCK_KV";
+pub(crate) const VARIABLE: &str = "PENSTOCK_KV";
 
 /// Names the client library of FoundationDB.
 const LIBRARY: &str = "PENSTOCK_FDB_LIBRARY";
 
 #[test]
 fn all_other_tests_pass_on_the_other_stores() {
-    if std::env::var_os(VARIABLE).is_some() {
-        return;
-    }
-    for (store, steps) in [("embedded", "60000"), ("fdb", "5000")] {
+    for store in ["embedded", "fdb"] {
         let mut suite = this_suite();
         // The substitute for FoundationDB makes one in 50 commits fail or have an unknown result.
         suite
+            .args(["--skip", "all_other_tests_pass_on_the_other_stores"])
             .env(VARIABLE, store)
-            .env("PENSTOCK_STEPS", steps)
             .env("PENSTOCK_FDB_FAULTS", "50");
         let ended = suite.output().unwrap();
         let said = String::from_utf8_lossy(&ended.stdout);

@@ -48,7 +48,7 @@ const CHAINS_PER_ENTRY: usize = 1000;
 const BOOTS_REMEMBERED: usize = 8;
 
 /// The mistakes that the simulation can plant here.
-pub(crate) const MISTAKES: [&str; 2] = ["skip-heartbeat", "trust-first-disk"];
+pub(crate) const MISTAKES: [&str; 3] = ["skip-heartbeat", "trust-first-disk", "resync-old-target"];
 
 /// The duration of leases.
 #[derive(Clone, Copy, Debug)]
@@ -411,6 +411,7 @@ impl LeaseTable {
             for target in &chain.targets {
                 if self.is_unreachable(now, routing, chain, target)
                     || cluster.has_handed_over(chain, target)
+                        && self.mistake != Some("resync-old-target")
                 {
                     states.insert(target.id, LocalState::Offline);
                     continue;

@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use common::testing::{by_effort, skip};
 use tests::{run, wait};
 
 use crate::support::{World, content};
@@ -31,10 +32,9 @@ fn a_very_long_object_is_read_in_parts() {
     assert!(gets <= 2 && bytes <= 8 << 20, "{gets} {bytes}");
 }
 
-/// `PENSTOCK_KEYS=1000000` lists a million keys.
 #[test]
 fn many_keys_are_listed_with_one_request_for_each_thousand() {
-    let keys = std::env::var("PENSTOCK_KEYS").map_or(5000, |keys| keys.parse().unwrap());
+    let keys = by_effort(5000, 5000, 1_000_000);
     let world = World::new(&["--storage", "1", "--replicas", "1"]);
     for key in 0..keys {
         let name = format!("{:03}/{key:07}.jpg", key % 97);
@@ -71,11 +71,7 @@ impl Drop for Server {
 #[test]
 fn a_foreign_server_is_used_with_keys_from_a_file() {
     let Some(python) = std::env::var_os("PENSTOCK_MOTO") else {
-        assert!(
-            std::env::var_os("CI").is_none(),
-            "PENSTOCK_MOTO must name a Python with moto; see tests/tools/moto"
-        );
-        return run::note("SKIPPED: PENSTOCK_MOTO is not set; see tests/tools/moto");
+        return skip("PENSTOCK_MOTO must name a Python with moto; see tests/tools/moto");
     };
     let world = World::without_mover(&["--storage", "1", "--replicas", "1"]);
     let directory = world.cluster.dir().to_owned();

@@ -8,22 +8,17 @@ use std::{
     time::Duration,
 };
 
+use common::testing::by_effort;
 use tests::{run, second_mount::SecondMount, wait};
 
 use crate::support::{World, content};
-
-/// Small and large objects. `PENSTOCK_OBJECTS=1000` and `PENSTOCK_LARGE_MIB=100` make the test as large as in the design.
-fn number(name: &str, default: usize) -> usize {
-    let text = std::env::var(name).ok();
-    text.map_or(default, |text| text.parse().unwrap())
-}
 
 #[test]
 fn two_epochs_of_eight_mounts_cost_one_request_for_each_chunk() {
     const SMALL: usize = 100_000;
     let (small, large) = (
-        number("PENSTOCK_OBJECTS", 200),
-        number("PENSTOCK_LARGE_MIB", 10) << 20,
+        by_effort(50, 200, 1000),
+        by_effort::<usize>(10, 10, 100) << 20,
     );
     let world = World::new(&["--storage", "2", "--replicas", "1"]);
     for object in 0..small {

@@ -9,11 +9,10 @@ use crate::support::{World, content};
 
 /// `PENSTOCK_TORCH` names a Python with PyTorch.
 #[test]
+#[ignore = "the suite `torch` runs it"]
 fn a_loader_reads_each_sample_once_from_the_bucket() {
     const SAMPLES: u64 = 1000;
-    let Some(python) = std::env::var_os("PENSTOCK_TORCH") else {
-        return run::note("SKIPPED: PENSTOCK_TORCH is not set");
-    };
+    let python = std::env::var_os("PENSTOCK_TORCH").expect("PENSTOCK_TORCH is set");
     let world = World::new(&["--storage", "1", "--replicas", "1"]);
     for sample in 0..SAMPLES {
         let key = format!("{sample:04}");

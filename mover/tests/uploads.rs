@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use common::testing::by_effort;
 use mover::local_bucket::Trouble;
 use tests::wait;
 
@@ -34,7 +35,7 @@ fn disturb(world: &World) {
     });
 }
 
-/// PyTorch writes `.metadata` when all shards of a checkpoint are written. `PENSTOCK_KILLS=20` kills movers more often.
+/// PyTorch writes `.metadata` when all shards of a checkpoint are written.
 #[test]
 fn a_checkpoint_is_complete_when_its_last_file_is_there() {
     let world = World::new(&["--storage", "2", "--replicas", "1"]);
@@ -54,7 +55,7 @@ fn a_checkpoint_is_complete_when_its_last_file_is_there() {
     let keys = |step: u64| {
         (0..4_u64).map(move |shard| (shard, format!("ckpt/step-{step}/{shard}.distcp")))
     };
-    let kills = std::env::var("PENSTOCK_KILLS").map_or(6, |kills| kills.parse().unwrap());
+    let kills = by_effort(6, 6, 20);
     let mut killed = 0;
     wait::until(
         "all checkpoints to be in the bucket",

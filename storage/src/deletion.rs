@@ -36,9 +36,10 @@ fn named(node: &Node) -> Vec<(TargetId, Engine)> {
 /// The named targets that are gone, for the heartbeat.
 pub(crate) fn deleted(node: &Node) -> Vec<TargetId> {
     // A target is gone from the engine before that is durable. If the node died then, it would keep the target for ever.
-    let Ok(_idle) = node.deleting.try_lock() else {
+    let idle = node.deleting.try_lock();
+    if idle.is_err() && !node.env.makes_mistake("report-deletion-early") {
         return Vec::new();
-    };
+    }
     let gone = named(node)
         .into_iter()
         .filter(|(id, engine)| engine.chain_of(*id).is_none());

@@ -26,11 +26,12 @@ fn find() -> PathBuf {
         );
         return std::path::absolute(path).expect("the working directory is there");
     }
-    // Cargo does not build the program of another package for a test, so an outdated one might be tested.
+    // Cargo does not build the program of another package for a test, so an outdated one might be tested. `scripts/build` explains the options.
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let built = Command::new(cargo)
-        .args(["build", "--quiet", "--release", "--package", "penstock"])
-        .args(["--package", "penstock-mover"])
+        .args(["build", "--quiet", "--workspace", "--example", "loopback"])
+        .args(["--bin", "penstock", "--bin", "penstock-mover"])
+        .args(build_dir().ends_with("release").then_some("--release"))
         .current_dir(workspace())
         .status()
         .expect("cargo starts");
@@ -48,7 +49,7 @@ fn find() -> PathBuf {
 fn build_dir() -> PathBuf {
     let test = std::env::current_exe().expect("a process knows its file");
     let dir = test.parent().and_then(Path::parent);
-    dir.expect("tests lie in target/release/deps").to_owned()
+    dir.expect("tests lie in target/PROFILE/deps").to_owned()
 }
 
 /// A directory on a real disk for the data of tests.

@@ -1,6 +1,6 @@
 //! A real cluster on this machine: `penstock dev up` of the real program, in a directory of its own.
 //!
-//! Only one cluster runs at a time, because two would compete for two cores and distort each other's measurements.
+//! `.config/nextest.toml` says how many clusters run at a time, and which tests run alone.
 //! Dropping a cluster runs `dev down`. If the test failed, the ends of the logs are printed first.
 
 use std::{
@@ -11,7 +11,6 @@ use std::{
     time::Duration,
 };
 
-use common::sync::{Mutex, MutexGuard};
 use serde::Deserialize;
 use tempfile::TempDir;
 
@@ -21,7 +20,6 @@ use crate::{
     wait,
 };
 
-static RUNNING: Mutex<()> = Mutex::new(());
 /// How long a chain may take until all its targets serve again.
 const REPAIR_LIMIT: Duration = Duration::from_secs(90);
 /// This many bytes of each log are shown when a test fails.
@@ -31,7 +29,6 @@ const LOG_BYTES: u64 = 6_000;
 #[derive(Debug)]
 pub struct Cluster {
     dir: TempDir,
-    _running: MutexGuard<'static, ()>,
 }
 
 /// One line of `dev status --json`.
@@ -92,17 +89,13 @@ impl Cluster {
         cluster
     }
 
-    /// Waits until no other cluster runs, and creates an empty directory. Nothing is started.
+    /// Creates an empty directory. Nothing is started.
     pub fn prepare() -> Self {
-        let running = RUNNING.lock();
         let dir = tempfile::Builder::new()
             .prefix("cluster-")
             .tempdir_in(binary::scratch())
             .expect("a directory can be made");
-        Self {
-            dir,
-            _running: running,
-        }
+        Self { dir }
     }
 
     /// Runs `dev up` again, or for the first time. If the environment has `PENSTOCK_LEASES=off`, new clusters have no leases.

@@ -9,7 +9,6 @@ pub mod joined;
 pub mod metrics;
 pub mod prober;
 pub mod process;
-pub mod quiet;
 pub mod run;
 pub mod second_mount;
 pub mod tree;

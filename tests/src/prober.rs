@@ -50,7 +50,7 @@ impl Prober {
     pub fn start(dir: &Path) -> Self {
         fs::create_dir_all(dir).expect("the prober's directory can be made");
         let child = Command::new(env::current_exe().expect("a program knows its file"))
-            .args(["prober_process", "--nocapture"])
+            .args(["prober_process", "--include-ignored", "--nocapture"])
             .env(DIR_VARIABLE, dir)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -101,9 +101,7 @@ impl Drop for Prober {
 /// Runs the prober if this process was started for it; otherwise does nothing. Each program that uses probers calls
 /// this from a test named `prober_process`.
 pub fn process() {
-    let Some(dir) = env::var_os(DIR_VARIABLE).map(PathBuf::from) else {
-        return;
-    };
+    let dir = PathBuf::from(env::var_os(DIR_VARIABLE).expect(DIR_VARIABLE));
     let stop = Arc::new(AtomicBool::new(false));
     let told = stop.clone();
     let listener = Env::real().spawn_thread("prober-stop", move || {

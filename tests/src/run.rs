@@ -88,11 +88,7 @@ pub fn installed(program: &str) -> bool {
         .status()
         .is_ok_and(|status| status.success());
     if !found {
-        assert!(
-            std::env::var_os("CI").is_none(),
-            "{program} is not installed; CI must test everything"
-        );
-        note(&format!("SKIPPED: {program} is not installed"));
+        common::testing::skip(&format!("{program} is not installed"));
     }
     found
 }

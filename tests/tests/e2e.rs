@@ -59,6 +59,7 @@ mod xattrs;
 
 /// This is not a test: probers run in it.
 #[test]
+#[ignore = "another test starts it as a process"]
 fn prober_process() {
     tests::prober::process();
 }

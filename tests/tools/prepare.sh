@@ -3,10 +3,13 @@
 if [ -n "${PENSTOCK_BIN:-}" ]; then
   PATH=$(cd "$(dirname "$PENSTOCK_BIN")" && pwd):$PATH
 else
-  (cd "$top" && cargo build --release --quiet --package penstock)
+  "$top/scripts/build"
   PATH=${CARGO_TARGET_DIR:-$top/target}/release:$PATH
 fi
 unset PENSTOCK_DATA PENSTOCK_CLUSTER
+
+# by_effort USUAL LONG prints the second value with PENSTOCK_EFFORT=long.
+by_effort() { [ "${PENSTOCK_EFFORT:-}" = long ] && echo "$2" || echo "$1"; }
 
 work=$1
 mkdir -p "$work"

@@ -52,7 +52,7 @@ def prepare():
     packages = ["fusermount3:fuse3", "ps:procps", "unshare:util-linux", "mkfs.ext4:e2fsprogs", f"{PYTHON}:python3"]
     subprocess.run([TOP / "scripts/packages", *packages], check=True)
     if "PENSTOCK_BIN" not in os.environ:
-        subprocess.run(["cargo", "build", "--release", "--quiet", "--workspace"], cwd=TOP, check=True)
+        subprocess.run([TOP / "scripts/build", "penstock", "penstock-mover"], check=True)
         os.environ["PENSTOCK_BIN"] = PROGRAM
 
 

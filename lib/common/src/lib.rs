@@ -17,6 +17,7 @@ pub mod panics;
 pub mod private;
 pub mod shutdown;
 pub mod sync;
+pub mod testing;
 pub mod text;
 pub mod trace;
 pub mod worker;

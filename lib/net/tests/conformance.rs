@@ -167,11 +167,10 @@ impl Subject {
 
 /// Managers and metadata servers encrypt everything (protocol AU16).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an RDMA card; the suite `rdma` runs it"]
 async fn a_server_that_encrypts_declines_rdma() {
     for (afterwards, expected) in [(Afterwards::Plain, "rdma"), (Afterwards::Encrypted, "tcp")] {
-        let Some(subject) = crate::unless_skipped(Subject::rdma().await) else {
-            return;
-        };
+        let subject = Subject::rdma().await.unwrap();
         let (env, shutdown) = (Env::real(), Shutdown::new());
         let subject = subject.protected(afterwards);
         let [server, client] = [(); 2].map(|()| {

@@ -5,26 +5,15 @@ mod protection;
 
 use conformance::Subject;
 
-/// On hosts without an RDMA card, the tests for RDMA are skipped, unless `REQUIRE_RDMA` is set. tests/suites/rdma/run has a
-/// virtual machine with such cards.
-fn unless_skipped(subject: Result<Subject, String>) -> Option<Subject> {
-    let skip = |reason: &String| {
-        assert!(std::env::var_os("REQUIRE_RDMA").is_none(), "{reason}");
-        eprintln!("skipped: {reason}");
-    };
-    subject.inspect_err(skip).ok()
-}
-
 macro_rules! claims {
     (with cards $transport:ident: $($claim:ident)*) => {
         mod $transport {
-            use super::{Subject, conformance, unless_skipped};
+            use super::{Subject, conformance};
             $(
                 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+                #[ignore = "needs an RDMA card; the suite `rdma` runs it"]
                 async fn $claim() {
-                    if let Some(subject) = unless_skipped(Subject::$transport().await) {
-                        conformance::$claim(subject).await;
-                    }
+                    conformance::$claim(Subject::$transport().await.unwrap()).await;
                 }
             )*
         }

@@ -60,10 +60,9 @@ async fn names(kv: &dyn Kv, prefix: &str) -> Vec<Vec<u8>> {
 
 /// Not a test of its own: the test above runs it in a child process.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "another test starts it as a process"]
 async fn writes_until_killed() {
-    let Some(dir) = std::env::var_os(CHILD_DIR) else {
-        return;
-    };
+    let dir = std::env::var_os(CHILD_DIR).expect(CHILD_DIR);
     let kv = support::open(dir.as_ref()).await;
     let env = Env::real();
     let run = env.random_u64();

@@ -65,10 +65,9 @@ async fn a_failed_write_stops_the_store_and_loses_nothing() {
 
 /// Not a test of its own: the test above runs it in a child process.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "another test starts it as a process"]
 async fn writes_until_refused() {
-    let Some(dir) = std::env::var_os(CHILD_DIR) else {
-        return;
-    };
+    let dir = std::env::var_os(CHILD_DIR).expect(CHILD_DIR);
     // With a signal handler, a write beyond the limit returns an error instead of killing the process.
     let _handler = signal(SignalKind::from_raw(FILE_TOO_LARGE)).unwrap();
     let kv = support::open(dir.as_ref()).await;

@@ -78,7 +78,7 @@ pub(crate) fn child(name: &str, dir: &Path, limit_blocks: Option<u32>) -> Child 
     Command::new("sh")
         .args(["-c", "ulimit -f $0; exec \"$@\"", &limit])
         .arg(std::env::current_exe().unwrap())
-        .args(["--exact", name, "--nocapture"])
+        .args(["--exact", name, "--include-ignored", "--nocapture"])
         .env(CHILD_DIR, dir)
         .stdout(Stdio::piped())
         .stderr(Stdio::null())

@@ -8,7 +8,7 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use common::{panics, sync::Mutex};
+use common::{panics, sync::Mutex, testing::by_effort};
 use openraft::{
     CommittedLeaderId, Entry, EntryPayload, LogId, Membership, SnapshotMeta, StoredMembership,
     Vote,
@@ -34,16 +34,13 @@ use crate::command::{Action, Asked, Location, Observation, Registration};
 
 /// The member under test, and the two simulated ones.
 const OWN: NodeId = NodeId(1);
-const SEEDS: u64 = 50;
 /// The number of messages for one seed.
 const MESSAGES: u64 = 250;
 /// If a member trusted the announced lengths, it would allocate gigabytes.
 const GROWTH_MAX: u64 = 512 << 20;
 
-/// The number of seeds. The variable `PENSTOCK_HOSTILE` sets a larger one.
 fn seeds() -> std::ops::Range<u64> {
-    let wanted = std::env::var("PENSTOCK_HOSTILE").ok();
-    0..wanted.map_or(SEEDS, |count| count.parse().unwrap())
+    0..by_effort(5, 50, 3000)
 }
 
 /// The replies of the simulated members: votes and successes, distorted at this rate.

@@ -12,22 +12,19 @@ use std::{
     time::Duration,
 };
 
-use common::env::Env;
+use common::{env::Env, testing::by_effort};
 use engine::{Change, Engine, EngineConfig, EngineError, device::mem::PowerSwitch};
 use types::id::ChainId;
 
 use crate::{
     history::History,
     support::{
-        MemDisk, SMALL, TARGET, apply, config, key, number_from, on_a_runtime, on_all_cores,
-        pattern, put, read_all, request, settled, slot_config, write_at,
+        MemDisk, SMALL, TARGET, apply, config, key, on_a_runtime, on_all_cores, pattern, put,
+        read_all, request, settled, slot_config, write_at,
     },
     workload::{CHUNKS, Script, Worker, follow, live, scripts},
 };
 
-/// The number of random crashes in a usual run. The variable sets another number.
-const CRASHES: u64 = 40_000;
-const CRASHES_VARIABLE: &str = "PENSTOCK_CRASHES";
 /// Runs a single case: `seed` for a random disk, `script.seed.step.recovery_step` for a script.
 const CASE_VARIABLE: &str = "PENSTOCK_SEED";
 /// The number of times that the engine is opened on one random disk.
@@ -89,7 +86,7 @@ fn after_a_loss_of_power_at_any_time_acknowledged_updates_are_there() {
         }
         return;
     }
-    let wanted = number_from(CRASHES_VARIABLE).unwrap_or(CRASHES);
+    let wanted = by_effort::<u64>(500, 40_000, 1_000_000);
     let (next, crashes) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
     let tally = Tally::sum(on_all_cores("crashes", move |_| {
         let mut tally = Tally::default();

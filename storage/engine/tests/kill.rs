@@ -12,21 +12,16 @@ use std::{
     time::Duration,
 };
 
-use common::{buf::BufPool, env::Env};
+use common::{buf::BufPool, env::Env, testing::by_effort};
 use engine::{Change, Engine};
 use types::{id::ChainId, version::ChunkVersion};
 
 use crate::{
     history::{State, Version},
-    support::{
-        CHAIN_VERSION, CHUNK_SIZE, TARGET, apply, changed, config, key, number_from, random_change,
-    },
+    support::{CHAIN_VERSION, CHUNK_SIZE, TARGET, apply, changed, config, key, random_change},
 };
 
 const DIR_VARIABLE: &str = "PENSTOCK_TEST_KILL_DIR";
-/// The number of kills in a usual run. The variable sets another number.
-const KILLS: u64 = 16;
-const KILLS_VARIABLE: &str = "PENSTOCK_KILLS";
 /// Every fourth kill happens before any acknowledgement, while the disk is being opened.
 const KILLS_AT_START: u64 = 4;
 const CHUNKS: u32 = 8;
@@ -39,12 +34,11 @@ fn change(index: u32, version: u32, length: u32) -> (Change, Vec<u8>) {
     random_change(&env, limit, length)
 }
 
-/// Not a test, but the process that is killed. Does nothing when the variable is not set.
+/// Not a test, but the process that is killed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "another test starts it as a process"]
 async fn child_that_is_killed() {
-    let Some(dir) = std::env::var_os(DIR_VARIABLE).map(PathBuf::from) else {
-        return;
-    };
+    let dir = PathBuf::from(std::env::var_os(DIR_VARIABLE).expect(DIR_VARIABLE));
     let env = Env::real();
     let engine = Engine::open(&env, &dir, config(), BufPool::new(16 << 20))
         .await
@@ -80,7 +74,12 @@ enum Moment {
 /// Runs and kills the child. Returns the last acknowledged version of each chunk.
 fn run_and_kill(dir: &Path, moment: Moment) -> BTreeMap<u32, u32> {
     let mut child = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "kill::child_that_is_killed", "--nocapture"])
+        .args([
+            "--exact",
+            "kill::child_that_is_killed",
+            "--include-ignored",
+            "--nocapture",
+        ])
         .env(DIR_VARIABLE, dir)
         .stdout(Stdio::piped())
         .spawn()
@@ -135,7 +134,7 @@ async fn a_killed_process_has_lost_nothing_acknowledged() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("disk");
     let env = Env::real();
-    let kills = number_from(KILLS_VARIABLE).unwrap_or(KILLS);
+    let kills = by_effort::<u64>(8, 16, 1000);
     let mut known = vec![State::default(); CHUNKS as usize];
     for kill in 0..kills {
         let child_dir = path.clone();

@@ -15,6 +15,7 @@ use std::{
 use common::{
     env::{Env, Task},
     sync::Mutex,
+    testing::by_effort,
 };
 use engine::{Engine, EngineError, ReadVersion, device::mem::PowerSwitch};
 use types::{
@@ -25,13 +26,10 @@ use types::{
 };
 
 use crate::support::{
-    CHAIN_VERSION, MemDisk, TARGET, changed, config, key, number_from, on_a_runtime, on_all_cores,
+    CHAIN_VERSION, MemDisk, TARGET, changed, config, key, on_a_runtime, on_all_cores,
     random_change, read_all, request, settled,
 };
 
-/// The number of operations in a usual run, without concurrent reads. The variable sets another number.
-const OPERATIONS: u64 = 1_000_000;
-const OPERATIONS_VARIABLE: &str = "PENSTOCK_OPERATIONS";
 /// Most chunks are short, so that many operations fit into a short time.
 const LIMITS: [u32; 8] = [9000, 9000, 9000, 9000, 20_000, 20_000, 20_000, 80 << 10];
 const CHUNKS: u32 = 24;
@@ -44,7 +42,7 @@ const VERSIONS_KEPT: u32 = 50;
 
 #[test]
 fn the_engine_behaves_like_a_map_while_others_read() {
-    let wanted = number_from(OPERATIONS_VARIABLE).unwrap_or(OPERATIONS);
+    let wanted = by_effort::<u64>(20_000, 1_000_000, 20_000_000);
     let share = wanted / crate::support::thread_count();
     let counts = on_all_cores("model", move |thread| {
         on_a_runtime(run(Env::seeded(thread), share))

@@ -120,12 +120,6 @@ pub(crate) fn on_a_runtime<T>(test: impl Future<Output = T>) -> T {
     runtime.unwrap().block_on(test)
 }
 
-/// A number from the environment, for longer runs.
-pub(crate) fn number_from(variable: &str) -> Option<u64> {
-    let text = std::env::var(variable).ok()?;
-    Some(text.parse().expect("the variable holds a number"))
-}
-
 /// The number of threads for a test that uses all cores.
 pub(crate) fn thread_count() -> u64 {
     let cores = std::thread::available_parallelism();

@@ -103,7 +103,7 @@ async fn a_follower_with_a_damaged_chunk_is_sent_the_whole() {
     }
 }
 
-/// Found with `SEED=904214 PLACES=1 tests/suites/durability/run damage-storage`.
+/// Found with `PENSTOCK_SEED=904214 tests/suites/durability/run damage-storage`.
 #[tokio::test]
 async fn the_only_serving_target_is_repaired_from_one_that_waits_for_its_resync() {
     let cluster = Cluster::start(3).await;

@@ -1,8 +1,8 @@
 //! A short sample of the campaign. `tests/suites/campaign/run` runs it at full length.
 
-use std::{env, process::Command};
+use std::process::Command;
 
-use tests::{binary, quiet::Quiet, run};
+use tests::{binary, run};
 
 /// In this time, almost every kind of fault occurs once.
 const SECONDS: &str = "80";
@@ -24,11 +24,9 @@ fn faults_lose_no_data_and_cause_no_long_stalls() {
         .arg(dir.path())
         .env("PENSTOCK_BIN", binary::path());
     // Stalls above a limit are failures.
-    let _quiet = Quiet::new();
     let ended = run::run(&mut campaign);
-    if ended.code == Some(CANNOT) && env::var_os("CI").is_none() {
-        run::note(&format!("SKIPPED: {}", ended.stderr.trim()));
-        return;
+    if ended.code == Some(CANNOT) {
+        return common::testing::skip(ended.stderr.trim());
     }
     if ended.code != Some(0) {
         let kept = dir.keep();

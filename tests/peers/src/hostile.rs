@@ -9,7 +9,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use common::env::{Env, Instant};
+use common::{
+    env::{Env, Instant},
+    testing::by_effort,
+};
 use futures::future::join_all;
 use net::{Bulk, EncodedRequest, Endpoint, HANDLER_PANICKED, Reply};
 use types::{
@@ -29,8 +32,6 @@ pub use relay::{Change, Relay};
 const BATCH: usize = 64;
 /// How much later than its deadline a request may end on a busy machine.
 const LATE_MAX: Duration = Duration::from_secs(5);
-/// The number of random bodies for each method. The variable `PENSTOCK_HOSTILE` overrides it.
-const DRAWN: usize = 100;
 
 /// A method by its numbers, which need not exist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -115,10 +116,8 @@ pub async fn assault(
     hostile: &Hostile,
     bulk: &(dyn Fn(&Hostile) -> Bulk + Sync),
 ) -> Tally {
-    let drawn = std::env::var("PENSTOCK_HOSTILE").ok();
-    let drawn = drawn.map_or(DRAWN, |count| {
-        count.parse().expect("PENSTOCK_HOSTILE is a number")
-    });
+    // The number of random bodies for each method.
+    let drawn = by_effort(10, 100, 5000);
     let mut tally = Tally::default();
     let mut callers = Callers::new(victim.caller);
     for case in cases {

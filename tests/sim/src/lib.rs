@@ -35,5 +35,5 @@ mod pauses;
 mod slow_device;
 mod world;
 
-pub use run::{FILE_MISTAKES, MISTAKES, PAUSE_MISTAKES, Report, run, run_with};
+pub use run::{FILE_MISTAKES, MISTAKES, PAUSE_MISTAKES, RARE_MISTAKES, Report, run, run_with};
 pub use scenario::{Load, Scenario};

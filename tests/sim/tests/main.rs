@@ -1,5 +1,6 @@
 //! Tests of the simulation itself. To run many seeds: `cargo run --release -p penstock-sim -- --seeds N`.
 
+use common::testing::by_effort;
 use sim::Load;
 
 #[test]
@@ -15,12 +16,10 @@ fn the_same_seed_gives_the_same_log_twice() {
     }
 }
 
-/// The number of seeds in the sample.
-const SAMPLE: u64 = 100;
-
 fn sample(load: Load) {
+    let seeds = by_effort(2, 100, 5000);
     let (mut operations, mut faults) = (0, 0);
-    for seed in 1..=SAMPLE {
+    for seed in 1..=seeds {
         let report = sim::run(seed, load);
         let violations = report.violations;
         assert!(violations.is_empty(), "seed {seed}: {violations:#?}");
@@ -28,7 +27,7 @@ fn sample(load: Load) {
         operations += report.operations.0;
         faults += report.faults;
     }
-    eprintln!("{load:?}: {SAMPLE} seeds, {operations} operations, {faults} faults");
+    eprintln!("{load:?}: {seeds} seeds, {operations} operations, {faults} faults");
 }
 
 #[test]
@@ -42,8 +41,12 @@ fn a_sample_of_seeds_with_files_breaks_no_rule() {
 }
 
 #[test]
-fn short_attacks_fail_unless_a_check_is_missing() {
+fn short_attacks_fail() {
     sample(Load::Access);
+}
+
+#[test]
+fn every_planted_mistake_with_attacks_is_found() {
     find(["skip-capability", "skip-confirmation"], Load::Access, 1000);
 }
 
@@ -81,32 +84,10 @@ fn every_planted_mistake_with_files_is_found() {
     find(sim::FILE_MISTAKES, Load::Files, 1000);
 }
 
-fn expect_clean(load: Load, seeds: &[u64]) {
-    for seed in seeds {
-        assert_eq!(sim::run(*seed, load).violations, [""; 0], "seed {seed}");
+#[test]
+#[ignore = "the suite `simulation` runs it"]
+fn every_rare_planted_mistake_is_found() {
+    for (mistake, load) in sim::RARE_MISTAKES {
+        find([mistake], load, 10_000);
     }
-}
-
-/// The old target of a move was resynced and served again before the scheduler removed it, again and again.
-#[test]
-fn a_target_that_has_handed_over_is_not_resynced() {
-    expect_clean(Load::Chunks, &[179, 496, 665, 939, 1108]);
-}
-
-/// A node reported a target as deleted, lost its power, and still had it.
-#[test]
-fn a_deletion_is_reported_when_it_is_durable() {
-    expect_clean(Load::Chunks, &[883, 2071]);
-}
-
-/// A long read ended while its client had no term, and used a length from before a truncate of which it had been told.
-#[test]
-fn a_read_that_outlasts_its_term_heeds_the_notices_that_came_before() {
-    expect_clean(Load::Files, &[461]);
-}
-
-/// A timer of a drifting clock ended a nanosecond before its deadline, so a task waited for it in a loop that never let time advance.
-#[test]
-fn a_run_with_drifting_clocks_comes_to_an_end() {
-    expect_clean(Load::Access, &[60527]);
 }

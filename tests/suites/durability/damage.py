@@ -152,12 +152,12 @@ def at_random_places(server, places, seed):
             offset, kind = draw.choice(files[name]), draw.choice(["bit", "bit", "zeros", "noise"])
             restore()
             damage(cluster.dir / server / "data" / name, offset, kind, draw)
-            where = f"SEED={place} PLACES=1, {kind} in {server}/data/{name} at {offset}"
+            where = f"PENSTOCK_SEED={place}, {kind} in {server}/data/{name} at {offset}"
             result = outcome(cluster, where)[0]
             if result not in ("right", "refused to start"):
                 print(f"{where}: {result}")
             seen[result] += 1
-    return f"{places} places from SEED={seed}: " + ", ".join(f"{count} {result}" for result, count in seen.most_common())
+    return f"{places} places from PENSTOCK_SEED={seed}: " + ", ".join(f"{count} {result}" for result, count in seen.most_common())
 
 
 def in_the_journal_of_the_namespace():

@@ -1,7 +1,7 @@
-# Sourced by the tests and benchmarks of the wheel, with a name for their files as "$1". Does what tests/tools/prepare.sh does, builds the
-# wheel, and installs it in the environment $suite.
+# Sourced by the tests and benchmarks of the wheel, with a name for their files as "$1", and `with-torch` or "" as "$2". Does what
+# tests/tools/prepare.sh does, builds the wheel, and installs it in the environment $suite.
 "$top/scripts/packages" gcc:gcc fusermount3:fuse3
-suite=$("$top/tests/suites/python/install")
+suite=$("$top/tests/suites/python/install" "$2")
 source "$top/tests/tools/prepare.sh" "${CARGO_TARGET_DIR:-$top/target}/$1"
 # Without compiled modules, each process would need ten seconds to import PyTorch.
 unset PYTHONDONTWRITEBYTECODE
@@ -9,3 +9,6 @@ export PYTHONPYCACHEPREFIX=$suite/compiled
 
 "$top/client/python/build" "$work/wheels" >&2
 "$suite/bin/python" -m pip --quiet --disable-pip-version-check install --force-reinstall --no-deps "$work"/wheels/penstock-*.whl
+
+# Each test fails after two minutes, with the stacks of all threads.
+pytest() { timeout 1800 "$suite/bin/python" -m pytest --rootdir "$top/tests/suites/python" -p no:cacheprovider -q "$@"; }

@@ -108,8 +108,12 @@ fn a_process_without_a_key_of_the_cluster_can_do_nothing() {
         cluster.local("storage")
     );
     fs::write(&config, text).expect("a file can be written");
+    let before = refusals(&cluster);
     let mut node = serve(&["storage", "--config", &config.display().to_string()]);
-    wait::pause(Duration::from_secs(2));
+    wait::until("the node to be refused", Duration::from_secs(30), || {
+        let is_refused = refusals(&cluster) > before;
+        is_refused.then_some(()).ok_or_else(String::new)
+    });
     let nodes = cluster
         .command(&["admin", "node", "list", "--json"])
         .expect_ok("node list");
@@ -117,6 +121,13 @@ fn a_process_without_a_key_of_the_cluster_can_do_nothing() {
     end(&mut node);
     let kept = fs::read_to_string(cluster.mount().join("secret"));
     assert_eq!(kept.expect("the file is there"), "secret");
+}
+
+/// How often the manager has logged a stranger.
+fn refusals(cluster: &Cluster) -> usize {
+    let log = fs::read_to_string(cluster.dir().join("logs/mgmtd-1.log"));
+    let log = log.expect("the manager has a log");
+    log.matches("its key is not on the list").count()
 }
 
 fn serve(args: &[&str]) -> Child {

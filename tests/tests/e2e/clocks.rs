@@ -1,7 +1,7 @@
 //! A protected cluster needs no correct clock, and nothing in it expires (protocol AU20).
 //!
 //! libfaketime gives each process a date of its own, which it reads from a file at each call. The monotonic clock is
-//! real. `PENSTOCK_AWAY_SECONDS` sets for how long the managers are away.
+//! real.
 
 use std::{
     fs,
@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use common::env::Env;
+use common::{env::Env, testing::by_effort};
 use serde_json::Value;
 use tests::{binary, cluster::Cluster, joined, run, wait};
 
@@ -198,8 +198,7 @@ fn a_copy_of_the_data_directories_starts_in_2040() {
 
 #[test]
 fn all_goes_on_after_the_managers_were_away_for_longer_than_leases_and_sessions() {
-    let away = std::env::var("PENSTOCK_AWAY_SECONDS");
-    let away = away.map_or(13, |text| text.parse().expect("a number"));
+    let away = by_effort(13, 13, 600);
     let cluster = Cluster::up(&[&SHAPE[..], &["--mgmtd", "3"]].concat());
     let managers = ["mgmtd-1", "mgmtd-2", "mgmtd-3"];
     for name in managers {

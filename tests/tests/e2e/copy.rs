@@ -9,7 +9,6 @@ use std::{
 use tests::{
     cluster::Cluster,
     prober::Prober,
-    quiet::Quiet,
     run,
     tree::{self, TreeShape},
     wait,
@@ -27,7 +26,6 @@ fn a_tree_survives_two_storage_crashes() {
     let cluster = Cluster::up(&["--storage", "3", "--replicas", "3"]);
     let (source, copied) = (cluster.local("tree"), cluster.mount().join("tree"));
     tree::make(&source, 11, SHAPE).expect("a tree can be made");
-    let _quiet = Quiet::new();
     let prober = Prober::start(&cluster.mount().join("probe"));
 
     let copying = start_copy(&source, &copied);

@@ -117,7 +117,7 @@ fn the_content_of_files_leaves_the_wire_and_returns_while_the_cluster_is_used() 
             wait::pause(Duration::from_millis(200));
         }
     }
-    let longest = prober.expect_no_error(LIMIT);
+    let longest = prober.expect_no_error(super::jobs::PAUSE_LIMIT);
     run::note(&format!(
         "longest round while the encryption changed: {longest:?}"
     ));

@@ -2,12 +2,11 @@
 
 use std::{fs, path::Path, time::Duration};
 
+use common::testing::by_effort;
 use rustix::fs::statvfs;
 use serde::Deserialize;
 use tests::{cluster::Cluster, run, wait};
 
-/// The default; `PENSTOCK_FILES` changes it.
-const FILES: usize = 5000;
 const DIRECTORIES: usize = 4;
 /// Small, so that files are created quickly. Each file uses a chunk on three disks.
 const BYTES: usize = 5000;
@@ -26,8 +25,7 @@ struct StoredFiles {
 
 #[test]
 fn files_removed_while_servers_die_leave_no_chunk_behind() {
-    let files = std::env::var("PENSTOCK_FILES");
-    let files: usize = files.map_or(FILES, |files| files.parse().expect("PENSTOCK_FILES"));
+    let files: usize = by_effort(1000, 5000, 100_000);
     let files = files.next_multiple_of(DIRECTORIES);
     let cluster = Cluster::up(&["--storage", "3", "--replicas", "3", "--meta", "1"]);
     let before = used_bytes(&cluster);

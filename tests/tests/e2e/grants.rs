@@ -25,8 +25,7 @@ const LIMIT: Duration = Duration::from_secs(30);
 pub(super) fn is_root() -> bool {
     let is_root = rustix::process::geteuid().is_root();
     if !is_root {
-        assert!(std::env::var_os("CI").is_none(), "the test needs root");
-        run::note("SKIPPED: the test needs root");
+        common::testing::skip("the test needs root");
     }
     is_root
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tests::{cluster::Cluster, process, quiet::Quiet, run, wait};
+use tests::{cluster::Cluster, process, run, wait};
 
 const MEMORY_LIMIT: u64 = 400 << 20;
 const CPU_PERCENT_LIMIT: f64 = 3.0;
@@ -12,7 +12,6 @@ const WINDOW: Duration = Duration::from_secs(10);
 fn an_idle_cluster_is_cheap() {
     let cluster = Cluster::up(&["--storage", "3", "--replicas", "3"]);
     cluster.wait_all_serving();
-    let _quiet = Quiet::new();
     let mut pids = cluster.pids();
     pids.push(cluster.serving_pid());
     let used = || {

@@ -4,7 +4,7 @@ use std::{fs, io::Write as _, time::Duration};
 
 use rustix::process::Signal;
 use serde_json::Value;
-use tests::{cluster::Cluster, joined, metrics, prober::Prober, process, quiet::Quiet, run, wait};
+use tests::{cluster::Cluster, joined, metrics, prober::Prober, process, run, wait};
 
 use super::servers;
 
@@ -65,7 +65,6 @@ pub(super) fn expect_intact(cluster: &Cluster, content: &[u8]) {
 
 /// Does something while a program writes and syncs, which must see no error.
 pub(super) fn under_load(cluster: &Cluster, (name, limit): (&str, Duration), job: impl FnOnce()) {
-    let _quiet = Quiet::new();
     let (prober, begin) = (Prober::start(&cluster.mount().join("probe")), wait::now());
     job();
     let took = wait::now() - begin;

@@ -9,12 +9,11 @@ use std::{
     sync::atomic::{AtomicBool, AtomicI64, Ordering},
 };
 
+use common::testing::{by_effort, seed_or};
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use rustix::fs::OFlags;
 use tests::{cluster::Cluster, history::History, process, run};
 
-/// How often the mount is killed. `PENSTOCK_MOUNT_KILLS` changes it.
-const KILLS: u64 = 10;
 /// `PENSTOCK_SEED` changes it. It determines what the programs write and the number of operations before each kill.
 const SEED: u64 = 20;
 /// The smallest possible value, so that the files have many chunks.
@@ -251,16 +250,9 @@ fn differences(programs: &[Vec<Expected>]) -> Vec<String> {
     wrong
 }
 
-fn variable(name: &str, default: u64) -> u64 {
-    std::env::var(name).map_or(default, |text| text.parse().expect(name))
-}
-
 #[test]
 fn what_was_synced_or_renamed_survives_the_death_of_the_mount() {
-    let (kills, seed) = (
-        variable("PENSTOCK_MOUNT_KILLS", KILLS),
-        variable("PENSTOCK_SEED", SEED),
-    );
+    let (kills, seed) = (by_effort::<u64>(3, 10, 500), seed_or(SEED));
     let cluster = Cluster::up(&["--storage", "3", "--replicas", "3"]);
     let chunk_size = CHUNK_SIZE.to_string();
     let layout = ["set-layout", "/", "--chunk-size", &chunk_size];

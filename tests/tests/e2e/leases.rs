@@ -10,15 +10,14 @@ use std::{
     time::Duration,
 };
 
+use common::testing::by_effort;
 use rustix::{fs::RenameFlags, process::Signal};
 use tests::{cluster::Cluster, process, run, second_mount::SecondMount, wait};
 use types::lease::SILENCE_LIMIT;
 
-/// The number of random changes. `PENSTOCK_CHANGES` changes it.
-const CHANGES: u32 = 400;
 /// A change waits for a client that does not answer until its term of 2 s is over.
 const TERM_MAX: Duration = Duration::from_secs(8);
-/// Longer than a host may be away and still send what its programs had written before. `PENSTOCK_SUSPENDED` changes the seconds.
+/// Longer than a host may be away and still send what its programs had written before.
 const SUSPENDED: u64 = 22;
 
 #[test]
@@ -28,7 +27,7 @@ fn every_mount_shows_each_change_at_once() {
     }
     let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);
     let (second, local) = (SecondMount::new(&cluster), cluster.local("expected"));
-    let changes = std::env::var("PENSTOCK_CHANGES").unwrap_or_else(|_| CHANGES.to_string());
+    let changes = by_effort(100, 400, 20_000).to_string();
     let tool = Path::new(env!("CARGO_MANIFEST_DIR")).join("tools/coherent.py");
     let mounts = [cluster.mount(), second.path().to_owned()].map(|mount| mount.join("coherent"));
     fs::create_dir_all(&local).expect("a directory can be made");
@@ -246,8 +245,7 @@ fn a_suspended_host_does_not_replace_what_others_have_written_since() {
     let there = there.expect("the file can be opened");
     write(&there, b"newer").expect("it can be written");
     there.sync_all().expect("it can be synced");
-    let seconds = std::env::var("PENSTOCK_SUSPENDED").map(|seconds| seconds.parse());
-    let seconds = seconds.unwrap_or(Ok(SUSPENDED)).expect("a number");
+    let seconds = by_effort(SUSPENDED, SUSPENDED, 180);
     wait::pause(Duration::from_secs(seconds).saturating_sub(wait::now() - begun));
     process::signal(process, Signal::CONT);
     kept.sync_all().expect("nobody else has written this file");

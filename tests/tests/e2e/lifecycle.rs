@@ -2,7 +2,7 @@
 
 use std::{fs, net::TcpListener, time::Duration};
 
-use tests::{binary, cluster::Cluster, process, quiet::Quiet, run, wait};
+use tests::{binary, cluster::Cluster, process, run, wait};
 
 /// The longest time that the first start may take.
 const UP_LIMIT: Duration = Duration::from_secs(10);
@@ -12,7 +12,6 @@ fn a_cluster_is_up_within_ten_seconds_and_again_after_down() {
     let cluster = Cluster::prepare();
     // The first command may have to build the program. This time is not measured.
     binary::path();
-    let _quiet = Quiet::new();
     let begin = wait::now();
     cluster
         .dev_up(&["--storage", "3", "--replicas", "3"])

@@ -87,7 +87,7 @@ fn a_cluster_that_another_user_prepared_is_refused() {
     }
     fs::remove_file(data.join("dev.lock")).expect("our own link");
     if chown(&data, Some(65_534), None).is_err() {
-        run::note("SKIPPED in part: only root can give a directory to another user");
+        common::testing::skip("only root can give a directory to another user");
         return;
     }
     for command in commands {

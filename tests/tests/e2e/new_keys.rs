@@ -56,7 +56,7 @@ fn servers_replace_their_keys_and_users_notice_nothing() {
     thief.save(&file).expect("a file can be written");
     let refused = run::penstock(["status", "--cluster", &file.display().to_string()]);
     refused.expect_error(1, &["does not accept the key"]);
-    let longest = prober.expect_no_error(LIMIT);
+    let longest = prober.expect_no_error(super::jobs::PAUSE_LIMIT);
     run::note(&format!(
         "longest round while keys were replaced: {longest:?}"
     ));

@@ -11,9 +11,7 @@ use std::{
 
 use rand::{RngCore as _, SeedableRng as _, rngs::SmallRng};
 use rustix::process::Signal;
-use tests::{
-    cluster::Cluster, prober::Prober, process, quiet::Quiet, run, second_mount::SecondMount, wait,
-};
+use tests::{cluster::Cluster, prober::Prober, process, run, second_mount::SecondMount, wait};
 
 /// How long the nodes do not answer. Writes fail only after 60 s.
 const OUTAGE: Duration = Duration::from_secs(20);
@@ -140,8 +138,6 @@ fn writers_wait_for_their_chains_and_all_others_continue() {
     let few = Files::create(&cluster, "few", 2);
     use_chain(&chain_of(1));
 
-    // The prober and the writers are the same user, so the limits for each user do not separate them.
-    let _quiet = Quiet::new();
     let prober = Prober::start(&cluster.mount().join("healthy"));
     write_during_outage(&cluster, &["storage-2"], &many, || {
         wait::pause(Duration::from_millis(50));

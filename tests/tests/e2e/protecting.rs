@@ -1,8 +1,8 @@
 //! An open cluster becomes protected, and open again, while it is used (protocol AU19).
 
-use std::{env, fs, net::TcpStream, path::PathBuf, time::Duration};
+use std::{fs, net::TcpStream, path::PathBuf, time::Duration};
 
-use common::{buf::BufPool, env::Env};
+use common::{buf::BufPool, env::Env, testing::by_effort};
 use net::{Endpoint, NetConfig, Transports};
 use tests::{cluster::Cluster, joined, prober::Prober, run, wait};
 use types::status::Status;
@@ -10,8 +10,6 @@ use types::status::Status;
 use super::servers;
 
 const LIMIT: Duration = Duration::from_secs(60);
-/// The environment variable with the number of rounds.
-const ROUNDS_VARIABLE: &str = "PENSTOCK_TEST_SWITCH_ROUNDS";
 
 fn access(file: &str, args: &[&str]) -> run::Ended {
     run::penstock([&["admin", "access"], args, &["--cluster", file]].concat())
@@ -123,7 +121,7 @@ fn protect_and_open(cluster: &Cluster, (admin, keyless): (&str, &str), round: u3
     assert_eq!(seen.expect("the other mount can read it"), name);
     access(admin, &["open"]).expect_ok("access open");
     expect_strangers(cluster, true);
-    prober.expect_no_error(LIMIT)
+    prober.expect_no_error(super::jobs::PAUSE_LIMIT)
 }
 
 #[test]
@@ -138,7 +136,7 @@ fn an_open_cluster_becomes_protected_and_open_again_while_it_is_used() {
         "3",
     ];
     let cluster = Cluster::up(&shape);
-    let rounds = env::var(ROUNDS_VARIABLE).map_or(3, |text| text.parse().expect("a number"));
+    let rounds = by_effort(1, 3, 20);
     let own = cluster.dir().join("cluster.toml");
     let (admin, keyless) = (
         local(&cluster, "admin.toml"),

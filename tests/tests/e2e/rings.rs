@@ -6,7 +6,6 @@ mod random_deaths;
 mod survival;
 
 use std::{
-    env,
     fs::{self, File},
     io::Read as _,
     os::{
@@ -104,11 +103,6 @@ fn minus(errno: Errno) -> i64 {
 fn deadline(limit: Duration) -> SystemTime {
     let WallTime(now) = Env::real().wall();
     UNIX_EPOCH + Duration::from_nanos(now) + limit
-}
-
-/// A number from the environment.
-fn variable(name: &str, default: u64) -> u64 {
-    env::var(name).map_or(default, |text| text.parse().expect(name))
 }
 
 /// Bytes that differ from their neighbours.

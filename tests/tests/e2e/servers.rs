@@ -3,14 +3,13 @@
 use std::time::Duration;
 
 use serde::Deserialize;
-use tests::{cluster::Cluster, prober::Prober, quiet::Quiet, run, wait};
+use tests::{cluster::Cluster, prober::Prober, run, wait};
 
 const STALL_LIMIT: Duration = Duration::from_secs(5);
 
 #[test]
 fn a_restarted_metadata_server_is_a_pause() {
     let cluster = Cluster::up(&["--storage", "3", "--replicas", "3", "--meta", "1"]);
-    let _quiet = Quiet::new();
     let prober = Prober::start(&cluster.mount().join("probe"));
     cluster.kill("meta-1");
     cluster.start("meta-1");
@@ -22,7 +21,6 @@ fn a_restarted_metadata_server_is_a_pause() {
 #[test]
 fn a_dead_leading_manager_is_a_pause() {
     let cluster = Cluster::up(&["--storage", "3", "--replicas", "3", "--mgmtd", "3"]);
-    let _quiet = Quiet::new();
     let prober = Prober::start(&cluster.mount().join("probe"));
     let old = leader(&cluster).expect("a cluster that is up has a leader");
     let name = name_of(&cluster, old);

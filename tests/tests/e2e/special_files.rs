@@ -104,7 +104,7 @@ fn programs_can_use_what_few_programs_use() {
     let directory = cluster.mount().join("unusual").display().to_string();
     run::ok("mkdir", [&directory]);
     run::ok("python3", ["-c", UNUSUAL, &directory]);
-    if rustix::process::geteuid().is_root() {
+    if super::grants::is_root() {
         run::ok("python3", ["-c", HANDLES, &directory]);
     }
 }

@@ -1,7 +1,4 @@
 //! What processes without a key can do to a protected server, and to its clients (protocol AU17).
-//!
-//! `PENSTOCK_GREETINGS` sets the number of random and replayed greetings, and `PENSTOCK_CLIENTS` that of the clients that
-//! connect at once.
 
 use std::{
     net::{Ipv4Addr, SocketAddr},
@@ -13,6 +10,7 @@ use common::{
     buf::BufPool,
     descriptors,
     env::{Env, Task},
+    testing::by_effort,
 };
 use discovery::ClusterConfig;
 use net::{Endpoint, NetConfig, Transports};
@@ -37,10 +35,6 @@ const SENDERS: u64 = 100;
 const PATIENCE: Duration = Duration::from_millis(20);
 /// Without limits, the strangers of this test make a server hold about twice as much.
 const GROWTH_MAX: u64 = 24 << 20;
-
-fn count(variable: &str, default: u64) -> u64 {
-    std::env::var(variable).map_or(default, |text| text.parse().expect("a number"))
-}
 
 /// The manager of a cluster, and the key of a client.
 #[derive(Clone)]
@@ -229,7 +223,7 @@ fn endless_greeting() -> Vec<u8> {
 fn strangers_get_nothing_and_lock_no_client_out() {
     let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);
     let server = Server::of(&cluster);
-    let greetings = count("PENSTOCK_GREETINGS", 10_000);
+    let greetings = by_effort::<u64>(1000, 10_000, 1_000_000);
     Runtime::new().expect("a runtime").block_on(async {
         let (client, recorded) = (server.client(), server.record_greeting().await);
         server.ask(&client).await;
@@ -254,7 +248,7 @@ fn clients_that_connect_at_once_after_a_restart_all_get_in() {
     let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);
     cluster.kill("mgmtd-1");
     cluster.start("mgmtd-1");
-    let clients = count("PENSTOCK_CLIENTS", 600);
+    let clients = by_effort::<u64>(100, 600, 10_000);
     // Real clients have processors of their own. These share one, and could not answer in time if all retried at once.
     let server = Server {
         pause_ms_max: (4 * clients).max(5000),

@@ -7,15 +7,11 @@ use std::{
     time::Duration,
 };
 
+use common::testing::by_effort;
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use rustix::process::Signal;
 use tests::{binary, cluster::Cluster, process, run, wait};
 
-/// How often the process is killed. `PENSTOCK_MOUNT_DEATHS` changes it.
-const DEATHS: u32 = 15;
-/// How often it is replaced by another program: in turns a copy of this one, or the build in `PENSTOCK_OTHER_BIN`, and this one.
-/// `PENSTOCK_MOUNT_UPGRADES` changes the number.
-const UPGRADES: u32 = 4;
 /// The longest time between two of these events.
 const PAUSE_MAX_MS: u64 = 1500;
 /// The longest pause for programs. The goal is 2 s; a busy machine may need longer.
@@ -48,12 +44,6 @@ fn interrupt(mount: &Path, count: u32, mut replace: impl FnMut(u32)) -> Vec<Dura
     stalls
 }
 
-/// The number in an environment variable, if it is set.
-fn number(variable: &str, default: u32) -> u32 {
-    let text = std::env::var(variable);
-    text.map_or(default, |text| text.parse().expect("a number"))
-}
-
 fn describe(what: &str, stalls: &[Duration]) -> String {
     let median = stalls[stalls.len() / 2].as_secs_f64();
     let longest = stalls[stalls.len() - 1].as_secs_f64();
@@ -66,8 +56,9 @@ fn programs_do_not_notice_that_the_process_of_their_mount_dies_or_is_replaced() 
     if !run::installed("python3") || !run::installed("git") || !run::installed("fio") {
         return;
     }
-    let deaths = number("PENSTOCK_MOUNT_DEATHS", DEATHS);
-    let upgrades = number("PENSTOCK_MOUNT_UPGRADES", UPGRADES);
+    let deaths = by_effort::<u32>(5, 15, 200);
+    // In turns by a copy of this program, or the build in `PENSTOCK_OTHER_BIN`, and by this one.
+    let upgrades = by_effort::<u32>(2, 4, 40);
     let cluster = Cluster::up(&["--storage", "3", "--replicas", "3"]);
     let mount = cluster.mount();
     let events = u64::from(deaths + upgrades);

@@ -8,26 +8,24 @@ use std::{
     time::Duration,
 };
 
+use common::testing::by_effort;
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use ring::{Errno, Io, Session};
 use rustix::process::Signal;
 use tests::{cluster::Cluster, process, run, second_mount::SecondMount, wait};
 
-use super::{MIB, Program, content, create, minus, variable};
+use super::{MIB, Program, content, create, minus};
 
 /// The directory for a program that is killed.
 const DIRECTORY: &str = "PENSTOCK_TEST_RING_DIR";
-/// How many programs are killed. `PENSTOCK_RING_KILLS` changes it.
-const KILLS: u64 = 20;
 /// How long it may take until nothing is left of a program.
 const LIMIT: Duration = Duration::from_secs(15);
 
 /// This is not a test: the programs that are killed run in it. Each writes and reads a file through rings, forever.
 #[test]
+#[ignore = "another test starts it as a process"]
 fn ring_process() {
-    let Some(directory) = env::var_os(DIRECTORY).map(PathBuf::from) else {
-        return;
-    };
+    let directory = PathBuf::from(env::var_os(DIRECTORY).expect(DIRECTORY));
     let program = Program::new(&directory);
     let file = create(&directory.join(std::process::id().to_string()));
     let registered = program.register(&file);
@@ -47,7 +45,7 @@ fn ring_process() {
 pub(super) fn start(directory: &Path) -> Child {
     let program = env::current_exe().expect("a program knows its file");
     let child = Command::new(program)
-        .args(["ring_process", "--nocapture"])
+        .args(["ring_process", "--include-ignored", "--nocapture"])
         .env(DIRECTORY, directory)
         .stdin(Stdio::null())
         .stdout(Stdio::null())
@@ -144,7 +142,7 @@ fn nothing_is_left_of_killed_programs_and_nothing_hangs_after_a_mount() {
 }
 
 fn killed_programs_leave_nothing(mount: &Path, pid: u32) {
-    let kills = variable("PENSTOCK_RING_KILLS", KILLS);
+    let kills = by_effort::<u64>(5, 20, 1000);
     let (before, mut rng) = (open_in(pid), SmallRng::seed_from_u64(21));
     for _ in 0..kills {
         let mut child = start(mount);

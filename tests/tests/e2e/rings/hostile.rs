@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use common::testing::{by_effort, seed_or};
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use ring::{
     Direction, RingOptions,
@@ -27,12 +28,10 @@ use rustix::{
         socket_with,
     },
 };
-use tests::{cluster::Cluster, process, quiet::Quiet, run, wait};
+use tests::{cluster::Cluster, process, run, wait};
 
-use super::{MIB, Program, content, death, variable};
+use super::{MIB, Program, content, death};
 
-/// How long it does that. `PENSTOCK_HOSTILE_SECONDS` changes it.
-const SECONDS: u64 = 10;
 /// `PENSTOCK_SEED` changes it.
 const SEED: u64 = 21;
 const ENTRIES: u32 = 64;
@@ -177,10 +176,7 @@ fn attack(mount: &Path, own: &File, seed: u64, is_over: &AtomicBool) -> u64 {
 fn a_hostile_program_harms_only_itself() {
     let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);
     let (mount, pid) = (cluster.mount(), cluster.serving_pid());
-    let (seconds, seed) = (
-        variable("PENSTOCK_HOSTILE_SECONDS", SECONDS),
-        variable("PENSTOCK_SEED", SEED),
-    );
+    let (seconds, seed) = (by_effort(3, 10, 600), seed_or(SEED));
     let bytes = content(MIB);
     let (path, own) = (mount.join("victim"), mount.join("own"));
     let mut victim = super::create(&path);
@@ -188,7 +184,6 @@ fn a_hostile_program_harms_only_itself() {
     let own_file = super::create(&own);
     let program = Program::new(&mount);
     let (registered, over) = (program.register(&victim), AtomicBool::new(false));
-    let _quiet = Quiet::new();
     let before = (death::open_in(pid), process::memory_bytes(pid));
     let (longest, reads, writes) = std::thread::scope(|scope| {
         let attacker = scope.spawn(|| attack(&mount, &own_file, seed, &over));

@@ -25,6 +25,7 @@ use std::{
     time::Duration,
 };
 
+use common::testing::{by_effort, seed_or};
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use ring::Session;
 use tests::{cluster::Cluster, run, wait};
@@ -36,11 +37,8 @@ use self::{
 use super::{
     Program, create,
     death::{nothing_is_left, open_in},
-    variable,
 };
 
-/// How many processes are killed. `PENSTOCK_RING_DEATHS` changes it.
-const DEATHS: u64 = 20;
 /// `PENSTOCK_SEED` changes it. It determines which processes are killed and the pauses between the deaths, but not the
 /// timing of the processes.
 const SEED: u64 = 22;
@@ -90,7 +88,7 @@ struct Deaths {
 }
 
 fn seed() -> u64 {
-    variable("PENSTOCK_SEED", SEED)
+    seed_or(SEED)
 }
 
 /// Each mount removes the sockets of killed mounts at the same place.
@@ -289,7 +287,7 @@ impl Drop for Deaths {
 
 #[test]
 fn random_deaths_lose_nothing_and_leave_nothing() {
-    let count = variable("PENSTOCK_RING_DEATHS", DEATHS);
+    let count = by_effort::<u64>(5, 20, 1000);
     let mut deaths = Deaths::new();
     for number in 1..=count {
         deaths.kill_one();

@@ -215,12 +215,9 @@ fn compile(text: &str) -> Result<(), String> {
 /// Needs a C compiler and the header (on Debian, the package libibverbs-dev). The variable `CPATH` can name another
 /// directory with headers.
 #[test]
+#[ignore = "the suite `rdma` runs it"]
 fn declarations_match_the_header_of_rdma_core() {
     const INCLUDES: &str = "#include <stddef.h>\n#include <infiniband/verbs.h>\n";
-    if let Err(reason) = compile(INCLUDES) {
-        eprintln!("SKIPPED: the header of rdma-core cannot be compiled: {reason}");
-        return;
-    }
     let mut program = INCLUDES.to_owned();
     for (expression, value) in [sizes(), offsets(), constants()].concat() {
         program += &format!("_Static_assert({expression} == {value}, \"{value} in Rust\");\n");

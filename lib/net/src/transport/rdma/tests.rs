@@ -23,17 +23,11 @@ use crate::{
 const SOON: Duration = Duration::from_secs(20);
 const BYTES: usize = 1 << 20;
 
-/// The cards of this host, and an IP address of each. `None` when it has none.
-async fn cards(env: &Env) -> Option<(Rdma, Vec<CardAddress>)> {
+/// The cards of this host, and an IP address of each.
+async fn cards(env: &Env) -> (Rdma, Vec<CardAddress>) {
     let rdma = Rdma::everywhere();
-    match rdma.addresses(env).await {
-        Ok(addresses) => Some((rdma, addresses)),
-        Err(reason) => {
-            assert!(std::env::var_os("REQUIRE_RDMA").is_none(), "{reason}");
-            eprintln!("skipped: {reason}");
-            None
-        }
-    }
+    let addresses = rdma.addresses(env).await.unwrap();
+    (rdma, addresses)
 }
 
 /// A client and a server whose queue pairs are connected. Neither notices the end of the other.
@@ -92,11 +86,10 @@ async fn allocate_at(env: &Env, pool: &BufPool, address: usize) -> RegisteredBuf
 
 /// The server writes before and after the connection has ended, although nothing waits for it any more.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an RDMA card; the suite `rdma` runs it"]
 async fn memory_is_used_again_only_when_a_late_write_cannot_reach_it() {
     let env = Env::real();
-    let Some((rdma, addresses)) = cards(&env).await else {
-        return;
-    };
+    let (rdma, addresses) = cards(&env).await;
     let [client, server] = connected(&env, &rdma, &addresses, [None, None]).await;
     let (halves, server_halves) = (client.split(), server.split());
     let (pool, data) = (BufPool::new(64 << 20), BufPool::new(64 << 20));
@@ -135,11 +128,10 @@ async fn memory_is_used_again_only_when_a_late_write_cannot_reach_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an RDMA card; the suite `rdma` runs it"]
 async fn a_message_without_the_right_hash_ends_the_connection() {
     let env = Env::real();
-    let Some((rdma, addresses)) = cards(&env).await else {
-        return;
-    };
+    let (rdma, addresses) = cards(&env).await;
     let seal = |key| Some(Seal::new([key; 32], [key; 32]));
     for (of_client, is_accepted) in [(seal(1), true), (seal(2), false), (None, false)] {
         let [client, server] = connected(&env, &rdma, &addresses, [of_client, seal(1)]).await;
@@ -174,11 +166,10 @@ fn ip(arguments: &str) {
 
 /// Changes the network, so it runs only in the virtual machine of tests/suites/rdma/guest.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an RDMA card; the suite `rdma` runs it"]
 async fn calls_fail_while_the_link_is_down_and_then_use_rdma_again() {
-    if !std::path::Path::new("/run/guest/command").exists() {
-        eprintln!("skipped: only in the virtual machine of tests/suites/rdma/guest");
-        return;
-    }
+    let is_guest = std::path::Path::new("/run/guest/command").exists();
+    assert!(is_guest, "this test runs only in a virtual machine");
     let (env, shutdown) = (Env::real(), Shutdown::new());
     let endpoint = || {
         let transports = Transports::rdma();

@@ -51,7 +51,7 @@ impl Running {
     pub(super) fn start(path: &Path, notes: PathBuf) -> Self {
         let this_program = env::current_exe().expect("a program knows its file");
         let process = Command::new(this_program)
-            .args(["random_io_process", "--nocapture"])
+            .args(["random_io_process", "--include-ignored", "--nocapture"])
             .env(FILE, path)
             .env(NOTES, &notes)
             .stdin(Stdio::null())
@@ -82,11 +82,9 @@ impl Drop for Running {
 
 /// This is not a test: the programs run in it.
 #[test]
+#[ignore = "another test starts it as a process"]
 fn random_io_process() {
-    let paths = [FILE, NOTES].map(|name| env::var_os(name).map(PathBuf::from));
-    let [Some(path), Some(notes)] = paths else {
-        return;
-    };
+    let [path, notes] = [FILE, NOTES].map(|name| PathBuf::from(env::var_os(name).expect(name)));
     // Also when the test is killed.
     let set = set_parent_process_death_signal(Some(Signal::KILL));
     set.expect("the signal is valid");

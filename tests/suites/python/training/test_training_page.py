@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import ranks
 
-PAGE = (Path(__file__).parents[3] / "docs/training.md").read_text()
+PAGE = (Path(__file__).parents[4] / "docs/training.md").read_text()
 EXAMPLES = re.findall(r"^```python\n(.*?)^```", PAGE, re.DOTALL | re.MULTILINE)
 
 # What each example prints, and a file or directory that it leaves.
