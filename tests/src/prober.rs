@@ -159,6 +159,7 @@ mod tests {
 
     /// This is not a test: probers run in it.
     #[test]
+    #[ignore = "another test starts it as a process"]
     fn prober_process() {
         process();
     }
