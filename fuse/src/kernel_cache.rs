@@ -12,7 +12,7 @@ use common::{
     env::{Env, Instant},
     sync::Mutex,
 };
-use files::{Access, HandleId, PageCache, Permit, Resumed, UserPermits};
+use files::{Access, FileSystem, HandleId, PageCache, Permit, Resumed, UserPermits};
 use fuse_session::{Notifier, abi};
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
@@ -416,11 +416,13 @@ impl KernelCache {
             return send();
         }
         let (cache, _context) = (self.clone(), self.runtime.enter());
+        let origin = FileSystem::present_origin();
         let _task = self.env.spawn("growing-files", async move {
             for inode in growing {
                 cache.growths.share(inode, cache.grow(inode)).await;
             }
             send();
+            drop(origin);
         });
     }
 

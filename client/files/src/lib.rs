@@ -501,6 +501,11 @@ impl FileSystem {
         }
     }
 
+    /// The origin on whose behalf this task runs. It must live until the request has its answer, or a successor would run it again.
+    pub fn present_origin() -> Option<Arc<Origin>> {
+        time_limit::origin()
+    }
+
     /// Runs `work`, which may be an [`operation`](Self::operation), and notes whether its result may be kept.
     pub async fn noting<F: Future>(answers: &Arc<Answers>, work: F) -> F::Output {
         time_limit::run_noting(answers.clone(), work).await

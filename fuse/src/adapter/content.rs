@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use files::{HandleId, Needs};
+use files::{FileSystem, HandleId, Needs};
 use fuse_session::{Header, Reply, abi};
 use rustix::io::Errno;
 use types::id::LockOwner;
@@ -73,10 +73,13 @@ impl Adapter {
         if !is_direct {
             self.core.cache.images.written(inode, offset, data);
         }
-        let answer = move |core: &Core, reply: Reply, written: u32| {
-            let (end, send) = (offset.saturating_add(written.into()), move || {
-                reply.written(written)
-            });
+        // The answer can be held back, and a successor has to know of the write until then.
+        let answer = move |core: &Core, reply: Reply, written: u32, origin: Option<_>| {
+            let send = move || {
+                reply.written(written);
+                drop(origin);
+            };
+            let end = offset.saturating_add(written.into());
             core.cache.answer_write(inode, end, is_direct, send);
         };
         let is_buffered = flags::is_buffered(flags, options);
@@ -86,7 +89,7 @@ impl Adapter {
         if is_buffered
             && let Some(written) = self.write_behind(handle, offset, data, options, begun)
         {
-            return answer(&self.core, reply, written);
+            return answer(&self.core, reply, written, origin.flatten());
         }
         let origin = origin.unwrap_or_else(|| files.origin(header.number));
         let memory = self.runtime.block_on(files.reserve_memory(data.len()));
@@ -102,7 +105,10 @@ impl Adapter {
                 false => files.write(handle, offset, data.freeze(), options).await,
             };
             match written {
-                Ok(written) => answer(&core, reply, u32::try_from(written).unwrap_or(u32::MAX)),
+                Ok(written) => {
+                    let written = u32::try_from(written).unwrap_or(u32::MAX);
+                    answer(&core, reply, written, FileSystem::present_origin());
+                }
                 Err(status) => reply.error(errno::of("write", &status)),
             }
             drop(memory);
