@@ -13,6 +13,8 @@ use common::{
 };
 use types::user::{Groups, Identity};
 
+use crate::kernel::threads;
+
 /// How long groups are cached. A process that changes its groups keeps the old ones for this long.
 const VALIDITY: Duration = Duration::from_secs(1);
 /// Processes in the cache. When it is full it is cleared, which costs one read for each process.
@@ -50,8 +52,7 @@ impl GroupCache {
         {
             return groups.clone();
         }
-        let path = format!("/proc/{}/status", process.pid);
-        let status = std::fs::read_to_string(path).unwrap_or_default();
+        let status = threads::status(process.pid);
         let groups = parse(&status, process).map_or(Groups::CheckedByKernel, Groups::Known);
         let mut cached = self.0.lock();
         if cached.len() >= PROCESSES_MAX {

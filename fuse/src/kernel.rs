@@ -7,3 +7,4 @@ pub(crate) mod length;
 pub(crate) mod names;
 pub(crate) mod page_images;
 pub(crate) mod refreshes;
+pub(crate) mod threads;

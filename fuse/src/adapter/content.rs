@@ -42,7 +42,7 @@ impl Adapter {
         let work = move |core: Arc<Core>| async move {
             let bytes = usize::try_from(size).unwrap_or(usize::MAX);
             // If this fails, the time limit of the operation has passed, and the read returns the error.
-            let _memory = core.files.reserve_read(user, bytes).await;
+            let memory = core.files.reserve_read(user, bytes).await;
             let read = match fills_pages {
                 true => {
                     let read = core.read_pages(file, (offset, size), flags, header.thread);
@@ -50,12 +50,18 @@ impl Adapter {
                 }
                 false => {
                     let read = core.read(file, offset, size, flags).await;
-                    read.map_err(|status| errno::of("read", &status))
+                    let read = read.map_err(|status| errno::of("read", &status));
+                    read.map(|buf| (buf, None))
                 }
             };
-            match read {
-                Ok(buf) => reply.data(buf.as_deref().unwrap_or_default()),
-                Err(errno) => reply.error(errno),
+            let (buf, shortening) = match read {
+                Ok(read) => read,
+                Err(errno) => return reply.error(errno),
+            };
+            reply.data(buf.as_deref().unwrap_or_default());
+            drop((buf, memory));
+            if let Some(shortening) = shortening {
+                shortening.until_processed().await;
             }
         };
         self.run(header, Needs::Storage, "read", work);

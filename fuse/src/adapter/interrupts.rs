@@ -14,6 +14,8 @@ use std::time::Duration;
 use common::env::Env;
 use fuse_session::Interrupted;
 
+use crate::kernel::threads;
+
 /// How long an operation may still take after its program was killed. Almost all operations end within this time.
 const GRACE: Duration = Duration::from_secs(1);
 
@@ -48,10 +50,10 @@ pub(super) async fn end_if_killed(env: Env, interrupted: Interrupted) {
         if !interrupted.is_waiting() {
             return;
         }
-        let path = format!("/proc/{}/status", interrupted.thread);
-        let status = env.blocking(move || std::fs::read_to_string(path)).await;
+        let thread = interrupted.thread;
+        let status = env.blocking(move || threads::status(thread)).await;
         // The status of a thread in another PID namespace cannot be read. Its request ends at the time limit.
-        if is_killed(&status.unwrap_or_default()) {
+        if is_killed(&status) {
             tracing::debug!(
                 thread = interrupted.thread,
                 "a program was killed during a request"

@@ -9,7 +9,11 @@ use types::{id::InodeId, user::Identity};
 use super::Core;
 use crate::{
     errno,
-    kernel::length::{KernelLength, ShortRead, Verdict},
+    kernel::{
+        cache::Shortening,
+        length::{KernelLength, ShortRead, Verdict},
+        threads,
+    },
 };
 
 /// How often a read is tried, and the pause before the third and later attempts. A truncate may wait for the page that is being read.
@@ -17,7 +21,7 @@ const ATTEMPTS_MAX: u32 = 200;
 const PAUSE: Duration = Duration::from_millis(5);
 
 impl Core {
-    /// Like `read`, for the pages of a program's thread.
+    /// Like `read`, for the pages of a program's thread. The kernel may take a shorter length from the result.
     ///
     /// # Errors
     /// An errno. It is EINTR if the kernel could show zeros after the reply. Most programs repeat their system call then, which begins by
@@ -28,7 +32,7 @@ impl Core {
         (offset, size): (u64, u32),
         flags: i32,
         thread: u32,
-    ) -> Result<Option<RegisteredBuf>, i32> {
+    ) -> Result<(Option<RegisteredBuf>, Option<Shortening<'_>>), i32> {
         let (range, received) = (offset..offset.saturating_add(size.into()), self.env().now());
         for attempt in 0..ATTEMPTS_MAX {
             let buf = self.read(file, offset, size, flags).await;
@@ -45,22 +49,36 @@ impl Core {
                 false => Verdict::Answer,
             };
             match verdict {
-                Verdict::Answer => {
+                Verdict::Answer | Verdict::Shorten => {
+                    let shortens = verdict == Verdict::Shorten;
+                    let shortening = shortens.then(|| self.cache.shortening(file.1, thread));
                     self.cache.fills_pages(file.1, (offset, size), content);
-                    return Ok(buf);
+                    return Ok((buf, shortening));
                 }
-                Verdict::Wait if attempt == 0 => {}
+                Verdict::Wait | Verdict::Notify if attempt == 0 => {}
+                Verdict::WaitFor(other) => {
+                    let since = self.env().now();
+                    threads::until_it_has_run(self.env(), other).await;
+                    (self.cache).with_length(file.1, |length, _| length.has_run(since));
+                }
+                Verdict::Notify => {
+                    self.cache.cancel_answers(file.1).await;
+                    self.refresh_length(file.1).await?;
+                }
                 Verdict::Wait => {
                     self.env().sleep(PAUSE).await;
-                    // Reads end at the length that the file layer knows.
-                    let own = Identity::of_client();
-                    let found = self.files.stat(&own, file.1).await;
-                    found.map_err(|status| errno::of("read", &status))?;
+                    self.refresh_length(file.1).await?;
                 }
                 Verdict::Fail => break,
             }
         }
         Err(libc::EINTR)
+    }
+
+    /// Reads end at the length that the file layer knows.
+    async fn refresh_length(&self, inode: InodeId) -> Result<(), i32> {
+        let found = self.files.stat(&Identity::of_client(), inode).await;
+        found.map(drop).map_err(|status| errno::of("read", &status))
     }
 
     fn judge(&self, inode: InodeId, read: &ShortRead) -> Verdict {

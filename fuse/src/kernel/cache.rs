@@ -15,7 +15,7 @@ use common::{
 };
 use files::{Access, Cache, ContentStamp, HandleId, PageCache, Permit, Resumed, UserPermits};
 use fuse_session::{Notifier, abi};
-use futures::future::BoxFuture;
+use futures::{channel::oneshot, future::BoxFuture};
 use handover::Handover;
 use tokio::runtime::Handle;
 use types::{
@@ -25,8 +25,9 @@ use types::{
 };
 
 use self::lengths::LengthRecord;
+pub(crate) use self::lengths::Shortening;
 use super::{
-    inodes::InodeTable, length::KernelLength, names::KernelNames, page_images::PageImages,
+    inodes::InodeTable, length::SETTLING, names::KernelNames, page_images::PageImages,
     refreshes::Refreshes,
 };
 use crate::{flags, kernel_release, top::Top};
@@ -432,7 +433,10 @@ impl KernelCache {
         let mut inodes: Vec<_> = changed.iter().flat_map(Fact::inodes).collect();
         inodes.retain(|inode| self.inodes.is_remembered(*inode));
         for _ in 0..DROPS_MAX {
-            self.before_notification(&inodes).await;
+            let mut notifications = Vec::new();
+            for inode in &inodes {
+                notifications.push(self.begin_notification(*inode).await);
+            }
             let (listener, notified) = (listener.clone(), inodes.clone());
             // In one of the threads for such work, because the kernel may write back pages of an inode that it forgets.
             let dropped = self.env.blocking(move || {
@@ -445,9 +449,7 @@ impl KernelCache {
                 io::Result::Ok(unknown)
             });
             let dropped = dropped.await;
-            for inode in &inodes {
-                self.with_length(*inode, KernelLength::disturb);
-            }
+            drop(notifications);
             match dropped {
                 // The kernel does not know an inode yet if it has not processed the first answer about it, which can have old
                 // attributes. It does not know others either that it has forgotten.
@@ -504,13 +506,23 @@ impl KernelCache {
         let Some(listener) = self.listener.get().cloned() else {
             return false;
         };
-        self.before_notification(&[inode]).await;
+        let mut notification = self.begin_notification(inode).await;
+        let (begin, begun) = oneshot::channel::<()>();
         let dropped = self.env.blocking(move || {
+            // The kernel takes note at once. But then it may wait for a read, which must not wait for this notification.
+            let _begin = (what == Stale::Attributes).then_some(begin);
             let dropped = listener.drop_stale(inode, what);
             drop(permit);
             dropped
         });
-        let dropped = dropped.await;
+        let noted = async move {
+            let _closed = begun.await;
+            if what != Stale::Attributes {
+                notification.within = SETTLING;
+            }
+            drop(notification);
+        };
+        let (dropped, ()) = futures::join!(dropped, noted);
         if let Err(error) = &dropped {
             tracing::debug!(%inode, %error, "the kernel was not notified of a change");
         }

@@ -1,13 +1,14 @@
 //! Which length of a file the kernel may have, and whether it may be told that a read ends earlier (protocol L5).
 //!
 //! The kernel fills the pages behind a short reply with zeros, and takes the new length from that reply. But it ignores this length if
-//! anything has *disturbed* the read since the kernel made the request: a notification, other attributes, a write or a truncate
+//! anything has *disturbed* the read since the kernel made the request: a notification, other attributes, another short read, a write or a truncate
 //! (`fuse_read_update_size` in Linux). **Programs would then get the zeros as data.** So such a read is not answered.
 //!
 //! | the read ends | pages | disturbed | verdict |
 //! | --- | --- | --- | --- |
 //! | not before the kernel's length | none is wholly behind the end | | answer |
-//! | before it | one | no | answer, and hold back notifications |
+//! | before it | | no, and the mount knows that (`Bound`) | answer, and hold back notifications until the thread has run |
+//! | before it | | an answer with a greater length may still do so | notify the kernel, so that it ignores that answer |
 //! | before it | | yes, and again in the last `SETTLING` | hold back notifications, and read again |
 //! | all other cases | | | fail |
 //!
@@ -22,18 +23,26 @@
 //!
 //! This module is pure: it has no clock, lock or I/O.
 
+mod bound;
 mod cleared;
+mod reads;
 
 use std::{ops::Range, time::Duration};
 
 use common::env::Instant;
 
-use self::cleared::Cleared;
+use self::{bound::Bound, cleared::Cleared};
+pub(crate) use self::{
+    bound::STALL_MAX,
+    reads::{ShortRead, Verdict},
+};
 
-/// The time that the kernel takes to deliver a request that a program waits for, or to process an answer. It does not say when it has.
+/// The time that the kernel usually takes to deliver a request that a program waits for, or to process an answer. It does not say when it has.
 pub(crate) const SETTLING: Duration = Duration::from_millis(20);
 /// For how long notifications are held back for a read that waits: until it has failed, and was repeated.
 const CALM: Duration = Duration::from_millis(60);
+/// How often a notification looks whether a thread has processed a read.
+const PROCESSING_PAUSE: Duration = Duration::from_millis(1);
 /// By then, a process has got the requests that the previous one has left.
 const RESUMING_MAX: Duration = Duration::from_secs(5);
 
@@ -61,37 +70,18 @@ pub(crate) struct Attributes {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Summary {
     pub(crate) longest: u64,
+    /// The kernel may have ignored the answers that have lowered `longest`.
+    pub(crate) may_be_longer: bool,
     /// The kernel may clear bytes of a write.
     pub(crate) may_clear: bool,
-}
-
-/// A read for the page cache that has found fewer bytes than the kernel has asked for.
-#[derive(Clone, Debug)]
-pub(crate) struct ShortRead {
-    /// What the kernel has asked for.
-    pub(crate) range: Range<u64>,
-    /// Where the bytes end that were found.
-    pub(crate) end: u64,
-    /// The thread of the program.
-    pub(crate) thread: u32,
-    /// When the request arrived.
-    pub(crate) received: Instant,
-}
-
-/// What to do with a `ShortRead`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
-    Answer,
-    /// Read again after a pause. The file may have grown, or the kernel may have learned its length.
-    Wait,
-    Fail,
 }
 
 /// See the module documentation.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct KernelLength {
-    /// The kernel has no greater length, once it has processed all answers.
+    /// The kernel has no greater length once it has processed all answers, unless it was slower than `SETTLING`.
     longest: u64,
+    bound: Bound,
     /// When `longest` last rose.
     raised: Option<Instant>,
     /// The kernel has no smaller length. `None` until it learns of the inode.
@@ -101,6 +91,8 @@ pub(crate) struct KernelLength {
     /// How many short reads were answered, and how many of them before the kernel last dropped its pages.
     zeros: u64,
     dropped: u64,
+    /// The last thread that has waited for one of them.
+    reader: Option<u32>,
     growth: Option<Growth>,
     /// Few files change their length while the kernel knows them.
     shrinking: Option<Box<Shrinking>>,
@@ -161,8 +153,11 @@ struct Shrinking {
     truncated: Option<Processing>,
     /// Until when notifications and answers to writes are held back.
     held: Option<Instant>,
-    /// The last read that has failed.
-    failed: Option<Range<u64>>,
+    /// The last read that has failed, and when.
+    failed: Option<(Range<u64>, Instant)>,
+    /// When a read last got `Verdict::Shorten`, and whether the kernel may not have processed it yet.
+    shortened: Option<Instant>,
+    is_shortening: bool,
     /// How many truncates of this host are under way, and when the last one was answered. The kernel ignores the answers that they cross.
     truncates: u32,
     truncate_ended: Option<Instant>,
@@ -185,6 +180,7 @@ impl KernelLength {
     pub(crate) fn summary(&self) -> Summary {
         Summary {
             longest: self.longest,
+            may_be_longer: self.longest < self.bound.length,
             may_clear: (self.shrinking.as_ref()).is_some_and(|it| !it.cleared.is_empty()),
         }
     }
@@ -192,6 +188,10 @@ impl KernelLength {
     /// Notes what the previous process knew. Its last answers may still be on their way, and it has answered short reads.
     pub(crate) fn resume(&mut self, summary: Summary, now: Instant) {
         (self.longest, self.disturbed) = (summary.longest, Some(now));
+        self.bound.set(match summary.may_be_longer {
+            true => u64::MAX,
+            false => summary.longest,
+        });
         self.zeros += 1;
         self.shrinking.get_or_insert_default().resumed = Some(now);
         if summary.may_clear {
@@ -219,6 +219,7 @@ impl KernelLength {
             return;
         }
         let length = attributes.length;
+        self.bound.answer(length, now);
         // The kernel ignores an answer that a write behind its end has overtaken.
         if length < self.longest && self.raised < Some(caller.received) {
             self.cleared().begin_to_shrink();
@@ -281,6 +282,7 @@ impl KernelLength {
             longest,
             permissions,
         });
+        self.bound.length = self.bound.length.max(length);
         if longest.0 >= self.longest {
             return self.raise(length, now);
         }
@@ -306,6 +308,7 @@ impl KernelLength {
 
     /// Notes that the kernel may have this length.
     fn allow(&mut self, length: u64, now: Instant) {
+        self.bound.length = self.bound.length.max(length);
         if length > self.longest {
             (self.longest, self.raised) = (length, Some(now));
         }
@@ -323,10 +326,18 @@ impl KernelLength {
         self.growth.filter(|_| !is_truncating)
     }
 
-    /// Returns whether the kernel may get the length of a growth that has begun at this time. It would undo a truncate.
+    /// Returns the thread that may still be reading a page with zeros that the kernel has dropped, and forgets it.
+    pub(crate) fn take_reader(&mut self) -> Option<u32> {
+        self.reader.take()
+    }
+
+    /// Returns whether the kernel may get the length of a growth that has begun at this time. It would undo a truncate, and show the zeros of a
+    /// read that has found a shorter file since.
     pub(crate) fn begin_to_grow(&mut self, begun: Instant) -> bool {
         let shrinking = self.shrinking.get_or_insert_default();
-        shrinking.is_growing = shrinking.truncates == 0 && shrinking.truncate_ended <= Some(begun);
+        shrinking.is_growing = shrinking.truncates == 0
+            && shrinking.truncate_ended <= Some(begun)
+            && shrinking.shortened < Some(begun);
         shrinking.is_growing
     }
 
@@ -363,7 +374,9 @@ impl KernelLength {
 
     /// Notes that the truncate of a thread is about to be answered. The kernel always takes this length.
     pub(crate) fn truncated(&mut self, length: u64, thread: u32, now: Instant) {
-        let longer = std::mem::replace(&mut self.longest, length);
+        let longer = self.bound.length;
+        self.longest = length;
+        self.bound.set(length);
         // The kernel drops its pages.
         (self.disturbed, self.growth) = (Some(now), None);
         // It ignores the answers that are on their way.
@@ -379,7 +392,7 @@ impl KernelLength {
         }
     }
 
-    /// Notes a notification of the kernel, or a change of the attributes.
+    /// Notes something after which the kernel ignores the answers that it has not processed.
     pub(crate) fn disturb(&mut self, now: Instant) {
         self.disturbed = Some(now);
         if let Some(shrinking) = &mut self.shrinking {
@@ -392,62 +405,30 @@ impl KernelLength {
     }
 
     /// Returns the time until which a notification or the answer to a write has to be held back, or notes that it is sent now.
-    pub(crate) fn notify(&mut self, now: Instant) -> Option<Instant> {
-        let held = self.shrinking.as_ref().and_then(|it| it.held);
-        let held = held.filter(|until| now < *until);
+    pub(crate) fn pass(&mut self, now: Instant) -> Option<Instant> {
+        let held = self.shrinking.as_ref().and_then(|it| {
+            let processed = it.is_shortening.then(|| now + PROCESSING_PAUSE);
+            it.held.filter(|until| now < *until).or(processed)
+        });
         if held.is_none() {
             self.disturb(now);
         }
         held
     }
 
-    /// Decides on a read, and notes the result.
-    pub(crate) fn judge(&mut self, read: &ShortRead, now: Instant) -> Verdict {
-        let verdict = self.decide(read, now);
-        self.zeros += u64::from(verdict == Verdict::Answer);
-        verdict
+    /// The same for a notification. If it passes, `notified` has to follow.
+    pub(crate) fn notify(&mut self, now: Instant) -> Option<Instant> {
+        let held = self.pass(now);
+        if held.is_none() {
+            self.bound.begin_notification();
+        }
+        held
     }
 
-    fn decide(&mut self, read: &ShortRead, now: Instant) -> Verdict {
-        let is_cut = read.end < self.longest_for(read.thread, now);
-        if !is_cut && read.range.end - read.end < page() {
-            return Verdict::Answer;
-        }
-        let longer = self.sent.filter(|it| it.longest.0 > read.end);
-        let disturbed = self.disturbed.max(longer.map(|it| it.longest.1));
-        let shrinking = self.shrinking.get_or_insert_default();
-        if is_cut && (shrinking.truncates > 0 || is_recent(disturbed, now)) {
-            // Others wait for the notifications, so these pass at least half of the time.
-            if shrinking.held.is_none_or(|until| until + CALM <= now) {
-                shrinking.held = Some(now + CALM);
-            }
-            return Verdict::Wait;
-        }
-        // Read-ahead can wait in the kernel for any time before it arrives, and so can a read that the previous process has not answered.
-        // A program waits for a read that is repeated.
-        let is_inherited = (shrinking.resumed).is_some_and(|at| read.received < at + RESUMING_MAX);
-        let may_be_old = (is_inherited && is_cut || read.range.end - read.range.start > page())
-            && shrinking.failed.take().as_ref() != Some(&read.range);
-        if may_be_old || is_cut && is_recent(disturbed, read.received) {
-            shrinking.failed = Some(read.range.clone());
-            return Verdict::Fail;
-        }
-        if is_cut {
-            (self.longest, shrinking.lowered) = (read.end, None);
-            self.shortest = self.shortest.min(Some(read.end));
-            shrinking.held = Some(now + SETTLING);
-        }
-        Verdict::Answer
-    }
-
-    /// The greatest length that a thread may find in the kernel.
-    fn longest_for(&self, thread: u32, now: Instant) -> u64 {
-        let answers = self
-            .shrinking
-            .iter()
-            .flat_map(|it| [it.truncated, it.lowered]);
-        let lengths = answers.flatten().map(|it| it.length_for(thread, now));
-        lengths.fold(self.longest, u64::max)
+    /// Notes that a notification has reached the kernel, or that it will have `within` this time.
+    pub(crate) fn notified(&mut self, within: Duration, now: Instant) {
+        self.disturb(now);
+        self.bound.end_notification(now + within);
     }
 }
 

@@ -28,7 +28,7 @@ use crate::{
 
 /// The version of all records. **Raise it with each change of a type that a record contains.** A successor with another
 /// format cannot take over.
-pub const FORMAT: u64 = 7;
+pub const FORMAT: u64 = 8;
 
 /// What a record is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,7 +8,10 @@ use handover::{Found, Kept, Kind};
 use types::{id::InodeId, inode::Inode};
 
 use super::{KernelCache, Stale};
-use crate::kernel::length::{Attributes, Caller, KernelLength, Summary};
+use crate::kernel::{
+    length::{Attributes, Caller, KernelLength, Summary},
+    threads,
+};
 
 /// The user for whose permits files grow.
 const GROWING_USER: u32 = u32::MAX;
@@ -29,6 +32,40 @@ impl Drop for Truncate<'_> {
     }
 }
 
+/// A notification that may not have reached the kernel.
+pub(super) struct Notification<'a> {
+    cache: &'a KernelCache,
+    inode: InodeId,
+    /// By how long after the end of this value it will have.
+    pub(super) within: Duration,
+}
+
+impl Drop for Notification<'_> {
+    fn drop(&mut self) {
+        (self.cache).with_length(self.inode, |length, now| length.notified(self.within, now));
+    }
+}
+
+/// A read from which the kernel takes a shorter length. Notifications wait while this exists.
+pub(crate) struct Shortening<'a> {
+    cache: &'a KernelCache,
+    inode: InodeId,
+    thread: u32,
+}
+
+impl Shortening<'_> {
+    /// To be called after the answer was sent.
+    pub(crate) async fn until_processed(self) {
+        threads::until_it_has_run(&self.cache.env, self.thread).await;
+    }
+}
+
+impl Drop for Shortening<'_> {
+    fn drop(&mut self) {
+        (self.cache).with_length(self.inode, KernelLength::processed);
+    }
+}
+
 /// The `Summary` of an open file, for the next process of the mount.
 #[derive(Debug)]
 pub(super) struct LengthRecord(Kept);
@@ -36,13 +73,15 @@ pub(super) struct LengthRecord(Kept);
 impl LengthRecord {
     fn encode(&self, summary: Summary) {
         self.0.note(0, summary.longest);
-        self.0.note(1, summary.may_clear.into());
+        let flags = u64::from(summary.may_clear) | u64::from(summary.may_be_longer) << 1;
+        self.0.note(1, flags);
     }
 
     fn decode(found: &Found<InodeId>) -> Summary {
         Summary {
             longest: found.notes[0],
-            may_clear: found.notes[1] != 0,
+            may_clear: found.notes[1] & 1 != 0,
+            may_be_longer: found.notes[1] & 2 != 0,
         }
     }
 }
@@ -133,7 +172,7 @@ impl KernelCache {
         is_direct: bool,
         send: impl FnOnce() + Send + 'static,
     ) {
-        let next = self.with_length(inode, |length, now| match length.notify(now) {
+        let next = self.with_length(inode, |length, now| match length.pass(now) {
             Some(until) => Err(until),
             None => {
                 length.written(end, is_direct, now);
@@ -161,6 +200,10 @@ impl KernelCache {
             return;
         };
         self.notify(inode, Stale::Pages, None).await;
+        // By unlocking its page, the reader has woken this thread, which may have taken its processor before it has looked at the length.
+        if let Some(Some(reader)) = self.with_length(inode, |length, _| length.take_reader()) {
+            threads::until_it_has_run(&self.env, reader).await;
+        }
         if self.with_length(inode, |length, _| length.begin_to_grow(begun)) == Some(true) {
             self.notify(inode, Stale::LengthBelow(growth.length), Some(permit))
                 .await;
@@ -182,11 +225,29 @@ impl KernelCache {
         truncate
     }
 
-    /// Waits until the kernel has taken the lengths from short reads, which it would ignore after a notification.
-    pub(super) async fn before_notification(&self, inodes: &[InodeId]) {
-        let held = |inode: &InodeId| self.with_length(*inode, KernelLength::notify)?;
-        while let Some(until) = inodes.iter().filter_map(held).max() {
+    /// To be called for `Verdict::Shorten`.
+    pub(crate) fn shortening(&self, inode: InodeId, thread: u32) -> Shortening<'_> {
+        Shortening {
+            cache: self,
+            inode,
+            thread,
+        }
+    }
+
+    /// Makes the kernel ignore the answers with attributes that it has not processed yet.
+    pub(crate) async fn cancel_answers(&self, inode: InodeId) {
+        self.notify(inode, Stale::Attributes, None).await;
+    }
+
+    /// Waits until the kernel has taken the length from short reads, which it would ignore after a notification.
+    pub(super) async fn begin_notification(&self, inode: InodeId) -> Notification<'_> {
+        while let Some(Some(until)) = self.with_length(inode, KernelLength::notify) {
             self.env.sleep_until(until).await;
+        }
+        Notification {
+            cache: self,
+            inode,
+            within: Duration::ZERO,
         }
     }
 }

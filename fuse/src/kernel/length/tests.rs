@@ -15,6 +15,12 @@ impl KernelLength {
         self.sent(attributes(length), caller(READER, now), true, now);
     }
 
+    /// A notification that passes, and that the kernel gets at once.
+    fn notice(&mut self, now: Instant) {
+        assert_eq!(self.notify(now), None);
+        self.notified(Duration::ZERO, now);
+    }
+
     fn refuses(&mut self, offset: u64, data: &[u8], now: Instant) -> bool {
         self.check_write(offset, data, caller(WRITER, now))
     }
@@ -44,7 +50,7 @@ fn full() -> u64 {
 fn settled() -> (KernelLength, Instant) {
     let (mut length, start) = (KernelLength::default(), Env::real().now());
     length.quietly(full(), start);
-    (length, start + SETTLING)
+    (length, start + STALL_MAX)
 }
 
 fn read(range: Range<u64>, end: u64, received: Instant) -> ShortRead {
@@ -68,20 +74,21 @@ fn a_read_up_to_the_known_end_is_always_answered() {
 
 #[test]
 fn a_disturbed_read_fails_when_its_repetition_can_be_answered() {
-    let disturbances: [fn(&mut KernelLength, Instant); 3] = [
-        |length, now| assert_eq!(length.notify(now), None),
-        |length, now| length.written(10, false, now),
-        |length, now| length.quietly(full(), now),
-    ];
+    let disturbances: [fn(&mut KernelLength, Instant); 2] =
+        [KernelLength::notice, |length, now| {
+            length.written(10, false, now)
+        }];
     for disturb in disturbances {
         let (mut length, now) = settled();
         disturb(&mut length, now);
         let (first, later) = (read(0..page(), 50, now), now + SETTLING);
         assert_eq!(length.judge(&first, now), Wait);
+        assert_eq!(length.notify(now), Some(now + CALM));
         assert_eq!(length.judge(&first, later), Fail);
         let repeated = read(0..page(), 50, later);
-        assert_eq!(length.judge(&repeated, later), Answer);
+        assert_eq!(length.judge(&repeated, later), Shorten);
         assert_eq!(length.notify(later), Some(later + SETTLING));
+        length.processed(later);
         assert_eq!(length.judge(&repeated, later), Answer);
     }
 }
@@ -91,26 +98,84 @@ fn read_ahead_behind_the_end_fails_once() {
     let (mut length, now) = settled();
     let ahead = read(0..3 * page(), 50, now);
     assert_eq!(length.judge(&ahead, now), Fail);
-    assert_eq!(length.judge(&ahead, now), Answer);
+    assert_eq!(length.judge(&ahead, now), Shorten);
+    length.processed(now);
     // Now the kernel knows the length, but these pages would be wrong as soon as the file grows.
     assert_eq!(length.judge(&ahead, now), Fail);
 }
 
 #[test]
-fn shorter_attributes_count_unless_a_notification_may_have_crossed_them() {
+fn notifications_wait_until_the_thread_has_processed_a_shorter_read() {
     let (mut length, now) = settled();
-    let (short, soon) = (read(0..page(), 50, now), now + SETTLING / 2);
-    length.quietly(50, now);
-    assert_eq!(length.judge(&short, now), Answer);
+    assert_eq!(length.judge(&read(0..page(), 50, now), now), Shorten);
+    let later = now + 10 * SETTLING;
+    assert!(length.notify(later).is_some() && length.pass(later).is_some());
+    length.processed(later);
+    assert_eq!(length.notify(later), None);
+}
+
+#[test]
+fn short_reads_of_two_pages_disturb_each_other() {
+    let (settled, now) = settled();
+    let first = read(0..page(), 0, now);
+    let second = read(page()..2 * page(), page(), now);
+    for (earlier, later, verdict) in [(&first, &second, Answer), (&second, &first, Fail)] {
+        let mut length = settled.clone();
+        assert_eq!(length.judge(earlier, now), Shorten);
+        assert_eq!(length.judge(later, now), Wait);
+        length.processed(now);
+        assert_eq!(length.judge(later, now + SETTLING), verdict);
+    }
+}
+
+#[test]
+fn a_read_waits_for_a_notification_however_long_that_takes() {
+    let (mut length, now) = settled();
     assert_eq!(length.notify(now), None);
-    assert_eq!(length.judge(&short, now), Wait);
-    assert_eq!(length.notify(now), Some(now + CALM));
-    length.quietly(50, soon);
-    assert_eq!(length.judge(&short, soon), Wait);
-    length.quietly(50, soon);
-    length.quietly(50, soon);
-    length.disturb(soon);
-    assert_eq!(length.judge(&short, soon), Answer);
+    let later = now + 2 * STALL_MAX;
+    assert_eq!(length.judge(&read(0..page(), 50, later), later), Wait);
+}
+
+#[test]
+fn a_read_that_may_be_older_than_a_notification_fails() {
+    let late = |prepare: fn(&mut KernelLength, Instant), delay: Duration| {
+        let (mut length, now) = settled();
+        assert_eq!(length.judge(&read(0..2 * page(), 50, now), now), Fail);
+        length.notice(now + SETTLING);
+        prepare(&mut length, now + 3 * SETTLING);
+        length.judge(&read(0..page(), 50, now + delay), now + delay)
+    };
+    assert_eq!(late(|_, _| {}, STALL_MAX / 2), Fail);
+    assert_eq!(late(|_, _| {}, 2 * STALL_MAX), Shorten);
+    assert_eq!(late(|it, now| it.quietly(50, now), STALL_MAX / 2), Shorten);
+    let by_other =
+        |it: &mut KernelLength, now| it.sent(attributes(50), caller(WRITER, now), false, now);
+    assert_eq!(late(by_other, STALL_MAX / 2), Fail);
+}
+
+#[test]
+fn an_answer_with_a_greater_length_is_cancelled_first() {
+    let (mut length, now) = settled();
+    length.quietly(full(), now);
+    let later = now + STALL_MAX / 2;
+    let short = read(0..page(), 50, later);
+    assert_eq!(length.judge(&short, later), Notify);
+    length.notice(later);
+    assert_eq!(length.judge(&short, later + SETTLING), Fail);
+}
+
+#[test]
+fn a_growth_ends_when_a_read_has_found_a_shorter_file() {
+    let (mut length, now) = settled();
+    length.beside_writer(full() + 1, now);
+    length.notice(now);
+    let later = now + 2 * STALL_MAX;
+    let short = read(0..page(), 50, later);
+    let mut growing = length.clone();
+    assert!(growing.begin_to_grow(now));
+    assert_eq!([(); 2].map(|()| growing.judge(&short, later)), [Fail; 2]);
+    assert_eq!(length.judge(&short, later), Shorten);
+    assert!(length.growth().is_none() && !length.begin_to_grow(now));
 }
 
 #[test]
@@ -162,7 +227,10 @@ fn only_other_threads_wait_for_the_end_of_a_truncate() {
     assert_eq!(length.judge(&short, now), Answer);
     let other = ShortRead { thread: 2, ..short };
     assert_eq!(length.judge(&other, now), Wait);
-    assert_eq!(length.judge(&other, now + SETTLING), Answer);
+    let (mut waiting, later) = (length.clone(), now + SETTLING);
+    assert_eq!(waiting.judge(&other, later), WaitFor(short.thread));
+    waiting.has_run(later);
+    assert_eq!(waiting.judge(&other, later), Answer);
     length.written(50, false, now);
     assert_eq!(length.judge(&other, now), Answer);
 }
@@ -258,19 +326,11 @@ fn the_next_process_continues() {
     assert_eq!(second.judge(&read(0..page(), 50, now), now), Wait);
     let inherited = read(0..page(), 50, now + CALM);
     assert_eq!(second.judge(&inherited, now + CALM), Fail);
-    assert_eq!(second.judge(&inherited, now + CALM), Answer);
+    assert_eq!(second.judge(&inherited, now + CALM), Shorten);
     first.beside_writer(1000, now);
     assert!(next(&first).refuses(1000, &[0], now));
-}
-
-#[test]
-fn a_disturbed_read_fails_until_another_thread_has_processed_its_shorter_attributes() {
-    let (mut length, now) = settled();
-    let (short, later) = (read(0..page(), 50, now), now + SETTLING);
-    length.disturb(now);
-    length.sent(attributes(50), caller(WRITER, later), false, later);
-    assert_eq!(length.judge(&short, later), Fail);
-    assert_eq!(length.judge(&short, later + SETTLING), Answer);
+    // The kernel may have ignored that answer.
+    assert_eq!(next(&first).judge(&read(0..page(), 1000, now), now), Wait);
 }
 
 #[test]

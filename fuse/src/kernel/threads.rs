@@ -1,0 +1,62 @@
+//! Whether the thread of a program has processed an answer. The kernel does not say so, but the scheduler does.
+//!
+//! An answer wakes the thread, which then does not sleep before it has processed the answer. So it has done that when it sleeps again, or
+//! when it has used enough CPU time. See `proc_pid_status(5)`, and `Documentation/scheduler/sched-stats.rst` in Linux. `/proc/<tid>/stat` has
+//! both, but it can wait for a program that starts from this mount.
+
+use std::time::Duration;
+
+use common::env::Env;
+
+use super::length::STALL_MAX;
+
+/// Far more CPU time than the kernel needs to process an answer.
+const RUN_MIN: Duration = Duration::from_millis(2);
+const PAUSE: Duration = Duration::from_millis(1);
+
+/// Waits until a thread has processed the answers that were sent to it, and for at most `STALL_MAX`. The number of a thread is 0 if it is
+/// outside the PID namespace of the mount.
+pub(crate) async fn until_it_has_run(env: &Env, thread: u32) {
+    let until = env.now() + STALL_MAX;
+    if thread == 0 {
+        return env.sleep_until(until).await;
+    }
+    let mut first = None;
+    while env.now() < until && is_runnable(thread) {
+        if let Some(used) = cpu_time(thread)
+            && used >= *first.get_or_insert(used) + RUN_MIN
+        {
+            return;
+        }
+        env.sleep(PAUSE).await;
+    }
+}
+
+/// The file `/proc/<tid>/status`. It is empty if the thread has ended, or cannot be seen.
+pub(crate) fn status(thread: u32) -> String {
+    std::fs::read_to_string(format!("/proc/{thread}/status")).unwrap_or_default()
+}
+
+fn is_runnable(thread: u32) -> bool {
+    status(thread).contains("\nState:\tR")
+}
+
+fn cpu_time(thread: u32) -> Option<Duration> {
+    let text = std::fs::read_to_string(format!("/proc/{thread}/schedstat")).ok()?;
+    Some(Duration::from_nanos(text.split(' ').next()?.parse().ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_running_thread_is_runnable_and_uses_cpu_time() {
+        let thread = rustix::thread::gettid().as_raw_pid().cast_unsigned();
+        let before = cpu_time(thread).unwrap();
+        let has_run = || cpu_time(thread).unwrap() >= before + RUN_MIN;
+        assert!((0..1_000_000).any(|_| has_run()));
+        assert!(is_runnable(thread));
+        assert!(!is_runnable(u32::MAX));
+    }
+}
