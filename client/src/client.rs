@@ -30,7 +30,7 @@ use types::{
 
 use crate::{
     key_watch::KeyWatch,
-    leases::Leases,
+    leases::MetaLeases,
     meta::MetaClient,
     storage::{StorageClient, StorageOptions},
     unreachable::Unreachable,
@@ -56,7 +56,7 @@ pub struct ClientOptions {
     pub net: NetConfig,
     /// Time limits of reads and writes.
     pub storage: StorageOptions,
-    /// What a predecessor of this process has left behind, and what it leaves to a successor. Both are the same client for
+    /// What the previous process has left behind, and what it leaves to the next process. Both are the same client for
     /// the cluster.
     pub handover: Handover,
     /// The cluster file. A client without a key uses one that appears there later (protocol AU19).
@@ -96,11 +96,11 @@ pub struct Client {
     pub meta: MetaClient,
     /// The chunks.
     pub storage: StorageClient,
-    /// What may be used again without asking. A program that wants this calls `Leases::follow`.
-    pub leases: Leases,
+    /// What may be used again without asking. A program that wants this calls `MetaLeases::follow`.
+    pub leases: MetaLeases,
     /// The id of this client, which is random.
     pub id: ClientId,
-    /// What it leaves to a successor.
+    /// What it leaves to the next process.
     pub handover: Handover,
 }
 
@@ -118,7 +118,7 @@ impl Client {
         Box::pin(async move {
             let handover = options.handover;
             let buffers = match handover.is_kept() {
-                // A successor needs them, whatever the transports need.
+                // The next process needs them, whatever the transports need.
                 true => BufPool::shared(options.free_buffer_bytes),
                 false => options.transports.buffers(options.free_buffer_bytes),
             };
@@ -159,7 +159,7 @@ impl Client {
                 let renewal = SessionRenewal::new(renewals, session, unreachable);
                 let _renewal = Workers::default().start(env, shutdown, renewal);
             }
-            // Of its own, because the numbers of the predecessor's updates are not known.
+            // Of its own, because the numbers of the previous process's updates are not known.
             let updates = endpoint.new_client_id();
             let options = StorageOptions {
                 handover: handover.clone(),
@@ -175,7 +175,7 @@ impl Client {
                 routing,
                 meta,
                 storage,
-                leases: Leases::new(env).kept_in(&handover),
+                leases: MetaLeases::new(env).kept_in(&handover),
                 id,
                 handover,
             })
@@ -194,7 +194,7 @@ impl Client {
     }
 }
 
-/// The id of the predecessor of this process, or a new one.
+/// The id of the previous process, or a new one.
 fn own_id(handover: &Handover, endpoint: &Endpoint) -> ClientId {
     let (id, kept) = match handover.found::<ClientId>(Kind::Process).pop() {
         Some(found) => (found.content, found.kept),
@@ -232,7 +232,7 @@ async fn first_map(env: &Env, routing: &RoutingCache, deadline: Instant) -> Resu
     ))
 }
 
-/// Renews the session, and notes when, so that a successor knows whether the locks of this client still exist.
+/// Renews the session, and notes when, so that the next process knows whether the locks of this client still exist.
 struct Renewals {
     env: Env,
     mgmtd: MgmtdClient,
@@ -242,7 +242,7 @@ struct Renewals {
 }
 
 impl Renewals {
-    /// Takes over what a predecessor has noted.
+    /// Takes over what the previous process has noted.
     fn resume(&self) {
         let counter = |counter| {
             let counter = self.handover.counter(counter);

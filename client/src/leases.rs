@@ -1,10 +1,10 @@
 //! What this client may use again without asking the metadata servers (protocol LE1 to LE8).
 //!
-//! Each answer of a server comes with [`Since`]: when it was asked for. Code that keeps the answer asks [`Leases::left`]
+//! Each answer of a server comes with [`Since`]: when it was asked for. Code that keeps the answer asks [`MetaLeases::left`]
 //! before each use for how long it is still valid. A notice of a change makes everything invalid that was asked for before the notice arrived. So the
 //! answers themselves can lie in any table, and nothing has to find and remove them.
 //!
-//! **Servers do not tell a client of its own changes.** It calls [`Leases::changed`] when one has ended, before the program is told.
+//! **Servers do not tell a client of its own changes.** It calls [`MetaLeases::changed`] when one has ended, before the program is told.
 //!
 //! If the servers grant no leases, answers are valid for a fixed time, and changes by other clients are seen after this time.
 
@@ -64,7 +64,7 @@ pub struct Since {
 }
 
 impl Since {
-    /// The number of the last notice when it was asked for, for `Leases::was_notified_since`. 0 if the answer may not be cached: it can be
+    /// The number of the last notice when it was asked for, for `MetaLeases::was_notified_since`. 0 if the answer may not be cached: it can be
     /// from before a change of which this client was notified already.
     pub fn notified(self) -> u64 {
         if self.is_cacheable { self.notices } else { 0 }
@@ -85,7 +85,7 @@ impl Since {
 pub struct Reply<T> {
     /// The answer.
     pub value: T,
-    /// [`Leases::left`] says with it for how long the answer is valid.
+    /// [`MetaLeases::left`] says with it for how long the answer is valid.
     pub since: Since,
 }
 
@@ -95,7 +95,7 @@ pub trait Listener: Send + Sync {
     fn notified<'a>(&'a self, changes: &'a [Fact]) -> BoxFuture<'a, Vec<StillOpen>>;
 
     /// The server does not know any more what this client has asked for. It has to be asked again about files that are open, so that
-    /// it keeps them if they are removed. It may also wait for `Leases::has_reported`.
+    /// it keeps them if they are removed. It may also wait for `MetaLeases::note_reported`.
     fn term_began(&self);
 
     /// The server grants no leases, so it has to manage all locks.
@@ -127,7 +127,7 @@ struct State {
     term_began: u64,
     validity: Validity,
     cuts: Cuts,
-    /// The value of `term_began` for which `Leases::has_reported` was called.
+    /// The value of `term_began` for which `MetaLeases::note_reported` was called.
     reported: Option<u64>,
 }
 
@@ -140,7 +140,7 @@ impl State {
 
 /// See the module documentation. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Leases {
+pub struct MetaLeases {
     env: Env,
     state: Arc<Mutex<State>>,
     handover: Handover,
@@ -152,7 +152,7 @@ fn slot(fact: &Fact) -> usize {
     usize::try_from(hash % SLOTS as u64).unwrap_or_default()
 }
 
-impl Leases {
+impl MetaLeases {
     /// No answer may be used again until [`follow`](Self::follow) has got leases.
     pub fn new(env: &Env) -> Self {
         let state = State {
@@ -171,7 +171,7 @@ impl Leases {
         }
     }
 
-    /// Continues to count the silence of a predecessor, which a new server does not know, and lets a successor do the same.
+    /// Continues to count the silence of the previous process, which a new server does not know, and lets the next process do the same.
     pub(crate) fn kept_in(mut self, handover: &Handover) -> Self {
         let polled = handover.counter(Counter::Polled);
         if let Some(polled @ 1..) = polled.map(|polled| polled.load(Ordering::Relaxed)) {
@@ -258,7 +258,7 @@ impl Leases {
 
     /// Whether another client may have changed this fact since `Since::notified` returned this number. False if this client has had no term since
     /// `began`: then it is not told of changes, and its reads must not wait for a metadata server that may be away.
-    pub fn was_notified_since(&self, fact: &Fact, told: u64, began: Instant) -> bool {
+    pub fn was_notified_since(&self, fact: &Fact, notified: u64, began: Instant) -> bool {
         let began = match self.env.makes_mistake("forget-notices") {
             true => self.env.now(),
             false => began,
@@ -268,7 +268,7 @@ impl Leases {
             return false;
         }
         let last = state.notices[slot(fact)].max(state.notices[slot(&fact.lease())]);
-        last.max(state.term_began) > told
+        last.max(state.term_began) > notified
     }
 
     /// How long the kernel may use a name without asking. With leases it always asks: it cannot be told of changes while a program
@@ -294,7 +294,7 @@ impl Leases {
         matches!(self.state.lock().validity, Validity::Leased(_))
     }
 
-    /// To be called before [`follow`](Self::follow) if data of a predecessor has to be sent.
+    /// To be called before [`follow`](Self::follow) if data of the previous process has to be sent.
     pub fn expect(&self) {
         self.state.lock().validity = Validity::Expected;
     }
@@ -329,7 +329,7 @@ impl Leases {
 
     /// Notes that the server knows of everything that was written before `last_term` returned this number. Until then, a server that has
     /// just started makes other clients wait for all files that only this client has open for writing (protocol DU1).
-    pub fn has_reported(&self, term: u64) {
+    pub fn note_reported(&self, term: u64) {
         let reported = &mut self.state.lock().reported;
         *reported = Some(term).max(*reported);
     }
@@ -392,16 +392,17 @@ impl Leases {
                     let before = std::mem::replace(&mut last, reply);
                     if !last.notices.is_empty() {
                         let notices = last.notices.clone();
-                        let mut told = Box::pin(async move { listener.notified(&notices).await });
+                        let mut notified =
+                            Box::pin(async move { listener.notified(&notices).await });
                         tokio::select! {
                             biased;
                             () = shutdown.wait() => break,
-                            files = &mut told => open = files,
+                            files = &mut notified => open = files,
                             () = self.env.sleep(NOTICE_LIMIT) => {
                                 // The kernel may wait until programs can write, and they may wait for the next term. So this client does
                                 // not confirm the notices, and gets another term.
                                 tracing::debug!("notices of changes take long");
-                                late.push(told);
+                                late.push(notified);
                                 last.last = before.last;
                             }
                         }
@@ -505,7 +506,7 @@ mod tests {
         Fact::Name(DIRECTORY, text.into())
     }
 
-    fn known(leases: &Leases) -> Since {
+    fn known(leases: &MetaLeases) -> Since {
         leases.asks().cacheable()
     }
 
@@ -520,7 +521,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn notices_make_invalid_what_was_asked_for_before() {
         let env = Env::seeded(1);
-        let leases = Leases::new(&env);
+        let leases = MetaLeases::new(&env);
         let left = |fact: &Fact, since| leases.left(fact, since);
         assert_eq!(left(&name("a"), known(&leases)), Duration::ZERO);
         leases.take(&reply(7, &[]), 0, Moment::now(&env));
@@ -544,9 +545,9 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_data_of_a_predecessor_waits_for_a_server() {
+    async fn the_data_of_the_previous_process_waits_for_a_server() {
         let env = Env::seeded(1);
-        let leases = Leases::new(&env);
+        let leases = MetaLeases::new(&env);
         assert_eq!(leases.may_send(env.now()), MaySend::Now);
         leases.expect();
         assert_eq!(leases.may_send(env.now()), MaySend::Later);
@@ -557,21 +558,21 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_report_counts_only_for_its_term() {
         let env = Env::seeded(1);
-        let leases = Leases::new(&env);
+        let leases = MetaLeases::new(&env);
         let says_so = || leases.request(&reply(7, &[]), Vec::new()).has_reported;
         leases.take(&reply(7, &[]), 0, Moment::now(&env));
         let first = leases.last_term();
         leases.take(&reply(8, &[]), 7, Moment::now(&env));
-        leases.has_reported(first);
+        leases.note_reported(first);
         assert!(!says_so());
-        leases.has_reported(leases.last_term());
-        leases.has_reported(first);
+        leases.note_reported(leases.last_term());
+        leases.note_reported(first);
         assert!(says_so());
     }
 
     #[tokio::test(start_paused = true)]
     async fn an_answer_counts_only_if_it_may_be_cached() {
-        let leases = Leases::granted(&Env::seeded(1));
+        let leases = MetaLeases::granted(&Env::seeded(1));
         assert!(leases.left(&name("a"), leases.asks()).is_zero());
         assert!(!leases.left(&name("a"), known(&leases)).is_zero());
     }
@@ -579,7 +580,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_reply_to_a_change_counts_unless_another_change_ended_meanwhile() {
         let env = Env::seeded(1);
-        let leases = Leases::new(&env);
+        let leases = MetaLeases::new(&env);
         leases.take(&reply(7, &[]), 0, Moment::now(&env));
         let (fact, before) = (name("a"), known(&leases));
         let after = leases.changed_to(&fact, before);

@@ -22,7 +22,7 @@ mod unreachable;
 pub use crate::{
     client::{Client, ClientOptions},
     granted::Granted,
-    leases::{Leases, Listener, MaySend, Reply, Since},
+    leases::{Listener, MaySend, MetaLeases, Reply, Since},
     limits::set_limits,
     meta::MetaClient,
     origin::{Appended, Origin, Origins, unique_id},

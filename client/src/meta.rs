@@ -32,7 +32,7 @@ use types::{
 
 use crate::{
     granted::Granted,
-    leases::{Leases, Reply},
+    leases::{MetaLeases, Reply},
     origin::{Origin, Origins, What},
 };
 
@@ -71,7 +71,7 @@ impl MetaClient {
         Self::continuing(env, endpoint, routing, client, &Handover::default())
     }
 
-    /// The same for a client that continues what a process with the same id has left behind, and that may have a successor
+    /// The same for a client that continues what a process with the same id has left behind, and that may have the next process
     /// itself.
     pub fn continuing(
         env: &Env,
@@ -98,7 +98,7 @@ impl MetaClient {
         }
     }
 
-    /// The operations of this client that a successor may have to repeat.
+    /// The operations of this client that the next process may have to repeat.
     pub fn origins(&self) -> &Origins {
         &self.shared.origins
     }
@@ -151,7 +151,7 @@ impl MetaClient {
         })
     }
 
-    /// A client for the requests of an operation that a successor may have to repeat.
+    /// A client for the requests of an operation that the next process may have to repeat.
     #[must_use]
     pub fn on_behalf_of(&self, origin: Option<Arc<Origin>>) -> Self {
         Self {
@@ -203,7 +203,7 @@ impl MetaClient {
     /// Does the same, and says for how long these leases allow to cache the result. That can also be an error, such as `NotFound`.
     pub async fn call_leased<M: Rpc>(
         &self,
-        leases: &Leases,
+        leases: &MetaLeases,
         identity: &Identity,
         request: &M::Request,
         deadline: Instant,
@@ -223,7 +223,7 @@ impl MetaClient {
                 Ok(response)
             }
             Err(status) => {
-                if status.detail == Detail::Kept {
+                if status.detail == Detail::Cacheable {
                     since = since.cacheable();
                 }
                 Err(status)

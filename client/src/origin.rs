@@ -1,6 +1,6 @@
 //! What makes an operation repeatable by another process.
 //!
-//! A mount carries out requests of the kernel. If its process dies, a successor carries out those again that have no answer.
+//! A mount carries out requests of the kernel. If its process dies, the next process carries out those again that have no answer.
 //! The changes of metadata that a request has sent are sent again under the same ids, so they take effect once (protocol
 //! N2). Ids that the operation itself chooses, such as those of sessions, are the same as well.
 
@@ -13,7 +13,7 @@ use std::{
 };
 
 use common::sync::Mutex;
-use handover::{Found, Handover, Kept, Kind};
+use handover::{Found, Handover, HandoverRecord, Kind};
 use serde::{Deserialize, Serialize};
 use types::{
     checksum::Checksum,
@@ -22,7 +22,10 @@ use types::{
     status::Status,
 };
 
-use crate::request_ids::{Lease, RequestIds};
+use crate::{
+    AppendRecord,
+    request_ids::{RequestIds, RequestSlot},
+};
 
 /// The requests whose repetition under another id would change something or fail. At most one request of each method is under
 /// way in an operation.
@@ -76,7 +79,7 @@ pub struct Origins {
     client: ClientId,
     handover: Handover,
     ids: Arc<RequestIds>,
-    /// What a predecessor has sent, by the number of the operation.
+    /// What the previous process has sent, by the number of the operation.
     earlier: Mutex<BTreeMap<u64, Vec<Found<Change>>>>,
     /// What it has appended to files, by the number of the operation.
     appended: Mutex<BTreeMap<u64, Appended>>,
@@ -84,10 +87,10 @@ pub struct Origins {
     repeated: Mutex<BTreeSet<u64>>,
 }
 
-/// How many bytes of an operation that appends to a file are in the file, or in a buffer that a successor finds.
+/// How many bytes of an operation that appends to a file are in the file, or in a buffer that the next process finds.
 #[derive(Debug)]
 pub struct Appended {
-    kept: Kept,
+    kept: HandoverRecord,
     done: AtomicU64,
 }
 
@@ -97,18 +100,18 @@ impl Appended {
         self.set(self.done());
     }
 
-    /// What a predecessor has appended.
+    /// What the previous process has appended.
     pub fn done(&self) -> u64 {
         self.done.load(Ordering::Relaxed)
     }
 
     /// Notes how many bytes are appended now.
     pub fn set(&self, bytes: u64) {
-        self.kept.note(1, bytes);
+        self.kept.set(AppendRecord::DONE, bytes);
     }
 
     /// The record of this.
-    pub fn kept(&self) -> &Kept {
+    pub fn kept(&self) -> &HandoverRecord {
         &self.kept
     }
 }
@@ -123,7 +126,7 @@ impl Origins {
         let appended = handover.found::<u64>(Kind::Append).into_iter();
         let appended = appended.map(|found| {
             let appended = Appended {
-                done: AtomicU64::new(found.notes[1]),
+                done: AtomicU64::new(found.kept.get(AppendRecord::DONE)),
                 kept: found.kept,
             };
             (found.content, appended)
@@ -138,7 +141,7 @@ impl Origins {
         }
     }
 
-    /// Only these operations of a predecessor will be repeated. The others have ended.
+    /// Only these operations of the previous process will be repeated. The others have ended.
     pub fn resume(&self, repeated: &BTreeSet<u64>) {
         let mut earlier = self.earlier.lock();
         earlier.retain(|number, sent| {
@@ -155,27 +158,27 @@ impl Origins {
         *self.repeated.lock() = repeated.clone();
     }
 
-    /// Notes that the predecessor has appended `bytes` in total, for the operation that has this record. Returns false if
+    /// Notes that the previous process has appended `bytes` in total, for the operation that has this record. Returns false if
     /// there is none.
-    pub fn has_appended(&self, record: u64, bytes: u64) -> bool {
+    pub fn note_appended(&self, record: u64, bytes: u64) -> bool {
         let appended = self.appended.lock();
         let found = appended.values().find(|it| it.kept.order() == record);
         found.inspect(|appended| appended.learn(bytes)).is_some()
     }
 
-    /// Notes that the predecessor has taken everything that an operation appends.
-    pub fn has_taken(&self, origin: u64) {
+    /// Notes that the previous process has taken everything that an operation appends.
+    pub fn note_taken(&self, origin: u64) {
         if let Some(appended) = self.appended.lock().get(&origin) {
             appended.learn(u64::MAX);
         }
     }
 
     /// The id of a request that belongs to no such operation.
-    pub(crate) fn take_id(&self) -> Result<Lease, Status> {
+    pub(crate) fn take_id(&self) -> Result<RequestSlot, Status> {
         self.ids.take()
     }
 
-    /// An operation with this number, which a successor repeats under the same one. `None` if there is no successor.
+    /// An operation with this number, which the next process repeats under the same one. `None` if there is no next process.
     pub fn begin(&self, number: u64) -> Option<Arc<Origin>> {
         if !self.handover.is_kept() {
             return None;
@@ -203,7 +206,7 @@ impl Origins {
 /// An operation.
 #[derive(Debug)]
 pub struct Origin {
-    /// A predecessor has begun it.
+    /// The previous process has begun it.
     pub is_repeated: bool,
     number: u64,
     client: ClientId,
@@ -221,8 +224,8 @@ struct Sent {
     what: What,
     /// This process has sent it.
     is_repeated: bool,
-    _kept: Kept,
-    lease: Lease,
+    _kept: HandoverRecord,
+    lease: RequestSlot,
 }
 
 impl Origin {
@@ -246,7 +249,7 @@ impl Origin {
         unique_id(self.client, (self.number << 8) | (chosen & 0xff))
     }
 
-    /// The id of a request that is about to be sent. The first repetition of a change has the id that a predecessor has used.
+    /// The id of a request that is about to be sent. The first repetition of a change has the id that the previous process has used.
     ///
     /// `None` if the request need not have the same id when it is repeated.
     pub(crate) fn id_of(&self, what: What, ids: &Origins) -> Option<Result<RequestId, Status>> {
@@ -307,7 +310,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_successor_sends_a_change_under_the_same_id() {
+    fn the_next_process_sends_a_change_under_the_same_id() {
         let (handover, client) = (Handover::create().unwrap(), ClientId(5));
         let origins = Origins::new(client, &handover);
         let origin = origins.begin(70).unwrap();

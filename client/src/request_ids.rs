@@ -37,13 +37,13 @@ struct IdChannels {
 
 /// The id of a request that is under way, or whose answer may still be needed.
 #[derive(Debug)]
-pub(crate) struct Lease {
+pub(crate) struct RequestSlot {
     ids: Arc<RequestIds>,
     pub(crate) id: RequestId,
 }
 
 impl RequestIds {
-    /// Continues the numbers of a predecessor, which has used the ids `used` for operations that may be repeated.
+    /// Continues the numbers of the previous process, which has used the ids `used` for operations that may be repeated.
     pub(crate) fn new(handover: &Handover, used: &[RequestId]) -> Self {
         let last = handover.counter(Counter::MetaRequest);
         let channels = IdChannels {
@@ -58,15 +58,15 @@ impl RequestIds {
     }
 
     /// The id of a request that is sent again.
-    pub(crate) fn again(self: &Arc<Self>, id: RequestId) -> Lease {
-        Lease {
+    pub(crate) fn again(self: &Arc<Self>, id: RequestId) -> RequestSlot {
+        RequestSlot {
             ids: self.clone(),
             id,
         }
     }
 
     /// The id of a new request.
-    pub(crate) fn take(self: &Arc<Self>) -> Result<Lease, Status> {
+    pub(crate) fn take(self: &Arc<Self>) -> Result<RequestSlot, Status> {
         let mut state = self.channels.lock();
         let channel = loop {
             if let Some(channel) = state.idle.pop() {
@@ -82,14 +82,14 @@ impl RequestIds {
         if let Some(last) = self.handover.counter(Counter::MetaRequest) {
             last.store(state.number, Ordering::Relaxed);
         }
-        Ok(Lease {
+        Ok(RequestSlot {
             ids: self.clone(),
             id: RequestId::new(channel, state.number),
         })
     }
 }
 
-impl Drop for Lease {
+impl Drop for RequestSlot {
     fn drop(&mut self) {
         let mut channels = self.ids.channels.lock();
         channels.idle.push(self.id.channel());

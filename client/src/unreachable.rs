@@ -24,7 +24,7 @@ pub(crate) struct Unreachable {
     /// The servers that did not answer at the last check.
     silent: BTreeSet<NodeId>,
     /// The last report has named a server.
-    has_reported: bool,
+    note_reported: bool,
 }
 
 impl Unreachable {
@@ -34,7 +34,7 @@ impl Unreachable {
             endpoint: endpoint.clone(),
             routing: routing.clone(),
             silent: BTreeSet::new(),
-            has_reported: false,
+            note_reported: false,
         }
     }
 
@@ -67,7 +67,7 @@ impl Unreachable {
         let silent: BTreeSet<NodeId> = join_all(asked).await.into_iter().flatten().collect();
         let lasting: Vec<NodeId> = silent.intersection(&self.silent).copied().collect();
         self.silent = silent;
-        if std::mem::replace(&mut self.has_reported, !lasting.is_empty()) || self.has_reported {
+        if std::mem::replace(&mut self.note_reported, !lasting.is_empty()) || self.note_reported {
             let (report, deadline) = ((client, lasting), self.env.now() + LIMIT);
             if let Err(status) = mgmtd.call::<ReportUnreachable>(&report, deadline).await {
                 tracing::debug!(%status, "cannot report servers that are out of reach");

@@ -19,6 +19,7 @@ use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
 use client::{Client, Reply, Since};
 use common::{buf::RegisteredBuf, env::Env, shutdown::ShutdownSignal};
 use files::{Cache, FileSystem, HandleId, ListContent, Listing, OnConflict};
+use handover::Word as _;
 use ring_server::{LeftRings, RingServer, Users};
 use types::{
     acl::Acls,
@@ -39,7 +40,7 @@ use self::{
 };
 use crate::{
     flags,
-    kernel::{cache, cache::KernelCache},
+    kernel::cache::{KernelCache, OpenFlags},
     options::{Checker, CloseWait, MountOptions, Synchronous},
     top::Top,
 };
@@ -220,7 +221,7 @@ impl Core {
         match inode.kind() {
             _ if self.checker == Checker::Mount => Duration::ZERO,
             FileKind::Directory if self.files.leases().are_granted() => {
-                self.cache.names.lend((directory, name), inode.id)
+                self.cache.names.allow((directory, name), inode.id)
             }
             _ => self.listed_name_validity(inode.id, since),
         }
@@ -287,7 +288,8 @@ impl Core {
     /// Returns `FOPEN_*` flags for a file that was opened with the flags of open(2).
     async fn opened(&self, handle: HandleId, inode: &Inode, flags: i32) -> u32 {
         let answer = self.cache.opened(handle, inode, flags).await;
-        self.files.note(handle, cache::note(flags, answer));
+        self.files
+            .set_open_flags(handle, OpenFlags { flags, answer }.encode());
         answer
     }
 

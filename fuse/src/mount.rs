@@ -45,9 +45,9 @@ const DETACHED_LIMIT: Duration = Duration::from_secs(5);
 /// How long a process may take to answer that it still serves a mount at the same directory.
 const DEAD_LIMIT: Duration = Duration::from_secs(5);
 
-/// What a successor of this process has to know of the mount.
+/// What the next process has to know of the mount.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-struct KeptMount {
+struct MountRecord {
     /// See `Mount::device`.
     device: String,
     /// The largest read or write, as negotiated with the kernel.
@@ -132,7 +132,7 @@ impl Mount {
                 Some(device)
             });
             let device = device.await;
-            let kept = KeptMount {
+            let kept = MountRecord {
                 device: device.clone().unwrap_or_default(),
                 request_bytes: REQUEST_BYTES,
                 capabilities: capabilities.load(Ordering::Relaxed),
@@ -155,9 +155,9 @@ impl Mount {
     ) -> BoxFuture<'a, Result<Self, MountError>> {
         Box::pin(async move {
             let (env, handover) = (client.env.clone(), client.handover.clone());
-            let kept = handover.found::<KeptMount>(Kind::Mount).pop();
+            let kept = handover.found::<MountRecord>(Kind::Mount).pop();
             let kept = kept.ok_or(MountError::NotKept)?;
-            let KeptMount {
+            let MountRecord {
                 device,
                 request_bytes,
                 capabilities,
@@ -217,7 +217,7 @@ impl Mount {
         }
     }
 
-    /// What a successor of this process needs besides the handover. The mount ends when all copies of these descriptors are
+    /// What the next process needs besides the handover. The mount ends when all copies of these descriptors are
     /// closed.
     pub fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
         self.session.descriptors()

@@ -251,7 +251,7 @@ pub enum Need {
     /// The operation creates this many inodes.
     Inodes(usize),
     /// The operation adds to a quota or cache that is nearly full.
-    Admission(Growth),
+    Permit(Growth),
     /// A client that manages the locks of a file must store them first.
     Locks {
         /// The file.

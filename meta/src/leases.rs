@@ -48,7 +48,7 @@ use self::{
     earlier::Earlier,
     questions::Questions,
     readers::Readers,
-    table::{Table, Told},
+    table::{Notified, Table},
 };
 pub use self::{readers::OpenElsewhere, recall::Reading};
 pub(crate) use self::{
@@ -66,7 +66,7 @@ const _: () = assert!(exceeds(TERM, &[POLL_WAIT, POLL_WAIT]));
 
 /// See the module documentation.
 #[derive(Debug)]
-pub struct Leases {
+pub struct LeaseServer {
     /// See `end_polls`.
     ending: Shutdown,
     env: Env,
@@ -88,7 +88,7 @@ pub struct Leases {
 /// A change that is under way. Until it is dropped, clients get no lease on what it changes.
 #[derive(Debug)]
 pub(crate) struct Announced<'a> {
-    leases: &'a Leases,
+    leases: &'a LeaseServer,
     author: Option<Author>,
     facts: Vec<Fact>,
     /// The inodes of files that are removed although the author does not expect it. Like all others, it gets no lease on them. Otherwise
@@ -111,11 +111,11 @@ fn client_of(author: Option<Author>) -> Option<ClientId> {
 
 impl Announced<'_> {
     /// Tells the author of the change too if it no longer waits for the reply.
-    fn tell_late(&self) {
+    fn notify_late(&self) {
         let now = self.leases.env.now();
         if let Some(author) = self.author.filter(|author| author.deadline <= now) {
             let mut table = self.leases.table.lock();
-            let _heard = table.tell_client(author.client, &self.facts, now);
+            let _heard = table.notify_client(author.client, &self.facts, now);
         }
     }
 }
@@ -128,7 +128,7 @@ impl Drop for Announced<'_> {
     }
 }
 
-impl Leases {
+impl LeaseServer {
     pub(crate) fn new(env: &Env) -> Self {
         Self {
             ending: Shutdown::new(),
@@ -206,7 +206,11 @@ impl Leases {
     }
 
     /// Takes the files that a client has open, from a `Poll`. To be called before `poll`.
-    pub(crate) fn has_open(&self, client: (ClientId, Option<&Arc<Grant>>), request: &PollRequest) {
+    pub(crate) fn note_open_files(
+        &self,
+        client: (ClientId, Option<&Arc<Grant>>),
+        request: &PollRequest,
+    ) {
         if request.open.is_empty() || !self.table.lock().confirms(client.0, request) {
             return;
         }
@@ -273,9 +277,9 @@ impl Leases {
     }
 
     /// Tells one client something. Returns false if it has no term, so that it does not hear it.
-    pub(crate) fn tell(&self, client: ClientId, fact: Fact) -> bool {
+    pub(crate) fn notify(&self, client: ClientId, fact: Fact) -> bool {
         let now = self.env.now();
-        self.table.lock().tell_client(client, &[fact], now)
+        self.table.lock().notify_client(client, &[fact], now)
     }
 
     /// Waits until other clients use nothing any more that the previous server has told them.
@@ -304,11 +308,11 @@ impl Leases {
         };
         self.until_terms_end(client).await;
         let facts = &announced.facts;
-        let mut told = self.table.lock().tell(author, facts, self.env.now());
-        while let Some(until) = self.still_waits(&mut told) {
+        let mut notified = self.table.lock().notify(author, facts, self.env.now());
+        while let Some(until) = self.still_waits(&mut notified) {
             let mut confirmed = std::pin::pin!(self.confirmed.notified());
             confirmed.as_mut().enable();
-            if self.still_waits(&mut told).is_some() {
+            if self.still_waits(&mut notified).is_some() {
                 // After this time, the client uses nothing that it knew.
                 let _confirmed = self.env.timeout_at(until, confirmed).await.is_ok();
             }
@@ -317,7 +321,7 @@ impl Leases {
     }
 
     /// When the first of the clients that have not confirmed yet needs not be waited for any more. `None` if all have.
-    fn still_waits(&self, told: &mut Told) -> Option<Instant> {
-        self.table.lock().still_waits(told, self.env.now())
+    fn still_waits(&self, notified: &mut Notified) -> Option<Instant> {
+        self.table.lock().still_waits(notified, self.env.now())
     }
 }

@@ -1,7 +1,7 @@
 //! Lets operations add to a quota or cache that is nearly full (protocol QU2).
 //!
 //! Transactions read the counters without conflict, because all writers of a directory change them. So they do not see what others are
-//! adding at the same time. Near a limit, an operation therefore needs an `Admission` first, which this server remembers until the
+//! adding at the same time. Near a limit, an operation therefore needs an `GrowthPermit` first, which this server remembers until the
 //! operation has ended.
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -69,10 +69,10 @@ pub(crate) struct Limiter {
 }
 
 impl Limiter {
-    pub(crate) fn admit(self: &Arc<Self>, id: LimitId, amount: Amount) -> Admission {
+    pub(crate) fn admit(self: &Arc<Self>, id: LimitId, amount: Amount) -> GrowthPermit {
         self.admitted.send_modify(|sum| *sum = sum.plus(amount));
         let limiter = self.clone();
-        Admission {
+        GrowthPermit {
             id,
             amount,
             limiter,
@@ -82,13 +82,13 @@ impl Limiter {
 
 /// The right of one operation to add to a directory.
 #[derive(Debug)]
-pub struct Admission {
+pub struct GrowthPermit {
     pub(crate) id: LimitId,
     pub(crate) amount: Amount,
     limiter: Arc<Limiter>,
 }
 
-impl Drop for Admission {
+impl Drop for GrowthPermit {
     fn drop(&mut self) {
         let admitted = &self.limiter.admitted;
         admitted.send_modify(|sum| *sum = sum.minus(self.amount));

@@ -45,7 +45,7 @@ pub use crate::leases::Reading;
 use crate::{
     error::MetaError,
     leases::OpenElsewhere,
-    limiters::Admission,
+    limiters::GrowthPermit,
     rules::{chain_picker::ChainPicker, permission::Ownership},
     store,
     store::garbage::{Entry, Garbage},
@@ -175,8 +175,8 @@ pub struct Context<'a> {
     pub picker: &'a ChainPicker,
     /// The answer to `Need::AskChains`.
     pub asked: Option<AskedChains>,
-    /// The answers to `Need::Admission`.
-    pub admissions: Vec<Arc<Admission>>,
+    /// The answers to `Need::GrowthPermit`.
+    pub admissions: Vec<Arc<GrowthPermit>>,
     /// Set when chunks or a directory were queued for removal, so that the collector is woken.
     pub queued: AtomicBool,
     /// Set when the response is that of an earlier attempt, so that it may be old.

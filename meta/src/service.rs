@@ -37,7 +37,7 @@ use types::{
 
 pub use self::routes::router;
 use self::{
-    inode_ids::InodeIds, leasing::Lent, lock_waits::LockWaits, rising_clock::RisingClock,
+    inode_ids::InodeIds, leasing::NewWriteLease, lock_waits::LockWaits, rising_clock::RisingClock,
     truncate::Truncates,
 };
 use crate::{
@@ -45,7 +45,7 @@ use crate::{
     chunks::Chunks,
     cluster::Cluster,
     error::{MetaError, Need},
-    leases::{Author, LeasedKv, Leases, Patience, Reading},
+    leases::{Author, LeaseServer, LeasedKv, Patience, Reading},
     limiters::Limiters,
     ops,
     ops::{AskedChains, Context, Operation, files::close},
@@ -72,7 +72,7 @@ pub struct Namespace {
     /// Its commits wait until the clients have been told.
     pub(crate) kv: LeasedKv,
     /// What clients may know without asking.
-    pub leases: Arc<Leases>,
+    pub leases: Arc<LeaseServer>,
     pub(crate) chunks: Arc<dyn Chunks>,
     pub(crate) cluster: Arc<dyn Cluster>,
     pub(crate) truncates: Truncates,
@@ -100,7 +100,7 @@ impl Namespace {
         cluster: Arc<dyn Cluster>,
         picker: ChainPicker,
     ) -> Arc<Self> {
-        let leases = Arc::new(Leases::new(env));
+        let leases = Arc::new(LeaseServer::new(env));
         let leased = LeasedKv::new(kv, leases.clone());
         let kv: Arc<dyn Kv> = Arc::new(leased.clone());
         Arc::new(Self {
@@ -173,7 +173,7 @@ impl Namespace {
             ..author_of(caller, deadline)
         };
         let kv = self.kv.on_behalf_of(Some(author), &ctx.open_elsewhere);
-        let lent = Lent::new(self, caller.client, (fresh, M::session(request)));
+        let leased = NewWriteLease::new(self, caller.client, (fresh, M::session(request)));
         loop {
             let result = {
                 let ctx = &ctx;
@@ -208,7 +208,7 @@ impl Namespace {
                         M::drop_attributes(&mut response);
                     }
                     let is_new = is_new && !hides_names;
-                    lent.keep_if(M::written(request, &response));
+                    leased.keep_if(M::written(request, &response));
                     return Ok(Ran { response, is_new });
                 }
             }
@@ -454,7 +454,7 @@ impl Namespace {
                     ctx.more_inodes.push(self.ids.next(deadline).await?);
                 }
             }
-            Need::Admission(mut growth) => {
+            Need::Permit(mut growth) => {
                 if let Some(held) = ctx.admissions.iter().find(|held| held.id == growth.id) {
                     // The operation still needs what it has asked for before.
                     growth.needed = growth.needed.plus(held.amount.minus(growth.needed));

@@ -66,7 +66,7 @@ impl World {
     }
 
     /// Waits until this server asks the other client for the locks that it manages.
-    async fn is_asked_for_locks(&self, inode: InodeId, server: &Namespace) {
+    async fn until_asked_for_locks(&self, inode: InodeId, server: &Namespace) {
         let mut last = PollReply::default();
         while !last.notices.contains(&Fact::Locks(inode)) {
             let caller = Caller {
@@ -168,7 +168,7 @@ async fn a_client_is_asked_for_the_locks_that_it_manages() {
         let servers = world.both_servers();
         let asked = servers
             .iter()
-            .map(|server| Box::pin(world.is_asked_for_locks(file, server)));
+            .map(|server| Box::pin(world.until_asked_for_locks(file, server)));
         let asked = select_all(asked);
         let asked = world.env.timeout(Duration::from_secs(10), asked).await;
         assert!(asked.is_ok(), "no server has asked");

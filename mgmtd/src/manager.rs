@@ -46,7 +46,7 @@ use crate::{
         cluster::{Cluster, id_conflict, removed_conflict},
         command::{Action, Asked, Command, Outcome, Registration},
         lineage::Behind,
-        placement::Layout,
+        placement::Placement,
     },
 };
 
@@ -450,7 +450,7 @@ impl Manager {
     ) -> Result<CreateChainsReply, Status> {
         let (cluster, facts) = self.complete_facts()?;
         let leaving = cluster.jobs.leaving();
-        let layout = Layout::new(&cluster.routing, &facts.usable(&cluster), &leaving);
+        let layout = Placement::new(&cluster.routing, &facts.usable(&cluster), &leaving);
         let (count, replicas) = (request.count, request.replicas);
         let chains = self
             .env

@@ -12,11 +12,11 @@ const LENGTH_MAX: Duration = Duration::from_secs(60);
 
 /// Until when this node may answer.
 #[derive(Debug, Default)]
-pub(crate) struct Lease {
+pub(crate) struct NodeLease {
     until: Mutex<Option<Instant>>,
 }
 
-impl Lease {
+impl NodeLease {
     /// Records the answer to a heartbeat that was sent at `sent`. It never shortens the lease, because answers may
     /// arrive out of order.
     pub(crate) fn renew(&self, sent: Instant, length: Duration) {
@@ -38,7 +38,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_lease_counts_from_sending_and_runs_out() {
         let sent = common::env::Env::seeded(1).now();
-        let lease = Lease::default();
+        let lease = NodeLease::default();
         assert!(!lease.is_valid(sent));
         lease.renew(sent, Duration::from_secs(2));
         assert!(lease.is_valid(sent + Duration::from_millis(1999)));
@@ -50,7 +50,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_lease_of_ages_is_cut() {
         let sent = common::env::Env::seeded(1).now();
-        let lease = Lease::default();
+        let lease = NodeLease::default();
         lease.renew(sent, Duration::from_millis(u64::MAX));
         assert!(lease.is_valid(sent + Duration::from_secs(59)));
         assert!(!lease.is_valid(sent + LENGTH_MAX));

@@ -32,7 +32,7 @@ use types::{
 use crate::{
     disk::Disk,
     forward_budget::ForwardBudget,
-    lease::Lease,
+    lease::NodeLease,
     map_file::MapFile,
     metrics,
     replica::role::{Refusal, Standing},
@@ -71,7 +71,7 @@ pub(crate) struct Node {
     pub(crate) routing: RoutingCache,
     pub(crate) map_file: MapFile,
     disks: RwLock<Arc<[Arc<Disk>]>>,
-    pub(crate) lease: Lease,
+    pub(crate) lease: NodeLease,
     pub(crate) readiness: Readiness,
     pub(crate) forward_budget: ForwardBudget,
     /// Triggers a heartbeat at once.
@@ -118,7 +118,7 @@ impl Node {
             routing: parts.routing,
             map_file: MapFile::default(),
             disks: RwLock::default(),
-            lease: Lease::default(),
+            lease: NodeLease::default(),
             readiness: Readiness::default(),
             forward_budget: ForwardBudget::default(),
             report: Notify::new(),

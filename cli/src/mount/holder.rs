@@ -1,7 +1,7 @@
 //! The holder: a small process that keeps a mount alive when the process that serves it dies.
 //!
 //! The holder starts the serving process (`--serve`) and keeps copies of its descriptors: the device of the mount, and the
-//! memory in which it notes what a successor must know (`handover`). If the serving process dies, the holder starts another
+//! memory in which it notes what the next process must know (`handover`). If the serving process dies, the holder starts another
 //! one and passes them on. Programs that use the mount wait meanwhile, and notice nothing else.
 //!
 //! The holder itself does very little, so there is little that can fail. If it is killed, the serving process gets SIGTERM,
@@ -237,7 +237,7 @@ impl Holder {
                         let _told = request.asker.refuse("another version is taking over").is_ok();
                         continue;
                     }
-                    // It has written down everything that its successor needs.
+                    // It has written down everything that the next process needs.
                     self.kill(serving).await;
                     return Ok(End::Replaced(request));
                 }
@@ -380,7 +380,7 @@ impl Serving {
                     Ok(Some(message)) => drop(sender.send(message)),
                     // A message that cannot be used.
                     Err(error) if error.raw_os_error().is_none() => {
-                        tracing::error!(%error, "a successor will miss something");
+                        tracing::error!(%error, "the next process will miss something");
                     }
                     _ => return,
                 }
@@ -424,7 +424,7 @@ fn tell_systemd(state: &str) -> io::Result<()> {
 const PANICKED: i32 = 101;
 
 /// Whether a process was killed, although some of its threads cannot end: they wait in the kernel for requests that only a
-/// successor can answer.
+/// next process can answer.
 fn is_dying(pid: u32) -> bool {
     let state = |path: String| -> Option<char> {
         let stat = std::fs::read_to_string(path).ok()?;

@@ -52,7 +52,7 @@ pub(crate) async fn run(
     let left = holder.take_over();
     let mut left = left.context("receive the descriptors of the previous process")?;
     let devices = left.remove(DEVICES);
-    // A successor has data to write, so the signal must not kill it while it starts.
+    // The next process has data to write, so the signal must not kill it while it starts.
     let asked = devices.is_some().then(shutdown::termination);
     match &devices {
         None => listen(env, args.admin_listen, &readiness, &shutdown).await?,
@@ -66,7 +66,7 @@ pub(crate) async fn run(
     let client = connect(env, args, cluster, (&handover, &shutdown)).await?;
     if let Some((number, memory)) = handover.buffers() {
         let kept = holder.keep(&format!("{BUFFERS}{number}"), &[memory.as_fd()]);
-        kept.context("leave the buffers to a successor")?;
+        kept.context("leave the buffers to the next process")?;
     }
     let point = &args.dir;
     let mount = match devices {
@@ -74,7 +74,7 @@ pub(crate) async fn run(
         None => {
             let mount = Mount::start(client, point, options).await?;
             let kept = holder.keep(DEVICES, &mount.descriptors());
-            kept.context("leave the mount to a successor")?;
+            kept.context("leave the mount to the next process")?;
             out::say(READY);
             mount
         }
@@ -185,15 +185,15 @@ async fn forget_buffers(
     }
 }
 
-/// Takes over what the previous process has left, or prepares memory for a successor.
+/// Takes over what the previous process has left, or prepares memory for the next process.
 fn take_over(holder: &Channel, left: &mut Descriptors, is_first: bool) -> anyhow::Result<Handover> {
     let memory = left.remove(MEMORY).and_then(|mut memory| memory.pop());
     let Some(memory) = memory else {
         ensure!(is_first, "the memory of the previous process is missing");
-        let handover = Handover::create().context("make memory for a successor")?;
+        let handover = Handover::create().context("make memory for the next process")?;
         let memory = handover.descriptor().context("the memory has no file")?;
         let kept = holder.keep(MEMORY, &[memory]);
-        kept.context("leave the memory to a successor")?;
+        kept.context("leave the memory to the next process")?;
         return Ok(handover);
     };
     let buffers = left.iter_mut().filter_map(|(name, files)| {

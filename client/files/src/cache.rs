@@ -1,6 +1,6 @@
 //! What this client knows of names and attributes, and for how long it may use that without asking (protocol LE1 to LE11).
 //!
-//! Each reply of a metadata server is stored here with the time of its request (`Since`), and `Leases` say whether it is still valid. The mount,
+//! Each reply of a metadata server is stored here with the time of its request (`Since`), and `MetaLeases` say whether it is still valid. The mount,
 //! the Python package and the simulation all use this cache, and keep no attributes of their own.
 //!
 //! **Only replies are stored.** Attributes that include unreported writes are computed from them (`inode`).
@@ -17,7 +17,7 @@ use std::{
     time::Duration,
 };
 
-use client::{Leases, Reply, Since};
+use client::{MetaLeases, Reply, Since};
 use common::sync::Mutex;
 use handover::Handover;
 use types::{id::InodeId, inode::Inode, lease::Fact};
@@ -35,7 +35,7 @@ const UNUSED_MAX: usize = 8192;
 /// See the module documentation.
 #[derive(Debug)]
 pub struct Cache {
-    leases: Leases,
+    leases: MetaLeases,
     /// What names lead to.
     pub names: NameCache,
     inodes: Mutex<Table>,
@@ -105,7 +105,7 @@ impl Table {
 
 impl Cache {
     /// An empty cache, whose content is valid as long as these leases say.
-    pub fn new(leases: &Leases) -> Arc<Self> {
+    pub fn new(leases: &MetaLeases) -> Arc<Self> {
         Arc::new(Self {
             leases: leases.clone(),
             names: NameCache::new(leases),
@@ -115,7 +115,7 @@ impl Cache {
     }
 
     /// The leases.
-    pub fn leases(&self) -> &Leases {
+    pub fn leases(&self) -> &MetaLeases {
         &self.leases
     }
 
@@ -290,7 +290,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn what_is_known_is_valid_until_a_change_here_ends() {
         let env = Env::seeded(1);
-        let cache = Cache::new(&Leases::granted(&env));
+        let cache = Cache::new(&MetaLeases::granted(&env));
         let now = || cache.leases.asks().cacheable();
         let length = || cache.valid(FILE, |known, _| known.length());
         let since = now();
@@ -321,7 +321,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_inodes_that_are_open_or_pinned_stay() {
-        let cache = Cache::new(&Leases::granted(&Env::seeded(1)));
+        let cache = Cache::new(&MetaLeases::granted(&Env::seeded(1)));
         let numbered = |id| Inode {
             id: InodeId(id),
             ..inode(0, 0)

@@ -28,7 +28,7 @@ use crate::{
     tables::{
         closings::Closing,
         handles::{FileHandle, Writer},
-        open_file::{KeptSession, OpenFile},
+        open_file::{HeldSession, OpenFile},
     },
     write::{Writes, free_space::SpaceCheck},
 };
@@ -169,7 +169,7 @@ impl Closes {
         if handle.can_write {
             self.ctx.recently_closed.add(file.inode);
         }
-        for KeptSession { id, kept } in self.ctx.files.release(file.inode) {
+        for HeldSession { id, kept } in self.ctx.files.release(file.inode) {
             self.sessions
                 .end_session(identity, file.inode, id, None)
                 .await;

@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use client::{Client, Leases, Reply, Since, StorageClient};
+use client::{Client, MetaLeases, Reply, Since, StorageClient};
 use common::{
     buf::BufPool,
     env::{Env, Instant},
@@ -22,7 +22,7 @@ use common::{
     trace,
     trace::Subject,
 };
-use handover::{Handover, Kept, Kind};
+use handover::{Handover, HandoverRecord, Kind};
 use tokio::sync::{MutexGuard, RwLock};
 use types::{
     grant::Grant,
@@ -38,16 +38,16 @@ use crate::{
     operation,
     page_cache::PageCache,
     tables::{
-        admission::Admission,
         background::{Background, Resuming},
         closings::{Closing, Closings},
         data_sets::Uses,
-        handles::{Access, FileHandle, HandleId, Handles, KeptFile, Writer, WriterNote},
+        handles::{Access, FileHandle, FileRecord, HandleId, Handles, Writer, WriterState},
         lock_table::LockTable,
-        open_file::{KeptSession, OpenFile, OpenFiles},
+        open_file::{HeldSession, OpenFile, OpenFiles, SessionRecord},
         read_ahead::ReadAhead,
         recent::RecentInodes,
         removals::Removals,
+        user_limits::UserLimits,
         write_errors::{SeenErrors, WriteErrors},
     },
 };
@@ -68,7 +68,7 @@ pub(crate) struct Context {
     pub(crate) files: OpenFiles,
     pub(crate) handles: Handles,
     pub(crate) lock_table: LockTable,
-    pub(crate) admission: Admission,
+    pub(crate) user_limits: UserLimits,
     pub(crate) background: Background,
     pub(crate) recently_closed: RecentInodes,
     pub(crate) closings: Arc<Closings>,
@@ -111,7 +111,7 @@ impl Context {
             cache,
             handles: Handles::new(&client.handover),
             lock_table: LockTable::new(&client.handover),
-            admission: Admission::new(user_operations_max),
+            user_limits: UserLimits::new(user_operations_max),
             background: Background::default(),
             recently_closed: RecentInodes::default(),
             closings: Arc::default(),
@@ -208,7 +208,7 @@ impl Context {
     }
 
     /// See `FileSystem::leases`.
-    pub(crate) fn leases(&self) -> &Leases {
+    pub(crate) fn leases(&self) -> &MetaLeases {
         &self.client.leases
     }
 
@@ -325,10 +325,10 @@ impl Context {
     pub(crate) fn add_handle(
         &self,
         file: Arc<OpenFile>,
-        open: KeptFile,
-        note: WriterNote,
+        open: FileRecord,
+        note: WriterState,
         errors: SeenErrors,
-        kept: Kept,
+        kept: HandoverRecord,
     ) -> Result<Arc<FileHandle>, Arc<FileHandle>> {
         // Other clients may have written and closed the file since this was fetched.
         self.read_ahead.forget(file.inode);
@@ -367,12 +367,12 @@ impl Context {
         self.files.get(inode)?.own_attributes(self.leases())
     }
 
-    /// Notes for a successor that a session has to be ended when the file is closed.
-    pub(crate) fn keep_session(&self, inode: InodeId, session: SessionId) -> KeptSession {
+    /// Notes for the next process that a session has to be ended when the file is closed.
+    pub(crate) fn keep_session(&self, inode: InodeId, session: SessionId) -> HeldSession {
         let handover = &self.client.handover;
-        KeptSession {
+        HeldSession {
             id: session,
-            kept: handover.keep(Kind::Session, &(inode, session)),
+            kept: handover.keep(Kind::Session, &SessionRecord { inode, id: session }),
         }
     }
 

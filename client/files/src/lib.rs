@@ -66,7 +66,7 @@ use std::{
     time::Duration,
 };
 
-use client::{Client, ClientOptions, Leases, MetaClient, Origin};
+use client::{Client, ClientOptions, MetaClient, MetaLeases, Origin};
 use common::{buf::BufPool, env::Env, worker::Workers};
 use discovery::{ClusterConfig, OPERATION_LIMIT};
 use futures::future::BoxFuture;
@@ -83,7 +83,7 @@ pub use self::{
         directory::{DirEntry, ListContent, Listing},
         duplicate::Duplicate,
         file::{Opened, WriteOptions},
-        names::KeptOpen,
+        names::HeldOpen,
         paths::{LastName, Location},
         publish::{IfTaken, Publisher},
         ranges::FileRange,
@@ -92,8 +92,8 @@ pub use self::{
     },
     page_cache::PageCache,
     tables::{
-        admission::{Needs, Permit, UserPermits},
         handles::{Access, HandleId},
+        user_limits::{Needs, Permit, UserPermits},
     },
     takeover::Resumed,
 };
@@ -235,15 +235,15 @@ impl FileSystem {
                 for file in ctx.files.all() {
                     self.ctx.write_mapped_of(file.user(), file.inode).await;
                 }
-                ctx.admission.end();
-                ctx.admission.under_way.idle().await;
+                ctx.user_limits.end();
+                ctx.user_limits.under_way.idle().await;
             };
             if env.timeout(DRAIN_LIMIT, drained).await.is_err() {
-                ctx.admission.end();
+                ctx.user_limits.end();
                 tracing::warn!("operations are still under way");
             }
             let deadline = env.now() + CLOSE_LIMIT;
-            // The data of a predecessor is not in the buffers before that.
+            // The data of the previous process is not in the buffers before that.
             let _late = env.timeout_at(deadline, self.all_resumed()).await.is_err();
             self.parts
                 .locks
@@ -281,7 +281,7 @@ impl FileSystem {
         self.ctx.grant()
     }
 
-    /// What this process leaves to a successor.
+    /// What this process leaves to the next process.
     pub fn handover(&self) -> &Handover {
         self.ctx.handover()
     }
@@ -330,7 +330,7 @@ impl FileSystem {
         limit: Duration,
         work: F,
     ) -> Option<impl Future<Output = F::Output> + use<F>> {
-        let under_way = self.ctx.admission.begin()?;
+        let under_way = self.ctx.user_limits.begin()?;
         let limited = operation::run(self.env().now() + limit, work);
         Some(async move {
             let output = limited.await;
@@ -340,12 +340,12 @@ impl FileSystem {
     }
 
     /// What makes an operation repeatable that carries out request `number` of the kernel. `None` if this process has no
-    /// successor.
+    /// next process.
     pub fn origin(&self, number: u64) -> Option<Arc<Origin>> {
         self.ctx.client.meta.origins().begin(number)
     }
 
-    /// Runs `work`, which may contain an [`operation`](Self::operation), so that a successor can repeat it.
+    /// Runs `work`, which may contain an [`operation`](Self::operation), so that the next process can repeat it.
     pub async fn on_behalf_of<F: Future>(origin: Option<Arc<Origin>>, work: F) -> F::Output {
         match origin {
             Some(origin) => operation::run_for(origin, work).await,
@@ -353,7 +353,7 @@ impl FileSystem {
         }
     }
 
-    /// The origin on whose behalf this task runs. It must live until the request has its answer, or a successor would run it again.
+    /// The origin on whose behalf this task runs. It must live until the request has its answer, or the next process would run it again.
     pub fn present_origin() -> Option<Arc<Origin>> {
         operation::origin()
     }
@@ -369,7 +369,7 @@ impl FileSystem {
     }
 
     /// What may be used again without asking.
-    pub fn leases(&self) -> &Leases {
+    pub fn leases(&self) -> &MetaLeases {
         self.ctx.leases()
     }
 
@@ -378,14 +378,14 @@ impl FileSystem {
     /// # Errors
     /// `DeadlineExceeded` when the operation reaches its time limit first.
     pub async fn admit(&self, user: u32, needs: Needs) -> Result<Permit, Status> {
-        let permit = self.ctx.admission.permit(user, needs);
+        let permit = self.ctx.user_limits.permit(user, needs);
         operation::wait(self.env(), permit).await
     }
 
     /// Waits for memory for `bytes` of data that a program writes. The memory counts as used until the permit is
     /// dropped.
     pub async fn reserve_memory(&self, bytes: usize) -> Permit {
-        self.ctx.admission.memory(bytes).await
+        self.ctx.user_limits.memory(bytes).await
     }
 
     /// Waits for memory for `bytes` that a program of `user` reads. The memory counts as used until the permit is dropped.
@@ -393,7 +393,7 @@ impl FileSystem {
     /// # Errors
     /// `DeadlineExceeded` when the operation reaches its time limit first.
     pub async fn reserve_read(&self, user: u32, bytes: usize) -> Result<Permit, Status> {
-        let permit = self.ctx.admission.read_memory(user, bytes);
+        let permit = self.ctx.user_limits.read_memory(user, bytes);
         operation::wait(self.env(), permit).await
     }
 

@@ -5,7 +5,7 @@
 //! undoes what a failed operation has begun, must not end with the operation. It runs in the background, where each
 //! request has its own time limit.
 //!
-//! Operations that a successor of this process may have to repeat also have an `Origin`, which applies to the same work.
+//! Operations that the next process may have to repeat also have an `Origin`, which applies to the same work.
 
 use std::sync::Arc;
 
@@ -39,7 +39,7 @@ pub(crate) async fn run<F: Future>(deadline: Instant, operation: F) -> F::Output
     OPERATION.scope(now, operation).await
 }
 
-/// Runs an operation that a successor repeats under the same origin.
+/// Runs an operation that the next process repeats under the same origin.
 pub(crate) async fn run_for<F: Future>(origin: Arc<Origin>, operation: F) -> F::Output {
     let now = Operation {
         origin: Some(origin),

@@ -186,7 +186,7 @@ impl Quotas {
             handle.allowance.lock().unlimited_until = Some(until);
             return Ok(());
         }
-        // Not on behalf of the operation, because the reply says nothing about leases and a successor may ask again.
+        // Not on behalf of the operation, because the reply says nothing about leases and the next process may ask again.
         let (own, meta) = (Identity::of_client(), &self.ctx.client.meta);
         let reply = meta.call_until::<Reserve>(&own, &request, self.ctx.deadline()?);
         let (reserved, now) = (reply.await?, self.ctx.env().now());
@@ -245,7 +245,7 @@ impl Quotas {
             match &mut state.reserved {
                 Some((_, reserved)) if reserved.bytes <= bytes => return,
                 Some((_, reserved)) => reserved.bytes = bytes,
-                // A predecessor of this process, or a session that has ended, may have reserved space.
+                // The previous process, or a session that has ended, may have reserved space.
                 None => {}
             }
             bytes

@@ -233,7 +233,7 @@ impl Reads {
         let file = &handle.file;
         if freshness == Freshness::Cached {
             let range = offset..offset + length as u64;
-            let may_fetch = !self.ctx.admission.is_short(handle.identity.uid);
+            let may_fetch = !self.ctx.user_limits.is_short(handle.identity.uid);
             let fetched = self.ctx.read_ahead.read(file, &range, may_fetch);
             if let Some(fetched) = fetched.await? {
                 return Ok((fetched, Found::All));

@@ -89,7 +89,7 @@ impl Rights {
                 reports.await;
                 // Otherwise the data may not be on the chains.
                 if this.ctx.check_connected().is_ok() {
-                    this.ctx.leases().has_reported(term);
+                    this.ctx.leases().note_reported(term);
                 }
             };
             let pages = async {
@@ -103,7 +103,7 @@ impl Rights {
 
     /// Returns when other clients can see everything that was written to a file.
     async fn report_all(&self, file: &Arc<OpenFile>) {
-        // A predecessor of this process may have left data.
+        // The previous process may have left data.
         drop(file.resuming.read().await);
         if file.is_dirty() {
             // In a box, because there can be many files.

@@ -145,7 +145,7 @@ impl Sessions {
         let seed = 1 + (self.ctx.env().random_u64() >> 5);
         let session = session_of(client, seed);
         let earlier_seed = handle.seed.swap(seed, Ordering::Relaxed);
-        // Before the request, so that a successor knows of the session. It does not know whether the server has it.
+        // Before the request, so that the next process knows of the session. It does not know whether the server has it.
         handle.note_writer(Writer::Ending(session));
         // The rights were checked when the file was opened.
         let own = Identity::of_client();

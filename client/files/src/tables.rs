@@ -1,6 +1,5 @@
 //! The state that the parts of the file layer share. Nothing here sends a request about names or attributes, or knows one of these parts.
 
-pub(crate) mod admission;
 pub(crate) mod background;
 pub(crate) mod closings;
 pub(crate) mod data_sets;
@@ -11,5 +10,6 @@ pub(crate) mod open_file;
 pub(crate) mod read_ahead;
 pub(crate) mod recent;
 pub(crate) mod removals;
+pub(crate) mod user_limits;
 pub(crate) mod write_buffer;
 pub(crate) mod write_errors;

@@ -1,7 +1,7 @@
-//! Takes over what a predecessor of this process has left behind: open files and directories, locks, sessions, and data that
+//! Takes over what the previous process has left behind: open files and directories, locks, sessions, and data that
 //! programs have written.
 //!
-//! For each file, this first finishes the updates of chunks that the predecessor has begun, because a storage node may still
+//! For each file, this first finishes the updates of chunks that the previous process has begun, because a storage node may still
 //! run them. Then the data that was not sent goes into the buffer of this process. Only after that programs can use the file
 //! again.
 
@@ -11,13 +11,13 @@ use std::{
     time::Duration,
 };
 
-use client::BegunUpdate;
+use client::{AppendRecord, BegunUpdate};
 use common::{backoff::Backoff, buf::RegisteredBuf, env::Instant};
 use futures::{StreamExt as _, future, stream};
 use handover::{Found, Handover, Kind};
 use tokio::sync::OwnedRwLockWriteGuard;
 use types::{
-    id::{InodeId, SessionId},
+    id::InodeId,
     lease::CUT_OFF,
     status::{Outcome, Retry, Status, StatusCode},
     timeouts::SEND_LIMIT,
@@ -33,9 +33,9 @@ use crate::{
     sessions::Sessions,
     tables::{
         dir_stream::DirStream,
-        handles::{FileHandle, HandleId, KeptDirectory, KeptFile, Writer, WriterNote},
-        open_file::{KeptSession, OpenFile},
-        write_buffer::{Batch, KeptRun, Memory, Reason, RunNote, SegmentId, Source},
+        handles::{DirectoryRecord, FileHandle, FileRecord, HandleId, Writer},
+        open_file::{HeldSession, OpenFile, SessionRecord},
+        write_buffer::{Batch, Memory, Reason, RunRecord, SegmentId, Source},
         write_errors::WriteErrors,
     },
     write::Writes,
@@ -47,7 +47,7 @@ const PARALLEL: usize = 64;
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// What is known of the updates of a predecessor.
+/// What is known of the updates of the previous process.
 #[derive(Debug, Default)]
 struct Finished {
     /// How many bytes appends have written, by the number of their record.
@@ -56,7 +56,7 @@ struct Finished {
     unknown: BTreeMap<u64, Status>,
 }
 
-/// An open file or directory of a predecessor.
+/// An open file or directory of the previous process.
 #[derive(Clone, Copy, Debug)]
 pub struct Resumed {
     /// Its number, which is the same as before.
@@ -65,8 +65,8 @@ pub struct Resumed {
     pub inode: InodeId,
     /// Whether it is a directory.
     pub is_directory: bool,
-    /// What [`FileSystem::note`](crate::FileSystem::note) has noted.
-    pub note: u64,
+    /// See [`FileSystem::set_open_flags`](crate::FileSystem::set_open_flags).
+    pub flags: u64,
 }
 
 /// A file that is being taken over. Other operations wait for the guards.
@@ -76,7 +76,7 @@ struct Left {
     /// The handles that were closed.
     closed: Vec<Arc<FileHandle>>,
     updates: Vec<BegunUpdate>,
-    runs: Vec<Found<KeptRun>>,
+    runs: Vec<Found<RunRecord>>,
     /// When their data counts as written. This is from before the first term, so that it lies before a cut that the server reports then.
     written: Instant,
     _resuming: Option<OwnedRwLockWriteGuard<()>>,
@@ -154,7 +154,7 @@ impl Takeover {
             }
         }
         let handover = &self.ctx.client.handover;
-        for run in handover.found::<KeptRun>(Kind::Written) {
+        for run in handover.found::<RunRecord>(Kind::Written) {
             match left.get_mut(&run.content.inode) {
                 Some(left) => left.runs.push(run),
                 None => tracing::error!(
@@ -184,8 +184,9 @@ impl Takeover {
         left: &mut BTreeMap<InodeId, Left>,
     ) {
         let handover = &self.ctx.client.handover;
-        for found in handover.found::<KeptFile>(Kind::File) {
-            let (open, note) = (found.content, WriterNote(found.notes[1]));
+        for found in handover.found::<FileRecord>(Kind::File) {
+            let (open, note) = (found.content, found.kept.get(FileRecord::WRITER));
+            let flags = found.kept.get(FileRecord::FLAGS);
             // The kernel does not know this handle. The file is opened again with the same session.
             if repeated.contains(&open.origin) {
                 continue;
@@ -218,15 +219,15 @@ impl Takeover {
                 handle,
                 inode: file.inode,
                 is_directory: false,
-                note: found.notes[0],
+                flags,
             });
         }
     }
 
     fn resume_directories(&self, resumed: &mut Vec<Resumed>) {
         let handover = &self.ctx.client.handover;
-        for found in handover.found::<KeptDirectory>(Kind::Directory) {
-            let KeptDirectory {
+        for found in handover.found::<DirectoryRecord>(Kind::Directory) {
+            let DirectoryRecord {
                 handle,
                 identity,
                 stream,
@@ -236,7 +237,7 @@ impl Takeover {
                 handle,
                 inode: stream.inode,
                 is_directory: true,
-                note: 0,
+                flags: 0,
             });
             let handles = &self.ctx.handles;
             handles.put_dir(handle, identity, stream, found.kept);
@@ -246,9 +247,9 @@ impl Takeover {
     /// Sessions that keep removed files end with the last use of their file, and all others now.
     fn resume_sessions(&self) {
         let handover = &self.ctx.client.handover;
-        for found in handover.found::<(InodeId, SessionId)>(Kind::Session) {
-            let (inode, id) = found.content;
-            let session = KeptSession {
+        for found in handover.found::<SessionRecord>(Kind::Session) {
+            let SessionRecord { inode, id } = found.content;
+            let session = HeldSession {
                 id,
                 kept: found.kept,
             };
@@ -303,7 +304,7 @@ impl Takeover {
         let was_locked = self.ctx.lock_table.manages_any(file.inode);
         file.was_locked.store(was_locked, Ordering::Relaxed);
         // Unknown too.
-        file.was_lent.store(true, Ordering::Relaxed);
+        file.had_write_lease.store(true, Ordering::Relaxed);
         let updates = std::mem::take(&mut left.updates);
         let mut finished = Finished::default();
         let finishing = async {
@@ -321,10 +322,10 @@ impl Takeover {
         let runs = std::mem::take(&mut left.runs);
         for run in &runs {
             if let Some(done) = finished.appended.get(&run.order) {
-                run.kept.note(1, *done);
+                run.kept.set(AppendRecord::DONE, *done);
             }
         }
-        // Only now, because the notes count what they have done.
+        // Only now, because the records count what they have done.
         drop(updates);
         let (appended, written): (Vec<_>, Vec<_>) =
             runs.into_iter().partition(|run| run.content.appends);
@@ -352,7 +353,7 @@ impl Takeover {
         }
     }
 
-    /// Finishes updates of a predecessor.
+    /// Finishes updates of the previous process.
     async fn finish(&self, updates: &[BegunUpdate]) -> Finished {
         let storage = &self.ctx.client.storage;
         let results = updates.iter();
@@ -362,7 +363,7 @@ impl Takeover {
         for (update, result) in updates.iter().zip(results) {
             match (result, update.appended()) {
                 (Ok(()), Some((record, bytes))) => {
-                    if !origins.has_appended(record, bytes) {
+                    if !origins.note_appended(record, bytes) {
                         let done = finished.appended.entry(record).or_insert(0);
                         *done = bytes.max(*done);
                     }
@@ -382,8 +383,8 @@ impl Takeover {
 
     /// # Errors
     /// When the buffers of the previous process are not here.
-    fn load_run(&self, run: &Found<KeptRun>) -> Result<RegisteredBuf, Status> {
-        let (location, length) = run.content.location(RunNote(run.notes[0]));
+    fn load_run(&self, run: &Found<RunRecord>) -> Result<RegisteredBuf, Status> {
+        let (location, length) = run.content.location(run.kept.get(RunRecord::EXTENT));
         let handover = &self.ctx.client.handover;
         let loaded = handover.load(self.ctx.buffers(), location, length);
         loaded.map_err(|error| {
@@ -397,15 +398,15 @@ impl Takeover {
     async fn take_over_appended(
         &self,
         file: &Arc<OpenFile>,
-        run: Found<KeptRun>,
+        run: Found<RunRecord>,
         repeated: &BTreeSet<u64>,
         finished: &Finished,
     ) {
-        let note = RunNote(run.notes[0]);
+        let note = run.kept.get(RunRecord::EXTENT);
         if let Some(last) = repeated.iter().find(|request| note.is_last(**request)) {
-            self.ctx.client.meta.origins().has_taken(*last);
+            self.ctx.client.meta.origins().note_taken(*last);
         }
-        if run.kept.noted(1) > 0 {
+        if run.kept.get(AppendRecord::DONE) > 0 {
             file.state.apply(InodeState::doubt_length);
         }
         let loaded = self.load_run(&run);
@@ -434,7 +435,7 @@ impl Takeover {
         }
     }
 
-    /// When a predecessor has written, or later. It may have been suspended before it ended, so its data counts as old (protocol LE12).
+    /// When the previous process has written, or later. It may have been suspended before it ended, so its data counts as old (protocol LE12).
     fn old(&self) -> Instant {
         let now = self.ctx.env().now();
         now.checked_sub(CUT_OFF).unwrap_or(now)
@@ -442,9 +443,14 @@ impl Takeover {
 
     /// Takes written bytes into the buffer of this process.
     ///
-    /// The old records stay valid until all new ones are. If this process dies before that, its successor applies both in
+    /// The old records stay valid until all new ones are. If this process dies before that, the next process applies both in
     /// their order, and the result is the same.
-    fn take_over_written(&self, file: &Arc<OpenFile>, runs: Vec<Found<KeptRun>>, written: Instant) {
+    fn take_over_written(
+        &self,
+        file: &Arc<OpenFile>,
+        runs: Vec<Found<RunRecord>>,
+        written: Instant,
+    ) {
         static NO_RECORDS: Handover = Handover::NONE;
         if runs.is_empty() {
             return;

@@ -1,6 +1,5 @@
 //! The operations on open files: what they ask of the servers, in which order, and what they return.
 
-mod alone;
 mod buffered;
 mod duplicate;
 mod failures;
@@ -11,6 +10,7 @@ mod ranges;
 mod read_ahead;
 mod servers;
 mod sessions;
+mod write_leases;
 
 use client::{MetaClient, StorageClient, StorageOptions};
 use common::{shutdown::Shutdown, sync::Mutex};
@@ -84,7 +84,7 @@ async fn fixture_over(storage: impl FnOnce(&Env, &SharedWorld) -> Router) -> Fix
     routing.offer(map());
     let id = ClientId(1);
     let client = Client {
-        leases: Leases::new(&env),
+        leases: MetaLeases::new(&env),
         mgmtd: MgmtdClient::new(&env, endpoint.clone(), Vec::new(), id),
         meta: MetaClient::new(&env, endpoint.clone(), routing.clone(), id),
         storage: StorageClient::new(

@@ -1,7 +1,7 @@
 //! Write-behind: `write` returns when the bytes are in a buffer of this process, and they are sent to the chains soon
 //! after (protocol B1 to B6).
 //!
-//! **If this process dies without a successor, bytes that were not sent yet are lost.** `fsync` and everything else by which
+//! **If this process dies without the next process, bytes that were not sent yet are lost.** `fsync` and everything else by which
 //! programs make sure that others see their data wait for the chains first (`write_back`), and then for the length. If no other client uses
 //! the file, `close` and locks do not wait (protocol LE9 and LE10).
 //!
@@ -177,7 +177,7 @@ impl Writes {
         };
         let locks = &self.ctx.lock_table;
         let is_locked = locks.has(file.inode) || is_mapped && locks.manages_any(file.inode);
-        let is_lent = file.has_write_lease(self.ctx.leases());
+        let has_write_lease = file.has_write_lease(self.ctx.leases());
         let now = match is_mapped {
             true => self.mapped_at(file),
             false => self.ctx.env().now(),
@@ -190,7 +190,7 @@ impl Writes {
             }
             if appends {
                 let is_kept = buffer.append(space, offset, source, now);
-                // While the buffer is locked, its bytes cannot be sent. So a successor finds either this or the bytes.
+                // While the buffer is locked, its bytes cannot be sent. So the next process finds either this or the bytes.
                 if let Some(appended) = appended.filter(|_| is_kept) {
                     appended.set(bytes as u64);
                 }
@@ -207,8 +207,9 @@ impl Writes {
             if was_empty || is_locked {
                 file.was_locked.store(is_locked, Ordering::Relaxed);
             }
-            if was_empty || is_lent {
-                file.was_lent.store(is_lent, Ordering::Relaxed);
+            if was_empty || has_write_lease {
+                file.had_write_lease
+                    .store(has_write_lease, Ordering::Relaxed);
             }
             self.note_time(file);
             behind.count(memory, buffer.memory());

@@ -77,7 +77,7 @@ pub(super) struct Cuts {
 }
 
 impl Cuts {
-    /// Notes for how long a predecessor of this process had got no answer.
+    /// Notes for how long the previous process had got no answer.
     pub(super) fn resume(&mut self, silence: Duration, now: Moment) {
         let silence_ns = u64::try_from(silence.as_nanos()).unwrap_or(u64::MAX);
         self.polled = now.at.checked_sub(silence).map(|at| Moment {
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_successor_counts_the_silence_of_its_predecessor_for_a_new_server() {
+    fn the_next_process_counts_the_silence_of_the_previous_one_for_a_new_server() {
         let now = Moment::now(&Env::real());
         let written = now.at - CUT_OFF;
         let away = Some(Away {

@@ -1,12 +1,12 @@
-//! Updates that a process has begun and that its successor finishes.
+//! Updates that a process has begun and that the next process finishes.
 //!
-//! **Otherwise data could be lost**: an update that a storage node still has to run could overwrite what the successor writes.
-//! So the successor first sends each update again under its tag, until the outcome is known. It takes effect once (protocol
+//! **Otherwise data could be lost**: an update that a storage node still has to run could overwrite what the next process writes.
+//! So the next process first sends each update again under its tag, until the outcome is known. It takes effect once (protocol
 //! W2).
 
 use std::{io, time::Duration};
 
-use handover::{Found, Kept, Kind, Location, monotonic_ns};
+use handover::{Field, Found, HandoverRecord, Kind, Location, monotonic_ns};
 use serde::{Deserialize, Serialize};
 use types::{
     checksum::Checksum,
@@ -19,7 +19,7 @@ use types::{
 
 use crate::storage::{StorageClient, write_request::Job};
 
-/// An update as a successor finds it.
+/// An update as the next process finds it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Begun {
     layout: Layout,
@@ -43,16 +43,19 @@ struct Appended {
     before: u64,
 }
 
-/// Counts how many bytes of an append are in the file, in the second note of a record.
+/// Counts how many bytes of an append are in the file, in a field of a record.
 #[derive(Clone, Copy, Debug)]
 pub struct AppendRecord<'a> {
-    kept: &'a Kept,
+    kept: &'a HandoverRecord,
     done: u64,
 }
 
 impl<'a> AppendRecord<'a> {
+    /// The field that counts them.
+    pub const DONE: Field<u64> = Field::SECOND;
+
     /// `done` bytes are in the file already.
-    pub fn new(kept: &'a Kept, done: u64) -> Self {
+    pub fn new(kept: &'a HandoverRecord, done: u64) -> Self {
         Self { kept, done }
     }
 
@@ -67,7 +70,7 @@ impl<'a> AppendRecord<'a> {
 
     pub(super) fn add(&mut self, bytes: u32) {
         self.done += u64::from(bytes);
-        self.kept.note(1, self.done);
+        self.kept.set(Self::DONE, self.done);
     }
 
     fn now(&self) -> Appended {
@@ -78,7 +81,7 @@ impl<'a> AppendRecord<'a> {
     }
 }
 
-/// An update that a predecessor of this process has begun.
+/// An update that the previous process has begun.
 #[derive(Debug)]
 pub struct BegunUpdate(Found<Begun>);
 
@@ -100,13 +103,13 @@ impl BegunUpdate {
 }
 
 impl StorageClient {
-    /// The updates that a predecessor has begun. Each is returned once.
+    /// The updates that the previous process has begun. Each is returned once.
     pub fn begun(&self) -> Vec<BegunUpdate> {
         let begun = self.shared.options.handover.found(Kind::Update);
         begun.into_iter().map(BegunUpdate).collect()
     }
 
-    /// Sends an update of a predecessor again until its outcome is known, for up to `limit` after it was first sent.
+    /// Sends an update of the previous process again until its outcome is known, for up to `limit` after it was first sent.
     ///
     /// # Errors
     /// When it was refused, or when its outcome is still unknown at the deadline.
@@ -144,10 +147,10 @@ impl super::Shared {
         job: &Job<'_>,
         tag: UpdateTag,
         append: Option<&AppendRecord<'_>>,
-    ) -> Kept {
+    ) -> HandoverRecord {
         let handover = &self.options.handover;
         if !handover.is_kept() {
-            return Kept::default();
+            return HandoverRecord::default();
         }
         let payload = job.payload.as_ref();
         let begun = Begun {

@@ -125,7 +125,7 @@ impl ChannelPool {
     }
 
     /// Takes a channel for one update of a chunk on `chain`. Waits while the chain uses as many as are free.
-    pub(crate) async fn take(&self, chain: Option<ChainId>) -> ChannelLease<'_> {
+    pub(crate) async fn take(&self, chain: Option<ChainId>) -> HeldChannel<'_> {
         let now = self.env.now();
         let taken = self.channels.lock().take(chain, now);
         let channel = match taken {
@@ -141,7 +141,7 @@ impl ChannelPool {
                 granted.expect("the queue keeps the sender until it has sent a channel")
             }
         };
-        ChannelLease {
+        HeldChannel {
             pool: self,
             chain,
             channel: Some(channel),
@@ -264,13 +264,13 @@ impl Drop for Waiter<'_> {
 }
 
 /// A channel that one update holds. Dropping it without `finish` means that the outcome is unknown.
-pub(crate) struct ChannelLease<'a> {
+pub(crate) struct HeldChannel<'a> {
     pool: &'a ChannelPool,
     chain: Option<ChainId>,
     channel: Option<Channel>,
 }
 
-impl ChannelLease<'_> {
+impl HeldChannel<'_> {
     /// The tag of the update, the same in every retry.
     pub(crate) fn tag(&self, client: ClientId) -> UpdateTag {
         let channel = self
@@ -305,7 +305,7 @@ impl Channel {
     }
 }
 
-impl Drop for ChannelLease<'_> {
+impl Drop for HeldChannel<'_> {
     fn drop(&mut self) {
         if let Some(channel) = self.channel.take() {
             metrics::resting_channel();

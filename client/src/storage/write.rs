@@ -365,9 +365,9 @@ impl Shared {
         if let (Ok(_), Some(append), Update::Write { length, .. }) = (&result, append, job.update) {
             append.add(length);
         }
-        // Only now, so that a successor counts the bytes of an append once.
+        // Only now, so that the next process counts the bytes of an append once.
         drop(kept);
-        // Last, because a successor could not repeat an update whose channel was used again.
+        // Last, because the next process could not repeat an update whose channel was used again.
         match is_known {
             true => channel.finish(),
             // The channel rests: it is dropped without `finish`.

@@ -1,6 +1,6 @@
 //! `/dev/fuse`: each read returns one request, and each write is one reply or one notification.
 //!
-//! A request that has no answer stays in memory that a successor of this process finds (`unanswered`).
+//! A request that has no answer stays in memory that the next process finds (`unanswered`).
 
 use std::{
     collections::HashMap,
@@ -11,7 +11,7 @@ use std::{
 };
 
 use common::sync::{Mutex, RwLock};
-use handover::{Area, Kept};
+use handover::{Area, HandoverRecord};
 use rustix::{
     io::Errno,
     ioctl::{self, Setter, opcode},
@@ -70,13 +70,13 @@ pub(crate) struct Asker {
     pub(crate) can_end_late: bool,
 }
 
-/// Where a successor finds a request.
+/// Where the next process finds a request.
 #[derive(Debug)]
 pub(crate) enum Location {
     /// It is still where the thread has read it.
     Landing,
     Record {
-        _kept: Kept,
+        _kept: HandoverRecord,
     },
     Large {
         _area: Area,
@@ -215,7 +215,7 @@ impl Device {
         self.waiting.lock().contains_key(&number)
     }
 
-    /// Notes where a successor finds a request from now on, if it has no answer yet.
+    /// Notes where the next process finds a request from now on, if it has no answer yet.
     pub(crate) fn moved(&self, number: u64, location: Location) {
         let mut requests = self.waiting.lock();
         if let Some(waiting) = requests.get_mut(&number) {
@@ -223,7 +223,7 @@ impl Device {
         }
     }
 
-    /// Whether the kernel waits for the answer to a request that a predecessor of this process has read.
+    /// Whether the kernel waits for the answer to a request that the previous process has read.
     ///
     /// The reply says that an interrupt of the request should be sent again later. The kernel refuses this in different ways:
     /// ENOENT if it does not know the request, and EINVAL if it was not interrupted.

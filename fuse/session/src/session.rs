@@ -10,7 +10,7 @@ use std::{
 };
 
 use common::env::pause_thread;
-use handover::{Area, Handover, Kept, Kind};
+use handover::{Area, Handover, HandoverRecord, Kind};
 use rustix::io::Errno;
 use zerocopy::{FromBytes as _, IntoBytes as _};
 
@@ -86,13 +86,13 @@ pub struct Session {
     marks: Arc<Marks>,
 }
 
-/// A request that a predecessor of this process has read and not answered.
+/// A request that the previous process has read and not answered.
 #[derive(Debug)]
 pub struct Unanswered {
     device: usize,
     number: u64,
     bytes: Vec<u8>,
-    copy: Kept,
+    copy: HandoverRecord,
 }
 
 impl Unanswered {
@@ -145,7 +145,7 @@ impl Session {
         })
     }
 
-    /// Continues the session of a predecessor, which does not run any more. `devices` are what its
+    /// Continues the session of the previous process, which does not run any more. `devices` are what its
     /// [`descriptors`](Self::descriptors) has returned, and `request_bytes` is its limit.
     pub fn resume(devices: Vec<OwnedFd>, request_bytes: u32, handover: &Handover) -> Self {
         let devices = devices.into_iter().map(Device::from).map(Arc::new);
@@ -162,12 +162,12 @@ impl Session {
         self.devices.len()
     }
 
-    /// What a successor needs to continue the session. The mount ends when all copies of these descriptors are closed.
+    /// What the next process needs to continue the session. The mount ends when all copies of these descriptors are closed.
     pub fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
         self.devices.iter().map(|device| device.as_fd()).collect()
     }
 
-    /// The requests that a predecessor has read, and for whose answers the kernel still waits.
+    /// The requests that the previous process has read, and for whose answers the kernel still waits.
     pub fn unanswered(&self) -> Vec<Unanswered> {
         let mut requests = BTreeMap::new();
         for kind in [Kind::Landing, Kind::Request] {
@@ -181,7 +181,7 @@ impl Session {
     }
 
     /// `None` if there is no request, or if it was answered.
-    fn read_copy(&self, mut bytes: Vec<u8>, copy: Kept) -> Option<Unanswered> {
+    fn read_copy(&self, mut bytes: Vec<u8>, copy: HandoverRecord) -> Option<Unanswered> {
         let device = u64::from_le_bytes(*bytes.first_chunk()?);
         let device = usize::try_from(device).ok()?;
         bytes.drain(..PLACE_BYTES);
@@ -204,7 +204,7 @@ impl Session {
         })
     }
 
-    /// Gives a request of a predecessor to the handler.
+    /// Gives a request of the previous process to the handler.
     pub fn repeat(&self, request: Unanswered, handler: &impl Handler) {
         let device = &self.devices[request.device];
         let location = Location::Record {
@@ -230,7 +230,7 @@ impl Session {
         let device = &self.devices[thread];
         let mut landing = self.landing(thread)?;
         loop {
-            // A successor finds no request here until the kernel has written one.
+            // The next process finds no request here until the kernel has written one.
             landing[PLACE_BYTES..][..size_of::<u32>()].fill(0);
             let Some(length) = device.receive(&mut landing[PLACE_BYTES..])? else {
                 return Ok(());

@@ -33,7 +33,7 @@ const ROUNDS_MIN: u32 = 2;
 /// Programs that change other mapped files all the time must not keep a lock from being released.
 const ROUNDS_MAX: u32 = 1000;
 
-/// The numbers of marks. They are times, so that those of a predecessor of this process are smaller.
+/// The numbers of marks. They are times, so that those of the previous process are smaller.
 #[derive(Debug, Default)]
 pub(crate) struct Marks {
     sent: Mutex<u64>,

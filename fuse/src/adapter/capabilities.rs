@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_successor_knows_everything_that_is_negotiated() {
+    fn the_next_process_knows_everything_that_is_negotiated() {
         let offer = Offer {
             capabilities: u64::MAX,
             readahead: REQUEST_BYTES,

@@ -88,7 +88,7 @@ impl Adapter {
             }
             self.core.cache.images.written(inode, offset, data);
         }
-        // The answer can be held back, and a successor has to know of the write until then.
+        // The answer can be held back, and the next process has to know of the write until then.
         let answer = move |core: &Core, reply: Reply, written: u32, origin: Option<_>| {
             let send = move || {
                 reply.written(written);
@@ -98,7 +98,7 @@ impl Adapter {
             core.cache.answer_write(inode, end, is_direct, send);
         };
         let is_buffered = flags::is_buffered(flags, options);
-        // An append must not be in the file twice if a successor repeats it.
+        // An append must not be in the file twice if the next process repeats it.
         let origin = options.appends.then(|| files.origin(header.number));
         let begun = origin.as_ref().and_then(Option::as_deref);
         if is_buffered

@@ -59,7 +59,7 @@ impl Core {
                 Verdict::WaitFor(other) => {
                     let since = self.env().now();
                     threads::until_it_has_run(self.env(), other).await;
-                    (self.cache).with_length(file.1, |length, _| length.has_run(since));
+                    (self.cache).with_length(file.1, |length, _| length.end_wait(since));
                 }
                 Verdict::Notify => {
                     self.cache.cancel_answers(file.1).await;

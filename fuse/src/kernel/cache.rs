@@ -16,7 +16,7 @@ use common::{
 use files::{Access, Cache, ContentStamp, HandleId, PageCache, Permit, Resumed, UserPermits};
 use fuse_session::{Notifier, abi};
 use futures::{channel::oneshot, future::BoxFuture};
-use handover::Handover;
+use handover::{Handover, Word};
 use tokio::runtime::Handle;
 use types::{
     id::InodeId,
@@ -170,14 +170,27 @@ struct OpenState {
     drops_pages: Option<ContentStamp>,
 }
 
-/// What a successor of this process has to know of an open file: the flags of open(2), and the `FOPEN_*` flags.
-pub(crate) fn note(flags: i32, answer: u32) -> u64 {
-    u64::from(flags.cast_unsigned()) << 32 | u64::from(answer)
+/// What the next process has to know of an open file.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct OpenFlags {
+    /// The flags of open(2).
+    pub(crate) flags: i32,
+    /// The `FOPEN_*` flags.
+    pub(crate) answer: u32,
 }
 
-fn of_note(note: u64) -> (i32, u32) {
-    let half = |number: u64| u32::try_from(number & u64::from(u32::MAX)).unwrap_or_default();
-    (half(note >> 32).cast_signed(), half(note))
+impl Word for OpenFlags {
+    fn encode(self) -> u64 {
+        u64::from(self.flags.cast_unsigned()) << 32 | u64::from(self.answer)
+    }
+
+    fn decode(bits: u64) -> Self {
+        let half = |number: u64| u32::try_from(number & u64::from(u32::MAX)).unwrap_or_default();
+        Self {
+            flags: half(bits >> 32).cast_signed(),
+            answer: half(bits),
+        }
+    }
 }
 
 /// See the module documentation.
@@ -328,7 +341,7 @@ impl KernelCache {
         if resumed.is_directory {
             return self.opened_dir(handle);
         }
-        let (flags, answer) = of_note(resumed.note);
+        let OpenFlags { flags, answer } = OpenFlags::decode(resumed.flags);
         let access = flags::access(flags);
         let maps = (access == Access::ReadWrite).then_some(inode);
         if let Some(inode) = maps {
@@ -493,7 +506,7 @@ impl KernelCache {
 
     /// Makes the kernel drop the attributes of a file, unless all that it was sent are of this content.
     async fn drop_old_attributes(&self, inode: InodeId, now: ContentStamp) {
-        if let Some(answers) = self.inodes.has_other_attributes(inode, now)
+        if let Some(answers) = self.inodes.outdated_answers(inode, now)
             && self.notify(inode, Stale::Attributes, None).await
         {
             self.inodes.dropped_attributes(inode, answers);

@@ -339,7 +339,7 @@ impl InodeTable {
 
     /// Returns a number if the kernel may have attributes of a file that do not belong to this content. Then the caller
     /// makes the kernel drop them, and passes the number to `dropped_attributes`.
-    pub(crate) fn has_other_attributes(&self, inode: InodeId, now: ContentStamp) -> Option<u64> {
+    pub(crate) fn outdated_answers(&self, inode: InodeId, now: ContentStamp) -> Option<u64> {
         let table = self.inodes.lock();
         let remembered = table.get(&inode)?;
         match remembered.sent {
@@ -404,7 +404,7 @@ impl InodeTable {
 
 #[cfg(test)]
 mod tests {
-    use client::Leases;
+    use client::MetaLeases;
     use common::env::Env;
     use types::{
         acl::Acls,
@@ -443,7 +443,7 @@ mod tests {
 
     /// A table without leases, and something that was just asked for.
     fn remembered(times: usize) -> (InodeTable, Since) {
-        let leases = Leases::new(&Env::real());
+        let leases = MetaLeases::new(&Env::real());
         let (table, now) = (
             InodeTable::new(&Cache::new(&leases), ROOT_INODE),
             leases.asks(),
@@ -532,20 +532,20 @@ mod tests {
     fn attributes_are_dropped_unless_all_are_current() {
         let (table, now) = remembered(2);
         let (old, new) = (ContentStamp::of(&inode()), stamp(1));
-        assert_eq!(table.has_other_attributes(FILE, old), None);
-        let answers = table.has_other_attributes(FILE, new).unwrap();
+        assert_eq!(table.outdated_answers(FILE, old), None);
+        let answers = table.outdated_answers(FILE, new).unwrap();
         // Until they are dropped, every open has to have them dropped.
-        assert_eq!(table.has_other_attributes(FILE, new), Some(answers));
+        assert_eq!(table.outdated_answers(FILE, new), Some(answers));
         table.dropped_attributes(FILE, answers);
         // An answer may still be on its way to the kernel.
-        assert!(table.has_other_attributes(FILE, new).is_some());
+        assert!(table.outdated_answers(FILE, new).is_some());
         // This answer was on its way while the attributes were dropped.
         table.learn(&inode(), now);
-        let answers = table.has_other_attributes(FILE, new).unwrap();
+        let answers = table.outdated_answers(FILE, new).unwrap();
         table.learn(&inode(), now);
         table.dropped_attributes(FILE, answers);
-        assert!(table.has_other_attributes(FILE, new).is_some());
-        assert!(table.has_other_attributes(FILE, old).is_some());
-        assert_eq!(table.has_other_attributes(InodeId(6), new), None);
+        assert!(table.outdated_answers(FILE, new).is_some());
+        assert!(table.outdated_answers(FILE, old).is_some());
+        assert_eq!(table.outdated_answers(InodeId(6), new), None);
     }
 }

@@ -22,7 +22,7 @@ const PREFIX: &str = "held ";
 pub(crate) struct HeldSets {
     holder: Channel,
     last: AtomicU64,
-    /// Those of the predecessor that were not taken yet.
+    /// Those of the previous process that were not taken yet.
     found: Mutex<BTreeMap<u64, Vec<OwnedFd>>>,
 }
 
@@ -49,7 +49,7 @@ impl HeldSets {
         let number = self.last.fetch_add(1, Ordering::Relaxed) + 1;
         let kept = self.holder.keep(&format!("{PREFIX}{number}"), descriptors);
         if let Err(error) = kept {
-            tracing::debug!(%error, "a successor will miss some descriptors");
+            tracing::debug!(%error, "the next process will miss some descriptors");
         }
         Held(Some((self.clone(), number)))
     }

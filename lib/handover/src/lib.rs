@@ -1,12 +1,13 @@
-//! What a process leaves to its successor.
+//! What a process leaves to the next process.
 //!
 //! The process of a mount can die while programs use it. Another process holds the descriptors of the mount ([`store`]),
-//! starts a successor, and passes them on. Everything else that the successor must know lies in memory that both can map:
+//! starts the next process, and passes them on. Everything else that the next process must know lies in memory that both can map:
 //! [`Handover`]. The process keeps it up to date all the time, because it does not know when it dies.
 //!
-//! The memory has records. Each is complete before it becomes valid, so a successor never finds half of one. Only one
+//! The memory has records. Each is complete before it becomes valid, so the next process never finds half of one. Only one
 //! process uses the memory at a time.
 
+mod fields;
 mod held;
 mod memory;
 mod records;
@@ -15,9 +16,10 @@ pub mod store;
 use rustix::time::{ClockId, clock_gettime};
 
 pub use self::{
+    fields::{Field, Word},
     held::Held,
     memory::Area,
-    records::{Counter, FORMAT, Found, Handover, Kept, Kind, Location},
+    records::{Counter, FORMAT, Found, Handover, HandoverRecord, Kind, Location},
 };
 
 /// Nanoseconds on the clock that all processes of this host share (CLOCK_MONOTONIC).

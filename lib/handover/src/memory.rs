@@ -55,7 +55,7 @@ const KIND: usize = 4;
 const LENGTH: usize = 8;
 const ORDER: usize = 16;
 const REPLACES: usize = 24;
-const NOTES: usize = 32;
+const FIELDS: usize = 32;
 const CONTENT: usize = 48;
 
 const FREE: u32 = 0;
@@ -125,16 +125,20 @@ impl Memory {
     pub(crate) fn take_over(file: OwnedFd, format: u64) -> io::Result<(Self, Vec<Slot>)> {
         let length = fstat(&file)?.st_size;
         if usize::try_from(length) != Ok(BYTES) {
-            let message = format!("the memory of the predecessor has {length} bytes, not {BYTES}");
+            let message =
+                format!("the memory of the previous process has {length} bytes, not {BYTES}");
             return Err(io::Error::other(message));
         }
         let memory = Self::map(file)?;
         if memory.long(MAGIC_AT).load(Ordering::Acquire) != MAGIC {
-            return Err(io::Error::other("this is not the memory of a predecessor"));
+            return Err(io::Error::other(
+                "this is not the memory of the previous process",
+            ));
         }
         let found = memory.format();
         if found != format {
-            let message = format!("the predecessor has used format {found}, and this is {format}");
+            let message =
+                format!("the previous process has used format {found}, and this is {format}");
             return Err(io::Error::other(message));
         }
         let valid = memory.scan();
@@ -233,12 +237,12 @@ impl Memory {
     }
 
     /// Makes a record valid, with its content and its first note.
-    pub(crate) fn publish(&self, slot: Slot, label: Label, note: u64, content: &[u8]) {
+    pub(crate) fn publish(&self, slot: Slot, label: Label, first: u64, content: &[u8]) {
         self.write(slot, content);
-        self.validate(slot, label, note, content.len());
+        self.validate(slot, label, first, content.len());
     }
 
-    fn validate(&self, slot: Slot, label: Label, note: u64, length: usize) {
+    fn validate(&self, slot: Slot, label: Label, first: u64, length: usize) {
         let stored = self.long(slot.at + LENGTH);
         stored.store(length as u64, Ordering::Relaxed);
         self.word(slot.at + KIND)
@@ -247,8 +251,8 @@ impl Memory {
             .store(label.order, Ordering::Relaxed);
         let replaces = self.long(slot.at + REPLACES);
         replaces.store(label.replaces, Ordering::Relaxed);
-        self.note(slot, 0).store(note, Ordering::Relaxed);
-        self.note(slot, 1).store(0, Ordering::Relaxed);
+        self.field(slot, 0).store(first, Ordering::Relaxed);
+        self.field(slot, 1).store(0, Ordering::Relaxed);
         self.word(slot.at + STATE).store(VALID, Ordering::Release);
     }
 
@@ -289,9 +293,9 @@ impl Memory {
     }
 
     /// One of two numbers that can change while the record is valid.
-    pub(crate) fn note(&self, slot: Slot, number: usize) -> &AtomicU64 {
+    pub(crate) fn field(&self, slot: Slot, number: usize) -> &AtomicU64 {
         assert!(number < 2);
-        self.long(slot.at + NOTES + 8 * number)
+        self.long(slot.at + FIELDS + 8 * number)
     }
 
     /// A copy of the content of a valid record.
@@ -322,7 +326,7 @@ fn slots(block: usize, size: usize) -> impl Iterator<Item = Slot> {
 
 /// A valid record that its owner can change at any time, for data that the kernel writes to it.
 ///
-/// The successor finds it with its whole size.
+/// The next process finds it with its whole size.
 #[derive(Debug)]
 pub struct Area {
     memory: Arc<Memory>,

@@ -1,4 +1,4 @@
-//! Records with a type: what they are about, and how the successor gets them.
+//! Records with a type: what they are about, and how the next process gets them.
 
 use std::{
     collections::BTreeSet,
@@ -21,12 +21,13 @@ use common::{
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::{
+    fields::{Field, Word},
     held::{Held, HeldSets},
     memory::{Area, Label, Memory, Slot},
     store::{Channel, Descriptors},
 };
 
-/// The version of all records. **Raise it with each change of a type that a record contains.** A successor with another
+/// The version of all records. **Raise it with each change of a type that a record contains.** The next process with another
 /// format cannot take over.
 pub const FORMAT: u64 = 8;
 
@@ -82,7 +83,7 @@ pub enum Kind {
     RingLink = 19,
 }
 
-/// Numbers that a successor continues.
+/// Numbers that the next process continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Counter {
     /// The last request for a change of metadata.
@@ -111,18 +112,18 @@ pub struct Location {
     length: u64,
 }
 
-/// The memory of a process and its successor. Cheap to clone. By default there is no successor, and nothing is kept.
+/// The memory of a process and the next process. Cheap to clone. By default there is no next process, and nothing is kept.
 #[derive(Clone, Debug, Default)]
 pub struct Handover(Option<Arc<Shared>>);
 
 #[derive(Debug)]
 struct Shared {
     memory: Arc<Memory>,
-    /// The records of the predecessor that were not taken yet.
+    /// The records of the previous process that were not taken yet.
     found: Mutex<Vec<Slot>>,
     /// The buffers of this process, with their number.
     buffers: Mutex<Option<(u64, Arc<SharedMemory>)>>,
-    /// The buffers of predecessors, with their numbers.
+    /// The buffers of previous processes, with their numbers.
     earlier: Mutex<Vec<(u64, File)>>,
     /// A record could not be kept, and the log says so.
     has_failed: AtomicBool,
@@ -131,19 +132,17 @@ struct Shared {
 
 /// A record, which is valid until this is dropped.
 #[derive(Debug, Default)]
-pub struct Kept(Option<(Arc<Memory>, Slot, u64)>);
+pub struct HandoverRecord(Option<(Arc<Memory>, Slot, u64)>);
 
-/// A record of the predecessor.
+/// A record of the previous process.
 #[derive(Debug)]
 pub struct Found<T> {
     /// Its content.
     pub content: T,
-    /// Its notes. See [`Kept::note`].
-    pub notes: [u64; 2],
     /// Rises with each record.
     pub order: u64,
     /// It stays valid until this is dropped.
-    pub kept: Kept,
+    pub kept: HandoverRecord,
 }
 
 impl Handover {
@@ -161,7 +160,7 @@ impl Handover {
     /// Takes over the memory of a process that does not run any more, and its buffers with their numbers.
     ///
     /// # Errors
-    /// When the predecessor has used another [`FORMAT`].
+    /// When the previous process has used another [`FORMAT`].
     pub fn take_over(file: OwnedFd, buffers: Vec<(u64, OwnedFd)>) -> io::Result<Self> {
         let (memory, valid) = Memory::take_over(file, FORMAT)?;
         let replaced = valid.iter().map(|slot| memory.label(*slot).replaces);
@@ -189,7 +188,7 @@ impl Handover {
         })))
     }
 
-    /// Makes `hold` possible. `left` are the descriptors of the predecessor.
+    /// Makes `hold` possible. `left` are the descriptors of the previous process.
     pub fn attach(&self, holder: Channel, left: Descriptors) {
         if let Some(shared) = &self.0 {
             // There is one holder, so this is called once.
@@ -197,25 +196,25 @@ impl Handover {
         }
     }
 
-    /// Leaves descriptors to a successor, which finds them by the number of the result.
+    /// Leaves descriptors to the next process, which finds them by the number of the result.
     pub fn hold(&self, descriptors: &[BorrowedFd<'_>]) -> Held {
         let held = self.0.as_ref().and_then(|shared| shared.held.get());
         held.map(|held| held.hold(descriptors)).unwrap_or_default()
     }
 
-    /// The descriptors that a predecessor has left under a number. Each set is returned once.
+    /// The descriptors that the previous process has left under a number. Each set is returned once.
     pub fn take_held(&self, number: u64) -> Option<(Vec<OwnedFd>, Held)> {
         self.0.as_ref()?.held.get()?.take(number)
     }
 
-    /// Closes the descriptors of the predecessor that were not taken.
+    /// Closes the descriptors of the previous process that were not taken.
     pub fn forget_held(&self) {
         if let Some(held) = self.0.as_ref().and_then(|shared| shared.held.get()) {
             held.forget_others();
         }
     }
 
-    /// Whether there can be a successor.
+    /// Whether there can be the next process.
     pub fn is_kept(&self) -> bool {
         self.0.is_some()
     }
@@ -232,26 +231,31 @@ impl Handover {
     }
 
     /// Keeps a record.
-    pub fn keep(&self, kind: Kind, content: &impl Serialize) -> Kept {
-        self.keep_instead(kind, content, &Kept::default())
+    pub fn keep(&self, kind: Kind, content: &impl Serialize) -> HandoverRecord {
+        self.keep_instead(kind, content, &HandoverRecord::default())
     }
 
-    /// Keeps a record that replaces another one of this process, which the caller drops afterwards. A successor finds one of
+    /// Keeps a record that replaces another one of this process, which the caller drops afterwards. The next process finds one of
     /// them.
-    pub fn keep_instead(&self, kind: Kind, content: &impl Serialize, before: &Kept) -> Kept {
-        self.keep_noted(kind, content, 0, before)
-    }
-
-    /// The same with the first note of the new record.
-    pub fn keep_noted(
+    pub fn keep_instead(
         &self,
         kind: Kind,
         content: &impl Serialize,
-        note: u64,
-        before: &Kept,
-    ) -> Kept {
+        before: &HandoverRecord,
+    ) -> HandoverRecord {
+        self.keep_with(kind, content, 0, before)
+    }
+
+    /// The same with the value of [`Field::FIRST`] in the new record.
+    pub fn keep_with(
+        &self,
+        kind: Kind,
+        content: &impl Serialize,
+        first: impl Word,
+        before: &HandoverRecord,
+    ) -> HandoverRecord {
         if !self.is_kept() {
-            return Kept::default();
+            return HandoverRecord::default();
         }
         let mut space = [0; 512];
         let long;
@@ -262,55 +266,60 @@ impl Handover {
                 &long
             }
         };
-        self.publish(kind, bytes, note, before)
+        self.publish(kind, bytes, first.encode(), before)
     }
 
     /// Keeps a record whose content has no type.
-    pub fn keep_bytes(&self, kind: Kind, content: &[u8]) -> Kept {
-        self.publish(kind, content, 0, &Kept::default())
+    pub fn keep_bytes(&self, kind: Kind, content: &[u8]) -> HandoverRecord {
+        self.publish(kind, content, 0, &HandoverRecord::default())
     }
 
-    fn publish(&self, kind: Kind, content: &[u8], note: u64, before: &Kept) -> Kept {
+    fn publish(
+        &self,
+        kind: Kind,
+        content: &[u8],
+        first: u64,
+        before: &HandoverRecord,
+    ) -> HandoverRecord {
         let Some(shared) = &self.0 else {
-            return Kept::default();
+            return HandoverRecord::default();
         };
         let label = shared.label(kind, before.order());
         match shared.memory.take(content.len()) {
             Ok(slot) => {
-                shared.memory.publish(slot, label, note, content);
-                Kept(Some((shared.memory.clone(), slot, label.order)))
+                shared.memory.publish(slot, label, first, content);
+                HandoverRecord(Some((shared.memory.clone(), slot, label.order)))
             }
             Err(error) => {
                 shared.failed(&error);
-                Kept::default()
+                HandoverRecord::default()
             }
         }
     }
 
-    /// Memory for `length` bytes that the kernel writes, and that a successor finds.
+    /// Memory for `length` bytes that the kernel writes, and that the next process finds.
     ///
     /// # Errors
     /// When nothing is kept, or there is no memory left.
     pub fn area(&self, length: usize) -> io::Result<Area> {
         let shared = self.0.as_ref();
         let shared =
-            shared.ok_or_else(|| io::Error::other("there is no memory for a successor"))?;
+            shared.ok_or_else(|| io::Error::other("there is no memory for the next process"))?;
         Area::new(&shared.memory, shared.label(Kind::Landing, 0), length)
     }
 
-    /// The records of the predecessor of a kind, in the order in which they were made. Each is returned once. Those that
+    /// The records of the previous process of a kind, in the order in which they were made. Each is returned once. Those that
     /// cannot be read are left out, and an error is logged.
     pub fn found<T: DeserializeOwned>(&self, kind: Kind) -> Vec<Found<T>> {
         let found = self.found_bytes(kind).into_iter();
         let found = found.filter_map(|found| match postcard::from_bytes(&found.content) {
             Ok(content) => Some(Found {
                 content,
-                notes: found.notes,
                 order: found.order,
                 kept: found.kept,
             }),
             Err(error) => {
-                tracing::error!(?kind, %error, "a record of the predecessor cannot be read");
+                tracing::error!(?kind, %error, "a record of the previous process cannot be read");
                 None
             }
         });
@@ -332,12 +341,10 @@ impl Handover {
         };
         let records = slots.into_iter().map(|slot| {
             let order = memory.label(slot).order;
-            let note = |number| memory.note(slot, number).load(Ordering::Relaxed);
             Found {
                 content: memory.content(slot),
-                notes: [note(0), note(1)],
                 order,
-                kept: Kept(Some((memory.clone(), slot, order))),
+                kept: HandoverRecord(Some((memory.clone(), slot, order))),
             }
         });
         let mut records: Vec<_> = records.collect();
@@ -345,7 +352,7 @@ impl Handover {
         records
     }
 
-    /// Notes where the buffers of this process lie. Returns their number, by which a successor knows them.
+    /// Notes where the buffers of this process lie. Returns their number, by which the next process knows them.
     pub fn set_buffers(&self, pool: &BufPool) -> Option<u64> {
         let (shared, memory) = (self.0.as_ref()?, pool.memory()?);
         let number = shared.memory.counter(Counter::Buffers as usize);
@@ -359,7 +366,7 @@ impl Handover {
         self.0.as_ref()?.buffers.lock().clone()
     }
 
-    /// Where a successor finds the bytes of a buffer, as long as the buffer lives.
+    /// Where the next process finds the bytes of a buffer, as long as the buffer lives.
     pub fn location_of(&self, buf: &SharedBuf) -> Option<Location> {
         let location = |memory: &SharedMemory| buf.position_in(memory);
         self.location(buf.len(), location)
@@ -371,7 +378,7 @@ impl Handover {
         self.location(buf.len(), location)
     }
 
-    /// Notes that bytes lie where a successor cannot find them.
+    /// Notes that bytes lie where the next process cannot find them.
     pub fn lacks_location(&self) {
         if let Some(shared) = &self.0 {
             shared.failed(&io::Error::other("a buffer is not shared"));
@@ -393,14 +400,14 @@ impl Handover {
         })
     }
 
-    /// Closes the buffers of predecessors.
+    /// Closes the buffers of previous processes.
     pub fn forget_buffers(&self) {
         if let Some(shared) = &self.0 {
             shared.earlier.lock().clear();
         }
     }
 
-    /// Copies bytes of a predecessor into a new buffer: the first `length` ones of the place.
+    /// Copies bytes of the previous process into a new buffer: the first `length` ones of the place.
     ///
     /// # Errors
     /// When its buffers are not here.
@@ -415,7 +422,7 @@ impl Handover {
         let file = earlier.find(|(number, _)| *number == location.buffers);
         let Some((_, file)) = file else {
             let message = format!(
-                "the buffers {} of a predecessor are missing",
+                "the buffers {} of the previous process are missing",
                 location.buffers
             );
             return Err(io::Error::other(message));
@@ -453,20 +460,21 @@ impl Shared {
     }
 }
 
-impl Kept {
-    /// Changes one of the two numbers of the record, which are 0 at first.
-    pub fn note(&self, number: usize, value: u64) {
+impl HandoverRecord {
+    /// Changes a value of the record.
+    pub fn set<T: Word>(&self, field: Field<T>, value: T) {
         if let Some((memory, slot, _)) = &self.0 {
-            memory.note(*slot, number).store(value, Ordering::Release);
+            memory
+                .field(*slot, field.index)
+                .store(value.encode(), Ordering::Release);
         }
     }
 
-    /// One of the two numbers. 0 if nothing is kept.
-    pub fn noted(&self, number: usize) -> u64 {
-        let kept = self.0.as_ref();
-        kept.map_or(0, |(memory, slot, _)| {
-            memory.note(*slot, number).load(Ordering::Relaxed)
-        })
+    /// A value of the record. If nothing is kept, it was never set.
+    pub fn get<T: Word>(&self, field: Field<T>) -> T {
+        T::decode(self.0.as_ref().map_or(0, |(memory, slot, _)| {
+            memory.field(*slot, field.index).load(Ordering::Relaxed)
+        }))
     }
 
     /// Lets the record stay valid for ever.
@@ -480,7 +488,7 @@ impl Kept {
     }
 }
 
-impl Drop for Kept {
+impl Drop for HandoverRecord {
     fn drop(&mut self) {
         if let Some((memory, slot, _)) = self.0.take() {
             memory.remove(slot);
@@ -517,42 +525,45 @@ mod tests {
     }
 
     #[test]
-    fn a_successor_finds_what_was_kept_and_not_removed() {
+    fn the_next_process_finds_what_was_kept_and_not_removed() {
         let handover = Handover::create().unwrap();
         let long = "x".repeat(100_000);
         let first = handover.keep(Kind::File, &"first");
         let second = handover.keep(Kind::File, &"second");
         let third = handover.keep(Kind::File, &long);
         let other = handover.keep(Kind::Locks, &"other");
-        third.note(1, 7);
+        third.set(Field::SECOND, 7);
         drop(first);
         let fourth = handover.keep(Kind::File, &"fourth");
         let kept = [second, third, other, fourth].map(ManuallyDrop::new);
-        let successor = die(&handover);
-        let found = successor.found::<String>(Kind::File);
+        let next = die(&handover);
+        let found = next.found::<String>(Kind::File);
         let texts: Vec<_> = found.iter().map(|found| found.content.as_str()).collect();
         assert_eq!(texts, ["second", &long, "fourth"]);
-        assert_eq!(found[1].notes, [0, 7]);
+        assert_eq!(
+            [Field::<u64>::FIRST, Field::SECOND].map(|it| found[1].kept.get(it)),
+            [0, 7]
+        );
         assert!(found.iter().any(|found| found.order == kept[3].order()));
-        assert!(successor.found::<String>(Kind::File).is_empty());
+        assert!(next.found::<String>(Kind::File).is_empty());
         drop(found);
-        let successor = die(&successor);
-        assert_eq!(contents(&successor, Kind::Locks), ["other"]);
-        assert!(contents(&successor, Kind::File).is_empty());
+        let next = die(&next);
+        assert_eq!(contents(&next, Kind::Locks), ["other"]);
+        assert!(contents(&next, Kind::File).is_empty());
     }
 
     #[test]
-    fn a_successor_finds_one_of_two_records_that_replace_each_other() {
+    fn the_next_process_finds_one_of_two_records_that_replace_each_other() {
         let handover = Handover::create().unwrap();
         let before = handover.keep(Kind::File, &"before");
         let after = handover.keep_instead(Kind::File, &"after", &before);
         let _both = [before, after].map(ManuallyDrop::new);
-        let successor = die(&handover);
-        assert_eq!(contents(&successor, Kind::File), ["after"]);
+        let next = die(&handover);
+        assert_eq!(contents(&next, Kind::File), ["after"]);
         // A record that has the place of the old one is not affected.
-        let _new = ManuallyDrop::new(successor.keep(Kind::File, &"new"));
-        let successor = die(&successor);
-        assert_eq!(contents(&successor, Kind::File), ["after", "new"]);
+        let _new = ManuallyDrop::new(next.keep(Kind::File, &"new"));
+        let next = die(&next);
+        assert_eq!(contents(&next, Kind::File), ["after", "new"]);
     }
 
     #[test]
@@ -563,14 +574,14 @@ mod tests {
         let location = handover.location_of(&buf).unwrap();
         let stranger = BufPool::new(0).copy_from(b"x").freeze();
         assert_eq!(handover.location_of(&stranger), None);
-        let successor = die(&handover);
+        let next = die(&handover);
         let new = BufPool::shared(1 << 20);
-        assert_eq!(successor.set_buffers(&new), Some(2));
-        let loaded = |length| successor.load(&new, location, length).unwrap().to_vec();
+        assert_eq!(next.set_buffers(&new), Some(2));
+        let loaded = |length| next.load(&new, location, length).unwrap().to_vec();
         assert_eq!((loaded(100), loaded(3)), (b"234567".into(), b"234".into()));
-        let successor = die(&successor);
+        let next = die(&next);
         // The buffers of the first process are gone.
-        assert!(successor.load(&new, location, 1).is_err());
+        assert!(next.load(&new, location, 1).is_err());
     }
 
     #[test]
@@ -617,13 +628,13 @@ mod tests {
     }
 
     fn change_for_ever(handover: &Handover) -> ! {
-        let mut kept: Vec<Kept> = (0..100).map(|_| Kept::default()).collect();
+        let mut kept: Vec<HandoverRecord> = (0..100).map(|_| HandoverRecord::default()).collect();
         for number in 0_u64.. {
             let location = usize::try_from(number % 100).unwrap_or_default();
             let length = usize::try_from(number % 37).unwrap_or_default();
             let content = (number, vec![number; length]);
             let after = handover.keep_instead(Kind::File, &content, &kept[location]);
-            after.note(0, 1);
+            after.set(Field::FIRST, true);
             kept[location] = after;
         }
         std::process::abort()

@@ -1,7 +1,7 @@
-//! Descriptors that a process leaves to its successor. A third process, the holder, keeps them meanwhile.
+//! Descriptors that a process leaves to the next process. A third process, the holder, keeps them meanwhile.
 //!
 //! A mount ends when the last descriptor of its device is closed, and the memory of a `Handover` as well. So the process
-//! sends its descriptors to the holder over a socket, each set under a name. The holder sends all of them to the successor
+//! sends its descriptors to the holder over a socket, each set under a name. The holder sends all of them to the next process
 //! before anything else.
 
 use std::{
@@ -126,7 +126,7 @@ impl Channel {
         self.send('x', &reason[..end], &[])
     }
 
-    /// Sends everything that the holder keeps to a successor.
+    /// Sends everything that the holder keeps to the next process.
     ///
     /// # Errors
     /// When the other end is closed.
@@ -218,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_successor_gets_what_the_holder_keeps() {
+    fn the_next_process_gets_what_the_holder_keeps() {
         let (process, holder) = Channel::pair().unwrap();
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(b"content").unwrap();
@@ -234,9 +234,9 @@ mod tests {
                 other => panic!("{other:?}"),
             }
         }
-        let (successor, holder) = Channel::pair().unwrap();
+        let (next, holder) = Channel::pair().unwrap();
         holder.hand_over(&kept).unwrap();
-        let mut taken = successor.take_over().unwrap();
+        let mut taken = next.take_over().unwrap();
         assert_eq!(taken.keys().collect::<Vec<_>>(), ["file"]);
         let set = taken.remove("file").unwrap();
         assert_eq!(set.len(), 2);
@@ -246,6 +246,6 @@ mod tests {
         file.read_to_string(&mut content).unwrap();
         assert_eq!(content, "content");
         drop(holder);
-        assert!(successor.take_over().is_err());
+        assert!(next.take_over().is_err());
     }
 }

@@ -95,7 +95,7 @@ impl Pool {
         transports: Transports,
         buffers: &BufPool,
     ) -> Self {
-        // A mount has its buffers in such memory for its successor, whatever its transports are.
+        // A mount has its buffers in such memory for the next process, whatever its transports are.
         let memory = buffers.memory().filter(|_| transports.shared_memory);
         Self {
             shared: Arc::new(ConnectOptions {

@@ -220,7 +220,7 @@ pub enum Detail {
     /// The leader's address.
     Leader(String),
     /// The client may keep what the error says, for example that a name does not exist, while it has leases.
-    Kept,
+    Cacheable,
 }
 
 /// Whether a failed request has changed anything. The third outcome, done, is a reply without a `Status`.

@@ -12,7 +12,7 @@ use types::{
     lease::Fact,
 };
 
-use super::Leases;
+use super::LeaseServer;
 
 /// How long the server waits for a client that has a term. The client may have to send buffered data first.
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
@@ -41,7 +41,7 @@ impl Drop for Asked<'_> {
     }
 }
 
-impl Leases {
+impl LeaseServer {
     /// Asks each of these clients to give up what it holds of a file and no longer uses. Returns when all have done so, except for those that
     /// have no term or take too long. The result is whether any has answered.
     pub(crate) async fn ask_for_unused(
@@ -58,7 +58,7 @@ impl Leases {
             let number = self.env.random_u64();
             questions.open.lock().insert((client, number));
             asked.1.push((client, number));
-            let _heard = self.tell(client, Fact::Unused(inode, number));
+            let _heard = self.notify(client, Fact::Unused(inode, number));
         }
         let is_awaited = |it: &Question| self.has_term(it.0) && questions.open.lock().contains(it);
         loop {

@@ -12,7 +12,7 @@ use types::{
     timeouts::{META_ATTEMPT_LIMIT, exceeds},
 };
 
-use super::Leases;
+use super::LeaseServer;
 
 /// How long a request waits for a write lease. Then it goes on without attributes, or its client sends it again.
 pub(super) const RECALL_LIMIT: Duration = Duration::from_secs(5);
@@ -45,7 +45,7 @@ pub(crate) enum Patience {
 /// Sessions that a client is about to commit. Until this is dropped, no other client gets the leases of their files.
 #[derive(Debug)]
 pub(super) struct Opening<'a> {
-    leases: &'a Leases,
+    leases: &'a LeaseServer,
     client: ClientId,
     inodes: Vec<InodeId>,
 }
@@ -54,12 +54,12 @@ impl Drop for Opening<'_> {
     fn drop(&mut self) {
         let writers = &mut self.leases.table.lock().writers;
         for inode in &self.inodes {
-            writers.has_opened(*inode, self.client);
+            writers.note_open(*inode, self.client);
         }
     }
 }
 
-impl Leases {
+impl LeaseServer {
     /// To be called before a transaction reads. See `were_written`.
     pub(crate) fn ended_leases(&self) -> u64 {
         self.table.lock().writers.ended()
@@ -93,25 +93,31 @@ impl Leases {
         }
     }
 
-    /// Gives a client the write lease of a file that it opens with this session. See `Table::lend`. Unless the file is new, the caller checks
+    /// Gives a client the write lease of a file that it opens with this session. See `Table::grant_write_lease`. Unless the file is new, the caller checks
     /// afterwards that no other client has it open for writing.
-    pub(crate) fn lend(
+    pub(crate) fn grant_write_lease(
         &self,
         client: ClientId,
         opened: (InodeId, SessionId),
         is_new: bool,
     ) -> bool {
         let now = self.env.now();
-        self.table.lock().lend(client, opened, is_new, now)
+        self.table
+            .lock()
+            .grant_write_lease(client, opened, is_new, now)
     }
 
     /// The same for a client that has old data of the file, whatever others know of it.
-    pub(crate) fn lend_again(&self, client: ClientId, opened: (InodeId, SessionId)) -> bool {
+    pub(crate) fn regrant_write_lease(
+        &self,
+        client: ClientId,
+        opened: (InodeId, SessionId),
+    ) -> bool {
         self.table.lock().writers.assume(client, opened)
     }
 
     /// Whether a client has got a write lease with this session.
-    pub(crate) fn has_lent(&self, client: ClientId, opened: (InodeId, SessionId)) -> bool {
+    pub(crate) fn has_write_lease(&self, client: ClientId, opened: (InodeId, SessionId)) -> bool {
         self.table.lock().writers.has(client, opened)
     }
 

@@ -24,7 +24,7 @@ use types::{
     lease::Fact,
 };
 
-use super::{Leases, OpenElsewhere, Patience, Reading};
+use super::{LeaseServer, OpenElsewhere, Patience, Reading};
 use crate::store::{
     dentry, directory_times,
     garbage::{self, Garbage},
@@ -50,7 +50,7 @@ pub(crate) struct Author {
 #[derive(Clone)]
 pub(crate) struct LeasedKv {
     inner: Arc<dyn Kv>,
-    leases: Arc<Leases>,
+    leases: Arc<LeaseServer>,
     author: Option<Author>,
     /// `None` if the transaction removes no files.
     open_elsewhere: Option<Arc<OpenElsewhere>>,
@@ -73,7 +73,7 @@ impl fmt::Debug for LeasedKv {
 }
 
 impl LeasedKv {
-    pub(crate) fn new(inner: Arc<dyn Kv>, leases: Arc<Leases>) -> Self {
+    pub(crate) fn new(inner: Arc<dyn Kv>, leases: Arc<LeaseServer>) -> Self {
         Self {
             inner,
             leases,
@@ -129,11 +129,11 @@ impl Kv for LeasedKv {
 
 struct LeasedTransaction {
     inner: Box<dyn Transaction>,
-    leases: Arc<Leases>,
+    leases: Arc<LeaseServer>,
     author: Option<Author>,
     open_elsewhere: Option<Arc<OpenElsewhere>>,
     recalled: Arc<Recalled>,
-    /// What `Leases::ended_leases` returned at the beginning.
+    /// What `LeaseServer::ended_leases` returned at the beginning.
     begun: u64,
     /// The inodes that the transaction has read, and those of which it stores sessions. Empty if it has no author.
     read: Vec<InodeId>,
@@ -206,7 +206,7 @@ impl LeasedTransaction {
             return Err(KvError::Conflict);
         }
         let committed = self.inner.commit().await;
-        announced.tell_late();
+        announced.notify_late();
         committed
     }
 }

@@ -75,7 +75,7 @@ impl Term {
         }
     }
 
-    fn tell(&mut self, fact: Fact, now: Instant) -> u64 {
+    fn notify(&mut self, fact: Fact, now: Instant) -> u64 {
         self.last += 1;
         self.notices.push_back(Notice {
             number: self.last,
@@ -97,13 +97,13 @@ impl Term {
 #[derive(Clone, Copy, Debug, Default)]
 struct Holder {
     /// How many notices it got.
-    told: u32,
+    notified: u32,
     /// The notice that ended its lease. Once this is confirmed, it is no holder any more.
     ended_by: Option<u64>,
 }
 
 /// Notices that a change waits for, with the terms of the clients.
-pub(super) type Told = Vec<(TermId, u64)>;
+pub(super) type Notified = Vec<(TermId, u64)>;
 
 /// Write leases that a request waits for.
 #[derive(Clone, Copy, Debug)]
@@ -360,8 +360,13 @@ impl Table {
     }
 
     /// Tells all clients besides the author that may know one of these facts.
-    pub(super) fn tell(&mut self, author: Option<Author>, facts: &[Fact], now: Instant) -> Told {
-        let mut told = Told::new();
+    pub(super) fn notify(
+        &mut self,
+        author: Option<Author>,
+        facts: &[Fact],
+        now: Instant,
+    ) -> Notified {
+        let mut notified = Notified::new();
         for fact in facts {
             let lease = fact.lease();
             let Some(holders) = self.holders.get_mut(&lease) else {
@@ -375,7 +380,7 @@ impl Table {
                 if let Fact::File(inode) = fact {
                     // Never replaced by the end of the lease, because the client has to answer it.
                     if !is_author || author.is_some_and(|author| author.expected != Some(*inode)) {
-                        told.push((*id, term.tell(fact.clone(), now)));
+                        notified.push((*id, term.notify(fact.clone(), now)));
                     }
                     return true;
                 }
@@ -388,37 +393,37 @@ impl Table {
                         self.held -= 1;
                         return false;
                     }
-                    told.push((*id, number));
+                    notified.push((*id, number));
                     return true;
                 }
-                holder.told += 1;
-                let ends = holder.told > NOTICES_MAX;
+                holder.notified += 1;
+                let ends = holder.notified > NOTICES_MAX;
                 let notice = if ends { lease.clone() } else { fact.clone() };
-                let number = term.tell(notice, now);
+                let number = term.notify(notice, now);
                 holder.ended_by = ends.then_some(number);
-                told.push((*id, number));
+                notified.push((*id, number));
                 true
             });
         }
-        told
+        notified
     }
 
     /// Tells one client. Returns false if it has no term, so that it does not hear it.
-    pub(super) fn tell_client(&mut self, client: ClientId, facts: &[Fact], now: Instant) -> bool {
+    pub(super) fn notify_client(&mut self, client: ClientId, facts: &[Fact], now: Instant) -> bool {
         let term = self.current.get(&client).copied();
         let term = term.and_then(|term| self.terms.get_mut(&term));
         let Some(term) = term.filter(|term| term.until > now) else {
             return false;
         };
         for fact in facts {
-            term.tell(fact.clone(), now);
+            term.notify(fact.clone(), now);
         }
         true
     }
 
     /// Gives a client the write lease of a file that it has opened, if no other client may know the file. A file `is_new` if it is
     /// created only after this call.
-    pub(super) fn lend(
+    pub(super) fn grant_write_lease(
         &mut self,
         client: ClientId,
         (inode, session): (InodeId, SessionId),
@@ -442,13 +447,15 @@ impl Table {
                 return false;
             }
         }
-        let is_lent = self.writers.lend(client, (inode, session), now);
-        if is_lent && !is_new {
+        let is_granted = self
+            .writers
+            .grant_write_lease(client, (inode, session), now);
+        if is_granted && !is_new {
             // Others may be reading the file now. They must not keep the answer.
             self.recent.begin(Some(client), &facts);
             self.recent.end(Some(client), &facts);
         }
-        is_lent
+        is_granted
     }
 
     /// Asks the other clients that have the write leases of these files for them. `None` if there are none.
@@ -473,9 +480,9 @@ impl Table {
             };
             if let Some(term) = id.and_then(|id| self.terms.get_mut(&id)) {
                 // The notices of an earlier term may be lost.
-                for (session, told) in writer.sessions.iter_mut().filter(|it| it.1 != id) {
-                    term.tell(Fact::Written(inode, *session), now);
-                    *told = id;
+                for (session, notified) in writer.sessions.iter_mut().filter(|it| it.1 != id) {
+                    term.notify(Fact::Written(inode, *session), now);
+                    *notified = id;
                 }
             }
             if awaited.is_none_or(|awaited| awaited.since < since) {
@@ -511,12 +518,12 @@ impl Table {
     }
 
     /// Removes the notices that need not be waited for any more. Returns until when to wait at most for the next one.
-    pub(super) fn still_waits(&self, told: &mut Told, now: Instant) -> Option<Instant> {
-        told.retain(|(id, number)| {
+    pub(super) fn still_waits(&self, notified: &mut Notified, now: Instant) -> Option<Instant> {
+        notified.retain(|(id, number)| {
             let term = self.terms.get(id);
             term.is_some_and(|term| term.until > now && !term.has_confirmed(*number))
         });
-        let terms = told.iter().filter_map(|(id, _)| self.terms.get(id));
+        let terms = notified.iter().filter_map(|(id, _)| self.terms.get(id));
         terms.map(|term| term.until).min()
     }
 

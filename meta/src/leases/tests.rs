@@ -29,14 +29,14 @@ fn name(text: &str) -> Fact {
 
 /// A client that polls when the test says so.
 struct Client<'a> {
-    leases: &'a Leases,
+    leases: &'a LeaseServer,
     id: ClientId,
     last: PollReply,
     has_reported: bool,
 }
 
 impl<'a> Client<'a> {
-    async fn new(leases: &'a Leases, id: ClientId) -> Self {
+    async fn new(leases: &'a LeaseServer, id: ClientId) -> Self {
         let last = leases.poll(id, PollRequest::default()).await;
         Self {
             leases,
@@ -69,7 +69,7 @@ impl<'a> Client<'a> {
 #[tokio::test(start_paused = true)]
 async fn a_change_waits_until_all_others_have_confirmed() {
     let env = Env::seeded(1);
-    let leases = Leases::new(&env);
+    let leases = LeaseServer::new(&env);
     let mut reader = Client::new(&leases, READER).await;
     let writer = Client::new(&leases, WRITER).await;
     assert!(reader.reads(&name("a")) && writer.reads(&name("a")));
@@ -99,7 +99,7 @@ async fn a_change_waits_until_all_others_have_confirmed() {
 #[tokio::test(start_paused = true)]
 async fn a_silent_client_is_waited_for_until_its_term_is_over() {
     let env = Env::seeded(1);
-    let leases = Leases::new(&env);
+    let leases = LeaseServer::new(&env);
     let reader = Client::new(&leases, READER).await;
     assert!(reader.reads(&name("a")));
     let begun = env.now();
@@ -128,7 +128,7 @@ async fn a_silent_client_is_waited_for_until_its_term_is_over() {
 #[tokio::test(start_paused = true)]
 async fn a_client_that_was_cut_off_is_told_for_how_long() {
     let env = Env::seeded(1);
-    let leases = Leases::new(&env);
+    let leases = LeaseServer::new(&env);
     let mut client = Client::new(&leases, READER).await;
     let away = |client: &Client<'_>| {
         let away = client.last.away?;
@@ -168,7 +168,7 @@ async fn a_client_that_was_cut_off_is_told_for_how_long() {
     client.poll().await;
     assert_eq!(away(&client), Some(env.now() - heard));
     // The server was restarted, so only the client knows how long it was away.
-    let leases = Leases::new(&env);
+    let leases = LeaseServer::new(&env);
     client.leases = &leases;
     env.sleep(TERM).await;
     client.poll().await;
@@ -182,7 +182,7 @@ async fn a_new_server_waits_for_the_clients_of_its_predecessor() {
         (vec![WRITER], Duration::ZERO),
         (vec![READER, WRITER], TERM + MARGIN),
     ] {
-        let leases = Leases::new(&env);
+        let leases = LeaseServer::new(&env);
         leases.follow(earlier);
         let begun = env.now();
         drop(leases.announce(author(WRITER), vec![name("a")]).await);
@@ -193,7 +193,7 @@ async fn a_new_server_waits_for_the_clients_of_its_predecessor() {
 #[tokio::test(start_paused = true)]
 async fn after_many_notices_a_lease_ends_until_the_client_reads_again() {
     let env = Env::seeded(1);
-    let leases = Leases::new(&env);
+    let leases = LeaseServer::new(&env);
     let mut reader = Client::new(&leases, READER).await;
     assert!(reader.reads(&name("a")));
     let mut notices = Vec::new();
@@ -214,14 +214,14 @@ async fn after_many_notices_a_lease_ends_until_the_client_reads_again() {
 #[tokio::test(start_paused = true)]
 async fn a_write_lease_ends_what_others_are_reading() {
     let env = Env::seeded(1);
-    let leases = Leases::new(&env);
+    let leases = LeaseServer::new(&env);
     let _clients = (
         Client::new(&leases, WRITER).await,
         Client::new(&leases, READER).await,
     );
     let (file, session) = (InodeId(300), SessionId(1));
     let reading = leases.ticket();
-    assert!(leases.lend(WRITER, (file, session), false));
+    assert!(leases.grant_write_lease(WRITER, (file, session), false));
     assert!(!leases.grant(READER, reading, &[Fact::Inode(file)]));
     assert!(leases.grant(WRITER, reading, &[Fact::Inode(file)]));
 }
@@ -229,7 +229,7 @@ async fn a_write_lease_ends_what_others_are_reading() {
 /// Protocol DU8.
 #[tokio::test(start_paused = true)]
 async fn a_client_is_asked_before_it_removes_a_file_that_it_does_not_expect() {
-    let leases = Leases::new(&Env::seeded(1));
+    let leases = LeaseServer::new(&Env::seeded(1));
     let mut writer = Client::new(&leases, WRITER).await;
     let (file, attributes) = (InodeId(7), Fact::Inode(InodeId(7)));
     let removal = || vec![attributes.clone(), Fact::File(file)];
@@ -255,15 +255,15 @@ async fn a_client_is_asked_before_it_removes_a_file_that_it_does_not_expect() {
 async fn a_lease_goes_on_while_the_client_has_one_of_its_files_open() {
     let (file, neighbour) = (InodeId(7), Fact::Inode(InodeId(8)));
     for is_open in [false, true] {
-        let leases = Leases::new(&Env::seeded(1));
+        let leases = LeaseServer::new(&Env::seeded(1));
         let mut reader = Client::new(&leases, READER).await;
         assert!(reader.reads(&Fact::Inode(file)));
-        let tell = |fact: &Fact| {
+        let notify = |fact: &Fact| {
             let change = leases.announce(author(WRITER), vec![fact.clone()]);
             change.now_or_never().is_none()
         };
         // These changes do not wait for their notices to be confirmed.
-        (0..100).for_each(|_| assert!(tell(&neighbour)));
+        (0..100).for_each(|_| assert!(notify(&neighbour)));
         assert_eq!(reader.poll().await.last(), Some(&neighbour.lease()));
         let request = PollRequest {
             term: reader.last.term,
@@ -271,8 +271,11 @@ async fn a_lease_goes_on_while_the_client_has_one_of_its_files_open() {
             open: Vec::from_iter(is_open.then_some((file, None))),
             ..PollRequest::default()
         };
-        leases.has_open((READER, None), &request);
+        leases.note_open_files((READER, None), &request);
         assert!(leases.poll(READER, request).now_or_never().is_none());
-        assert_eq!([tell(&neighbour), tell(&Fact::File(file))], [is_open; 2]);
+        assert_eq!(
+            [notify(&neighbour), notify(&Fact::File(file))],
+            [is_open; 2]
+        );
     }
 }

@@ -93,7 +93,7 @@ impl Writers {
     }
 
     /// Gives a lease, unless another client uses the file or has used it a moment ago.
-    pub(super) fn lend(
+    pub(super) fn grant_write_lease(
         &mut self,
         client: ClientId,
         opened: (InodeId, SessionId),
@@ -187,12 +187,12 @@ impl Writers {
         self.unanswered.remove(&client);
     }
 
-    /// No other client gets the lease of this file until `has_opened` is called.
+    /// No other client gets the lease of this file until `note_open` is called.
     pub(super) fn opens(&mut self, inode: InodeId, client: ClientId) {
         self.opening.entry(inode).or_default().push(client);
     }
 
-    pub(super) fn has_opened(&mut self, inode: InodeId, client: ClientId) {
+    pub(super) fn note_open(&mut self, inode: InodeId, client: ClientId) {
         if let Entry::Occupied(mut opening) = self.opening.entry(inode) {
             if let Some(index) = opening.get().iter().position(|it| *it == client) {
                 opening.get_mut().swap_remove(index);
@@ -244,8 +244,11 @@ mod tests {
         let now = Env::seeded(1).now();
         for order in [[10, 11], [11, 10]] {
             let mut writers = Writers::default();
-            assert!(writers.lend(ONE, opened(10), now) && !writers.lend(OTHER, opened(20), now));
-            assert!(writers.lend(ONE, opened(11), now));
+            assert!(
+                writers.grant_write_lease(ONE, opened(10), now)
+                    && !writers.grant_write_lease(OTHER, opened(20), now)
+            );
+            assert!(writers.grant_write_lease(ONE, opened(11), now));
             for _late_copy in 0..2 {
                 writers.end(ONE, opened(order[0]));
                 writers.end(OTHER, opened(order[1]));
@@ -253,7 +256,7 @@ mod tests {
             assert_eq!(writers.other(FILE, OTHER), Some(ONE));
             assert_eq!(writers.other(FILE, ONE), None);
             writers.end(ONE, opened(order[1]));
-            assert!(writers.lend(OTHER, opened(20), now));
+            assert!(writers.grant_write_lease(OTHER, opened(20), now));
             writers.end_all(|client| client == OTHER);
             assert_eq!(writers.other(FILE, ONE), None);
         }
@@ -265,17 +268,18 @@ mod tests {
         let mut writers = Writers::default();
         let before = writers.ended();
         assert!(
-            writers.lend(ONE, opened(10), now) && !writers.has_ended_since(FILE, OTHER, before)
+            writers.grant_write_lease(ONE, opened(10), now)
+                && !writers.has_ended_since(FILE, OTHER, before)
         );
         assert!(writers.recall(FILE, now).is_some());
-        assert!(!writers.lend(ONE, opened(11), now + CONTENDED));
+        assert!(!writers.grant_write_lease(ONE, opened(11), now + CONTENDED));
         writers.end(ONE, opened(10));
         assert!(writers.has_ended_since(FILE, OTHER, before));
         assert!(!writers.has_ended_since(FILE, OTHER, writers.ended()));
         // Its own leases do not concern a client.
         assert!(!writers.has_ended_since(FILE, ONE, before));
-        assert!(!writers.lend(ONE, opened(11), now));
-        assert!(writers.lend(ONE, opened(11), now + CONTENDED));
+        assert!(!writers.grant_write_lease(ONE, opened(11), now));
+        assert!(writers.grant_write_lease(ONE, opened(11), now + CONTENDED));
     }
 
     #[test]
@@ -284,9 +288,11 @@ mod tests {
         let mut writers = Writers::default();
         writers.opens(FILE, OTHER);
         writers.opens(FILE, OTHER);
-        writers.has_opened(FILE, OTHER);
-        assert!(!writers.lend(ONE, opened(10), now) && !writers.assume(ONE, opened(10)));
-        writers.has_opened(FILE, OTHER);
-        assert!(writers.lend(ONE, opened(10), now));
+        writers.note_open(FILE, OTHER);
+        assert!(
+            !writers.grant_write_lease(ONE, opened(10), now) && !writers.assume(ONE, opened(10))
+        );
+        writers.note_open(FILE, OTHER);
+        assert!(writers.grant_write_lease(ONE, opened(10), now));
     }
 }

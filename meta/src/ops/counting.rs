@@ -50,7 +50,7 @@ pub(super) async fn grow(
         files: free.files / UNCHECKED_SHARE,
     };
     let granted = growth.within(free).filter(|it| unchecked.covers(*it));
-    granted.ok_or(MetaError::Needs(Need::Admission(growth)))
+    granted.ok_or(MetaError::Needs(Need::Permit(growth)))
 }
 
 /// The same for an operation that needs an exact amount in a directory.
@@ -266,7 +266,7 @@ async fn linked(
             // If the file has a name outside of its quota, or a count is under way, the new name may be beside an old one.
             let mut is_foreign = member.names_outside == 0 && other.is_some();
             for top in other.into_iter().chain([own]) {
-                is_foreign = is_foreign && is_complete(txn, top).await? == Some(true);
+                is_foreign = is_foreign && completeness(txn, top).await? == Some(true);
             }
             if is_foreign {
                 return Err(MetaError::OtherLimits);
@@ -278,7 +278,7 @@ async fn linked(
 }
 
 /// Whether all content of a directory is counted for its quota. `None` if it has none.
-async fn is_complete(txn: &mut dyn Transaction, top: InodeId) -> Result<Option<bool>, MetaError> {
+async fn completeness(txn: &mut dyn Transaction, top: InodeId) -> Result<Option<bool>, MetaError> {
     let kind = LimitKind::Quota;
     let limits = limit::load(txn, LimitId { kind, top }).await?;
     Ok(limits.map(|limits| limits.is_complete))
@@ -305,7 +305,7 @@ pub(super) async fn unlinked(
         if limit::load_member(txn, name.0).await?.tops.quota != Some(top) {
             new.names_outside -= 1;
         } else if old.names_outside >= inode.nlink {
-            match is_complete(txn, top).await? {
+            match completeness(txn, top).await? {
                 Some(true) | None => set_top(&mut new, inode, LimitKind::Quota, None),
                 // A count that is under way takes the names that it has not reached for outside ones.
                 Some(false) => new.names_outside -= 1,

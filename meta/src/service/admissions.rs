@@ -15,7 +15,7 @@ use types::{
 use super::Namespace;
 use crate::{
     error::{MetaError, Need},
-    limiters::{Admission, Growth},
+    limiters::{Growth, GrowthPermit},
     ops::quotas::{
         eviction,
         eviction::{Evicted, Search},
@@ -41,9 +41,9 @@ impl Namespace {
         &self,
         growth: Growth,
         deadline: Instant,
-    ) -> Result<Admission, MetaError> {
+    ) -> Result<GrowthPermit, MetaError> {
         let (id, limiter) = (growth.id, self.limiters.of(growth.id));
-        let late = |_| MetaError::Needs(Need::Admission(growth));
+        let late = |_| MetaError::Needs(Need::Permit(growth));
         let locked = self.env.timeout_at(deadline, limiter.position.lock());
         let mut from_ns = locked.await.map_err(late)?;
         let mut admitted = limiter.admitted.subscribe();

@@ -102,7 +102,7 @@ impl Namespace {
         let mut inodes = self.change_together(deadline, &changes).await?.into_iter();
         let inode = inodes.next();
         for (other, inode) in others.into_iter().zip(inodes) {
-            other.tell(inode);
+            other.notify(inode);
         }
         inode
     }

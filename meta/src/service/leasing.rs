@@ -21,20 +21,20 @@ use types::{
 use super::{Namespace, Ran, capabilities};
 use crate::{
     error::MetaError,
-    leases::{Leases, Ticket},
+    leases::{LeaseServer, Ticket},
     ops::Operation,
     store,
 };
 
 /// Decides whether a client may keep the response to its request.
-pub(super) struct Lease<'a> {
-    leases: &'a Leases,
+pub(super) struct Cacheable<'a> {
+    leases: &'a LeaseServer,
     client: ClientId,
     /// `None` if the client has no leases.
     ticket: Option<Ticket>,
 }
 
-impl Lease<'_> {
+impl Cacheable<'_> {
     fn grant(&self, seen: &[Fact]) -> bool {
         let granted = self.ticket;
         granted.is_some_and(|ticket| self.leases.grant(self.client, ticket, seen))
@@ -71,39 +71,41 @@ fn marks(is_cacheable: bool, has_write_lease: bool) -> Extensions {
 
 /// The write lease of a file that an operation may create. The client gets it before others can find the file. It ends when this is
 /// dropped, unless the operation has created the file.
-pub(super) struct Lent<'a> {
-    leases: &'a Leases,
+pub(super) struct NewWriteLease<'a> {
+    leases: &'a LeaseServer,
     client: ClientId,
-    lent: Cell<Option<(InodeId, SessionId)>>,
+    leased: Cell<Option<(InodeId, SessionId)>>,
 }
 
-impl<'a> Lent<'a> {
+impl<'a> NewWriteLease<'a> {
     pub(super) fn new(
         namespace: &'a Namespace,
         client: ClientId,
         (fresh, session): (InodeId, Option<SessionId>),
     ) -> Self {
         let leases = &*namespace.leases;
-        let lent = session.map(|session| (fresh, session));
+        let leased = session.map(|session| (fresh, session));
         Self {
             leases,
             client,
-            lent: Cell::new(lent.filter(|lent| leases.lend(client, *lent, true))),
+            leased: Cell::new(
+                leased.filter(|leased| leases.grant_write_lease(client, *leased, true)),
+            ),
         }
     }
 
     /// `written` is the file that the operation has opened.
     pub(super) fn keep_if(&self, written: Option<(InodeId, SessionId)>) {
-        if self.lent.get() == written {
-            self.lent.set(None);
+        if self.leased.get() == written {
+            self.leased.set(None);
         }
     }
 }
 
-impl Drop for Lent<'_> {
+impl Drop for NewWriteLease<'_> {
     fn drop(&mut self) {
-        if let Some(lent) = self.lent.get() {
-            self.leases.take_back(self.client, lent);
+        if let Some(leased) = self.leased.get() {
+            self.leases.take_back(self.client, leased);
         }
     }
 }
@@ -121,7 +123,9 @@ impl Namespace {
             Ok(ran) => {
                 let is_cacheable = lease.is_cacheable::<M>(request, &ran);
                 let has_write_lease = match M::written(request, &ran.response) {
-                    Some(opened) if is_cacheable => self.lend(caller, opened, M::MAKES_INODE).await,
+                    Some(opened) if is_cacheable => {
+                        self.grant_write_lease(caller, opened, M::MAKES_INODE).await
+                    }
                     _ => false,
                 };
                 let mut extensions = marks(is_cacheable, has_write_lease);
@@ -136,7 +140,7 @@ impl Namespace {
                 let missing = M::missing(request, &error);
                 let status = Status::from(error);
                 match missing.is_some_and(|missing| lease.grant(&[missing])) {
-                    true => Err(status.with_detail(Detail::Kept)),
+                    true => Err(status.with_detail(Detail::Cacheable)),
                     false => Err(status),
                 }
             }
@@ -144,13 +148,20 @@ impl Namespace {
     }
 
     /// Gives a client the write lease of a file that it has opened, if no other client may know the file or has it open for writing.
-    async fn lend(&self, caller: &Caller, opened: (InodeId, SessionId), may_be_new: bool) -> bool {
+    async fn grant_write_lease(
+        &self,
+        caller: &Caller,
+        opened: (InodeId, SessionId),
+        may_be_new: bool,
+    ) -> bool {
         let client = caller.client;
-        if may_be_new && self.leases.has_lent(client, opened) {
+        if may_be_new && self.leases.has_write_lease(client, opened) {
             return true;
         }
         // A client that opens a file for itself does not note the lease, and so it would not give it back when it is idle.
-        if caller.identity == Identity::of_client() || !self.leases.lend(client, opened, false) {
+        if caller.identity == Identity::of_client()
+            || !self.leases.grant_write_lease(client, opened, false)
+        {
             return false;
         }
         // Only now, because no further session is stored while the client has the lease.
@@ -174,14 +185,14 @@ impl Namespace {
         let opened = (request.inode, request.session);
         // The first run checks the rights. The second one finds what others have done before the lease kept them out.
         Ok(self.run::<Reclaim>(caller, deadline, request).await?
-            && self.leases.lend_again(caller.client, opened)
+            && self.leases.regrant_write_lease(caller.client, opened)
             && self.run::<Reclaim>(caller, deadline, request).await?)
     }
 
     /// To be called before a request of this client is run.
-    pub(super) fn lease(&self, caller: &Caller) -> Lease<'_> {
+    pub(super) fn lease(&self, caller: &Caller) -> Cacheable<'_> {
         let (client, leases) = (caller.client, &*self.leases);
-        Lease {
+        Cacheable {
             leases,
             client,
             ticket: leases.has_term(client).then(|| leases.ticket()),
@@ -209,7 +220,7 @@ impl Namespace {
         }
         let client = caller.client;
         self.leases
-            .has_open((client, caller.grant.as_ref()), &request);
+            .note_open_files((client, caller.grant.as_ref()), &request);
         if self.leases.is_noted(client) == request.ends {
             let _noting = self.leases.noting.read().await;
             // Before the client gets leases, and after they have ended, so that the next server knows of them.

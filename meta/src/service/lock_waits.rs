@@ -165,7 +165,7 @@ impl Namespace {
                 return Ok(false);
             }
             // Again each time: the client may have been cut off, or its process may have died.
-            let _heard = self.leases.tell(client, Fact::Locks(inode));
+            let _heard = self.leases.notify(client, Fact::Locks(inode));
             let next = (self.env.now() + TELL_EVERY).min(until);
             let _released = self.env.timeout_at(next, released).await.is_ok();
         }

@@ -130,7 +130,7 @@ pub(crate) struct Waiting {
 
 impl Waiting {
     /// Sends the result to the waiting request.
-    pub(crate) fn tell(self, inode: Inode) {
+    pub(crate) fn notify(self, inode: Inode) {
         // The waiting request may have been cancelled.
         let _gone = self.answer.send(Part::Done(inode)).is_err();
     }

@@ -72,7 +72,7 @@ impl Succession {
 
     async fn renew(&mut self) -> Result<(), MetaError> {
         let serving = self.candidate.serving.clone();
-        if !self.candidate.is_chosen().await? {
+        if !self.candidate.stand_for_election().await? {
             serving.ends();
             return Ok(());
         }
@@ -136,7 +136,7 @@ struct Candidate {
 
 impl Candidate {
     /// Renews the record, or takes over from a server that is silent. Returns false if this one must not serve.
-    async fn is_chosen(&mut self) -> Result<bool, MetaError> {
+    async fn stand_for_election(&mut self) -> Result<bool, MetaError> {
         // A server whose key was removed must let another one take over.
         if self
             .protection
@@ -212,14 +212,14 @@ mod tests {
         };
         protection.set_principals([(protection.own_key().unwrap(), own)].into(), Grants::new());
         first.protection = Some(protection.clone());
-        assert_eq!(first.is_chosen().await, Ok(true));
+        assert_eq!(first.stand_for_election().await, Ok(true));
         first.serving.begins();
         // As `follow_principals` does when the managers refuse the key.
         protection.set_principals(Principals::new(), Grants::new());
         let limit = env.now() + 2 * SILENT;
-        while !second.is_chosen().await.unwrap() {
+        while !second.stand_for_election().await.unwrap() {
             assert!(env.now() < limit, "the standby does not take over");
-            assert_eq!(first.is_chosen().await, Ok(false));
+            assert_eq!(first.stand_for_election().await, Ok(false));
             env.sleep(INTERVAL).await;
         }
     }
@@ -231,16 +231,16 @@ mod tests {
         let mut renewed = env.now();
         for _ in 0..20 {
             renewed = env.now();
-            assert_eq!(first.is_chosen().await, Ok(true));
+            assert_eq!(first.stand_for_election().await, Ok(true));
             first.serving.begins();
-            assert_eq!(second.is_chosen().await, Ok(false));
+            assert_eq!(second.stand_for_election().await, Ok(false));
             env.sleep(INTERVAL).await;
         }
         // The first one is suspended while it changes something.
         let mut late = kv.begin();
         assert_eq!(first.serving.check(&mut *late).await, Ok(()));
         late.set(b"key", b"late");
-        while !second.is_chosen().await.unwrap() {
+        while !second.stand_for_election().await.unwrap() {
             env.sleep(INTERVAL).await;
         }
         assert!(env.now() - renewed >= SILENT);
@@ -250,7 +250,7 @@ mod tests {
         assert_eq!(late.commit().await.err(), Some(kv::KvError::Conflict));
         let mut later = kv.begin();
         assert!(first.serving.check(&mut *later).await.is_err());
-        assert_eq!(first.is_chosen().await, Ok(false));
-        assert_eq!(second.is_chosen().await, Ok(true));
+        assert_eq!(first.stand_for_election().await, Ok(false));
+        assert_eq!(second.stand_for_election().await, Ok(true));
     }
 }

@@ -256,7 +256,7 @@ impl Timers {
             .filter(|(_, age)| *age >= grace)
             .map(|(id, _)| id)
             .collect();
-        facts.is_quiet = self.is_quiet(now, cluster, &facts);
+        facts.is_quiet = self.note_quiet(now, cluster, &facts);
         facts.slow = self.slow(now, &facts.disks);
         facts.overfull = self.overfull(now, &facts);
         self.add_reports(now, cluster, &mut facts);
@@ -284,7 +284,7 @@ impl Timers {
             .remove(&());
     }
 
-    fn is_quiet(&mut self, now: Instant, cluster: &Cluster, facts: &Facts) -> bool {
+    fn note_quiet(&mut self, now: Instant, cluster: &Cluster, facts: &Facts) -> bool {
         let versions = cluster
             .routing
             .chains

@@ -26,7 +26,7 @@ use super::{
 use crate::state::{
     cluster::Cluster,
     lineage,
-    placement::{Layout, rack_of},
+    placement::{Placement, rack_of},
 };
 
 /// The most chains that a check names. The rest is only counted.
@@ -456,7 +456,7 @@ impl Judge<'_> {
             .any(|node| rack_of(node).is_some())
         {
             let leaving = jobs.leaving();
-            let layout = Layout::new(&cluster.routing, &self.facts.usable(cluster), &leaving);
+            let layout = Placement::new(&cluster.routing, &self.facts.usable(cluster), &leaving);
             let crowded: Vec<String> = layout
                 .crowded()
                 .map(|(chain, _)| chain.to_string())

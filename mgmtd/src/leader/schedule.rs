@@ -28,7 +28,7 @@ use crate::state::{
     action::next_rotation,
     cluster::Cluster,
     command::{Location, Step},
-    placement::{Layout, Need, Obstacle, Shift, rack_of},
+    placement::{Need, Obstacle, Placement, Shift, rack_of},
 };
 
 /// A disk gets a target only if it stays below this percentage with it (OP9).
@@ -75,7 +75,7 @@ pub(crate) struct Schedule {
 struct Planner<'a> {
     cluster: &'a Cluster,
     facts: &'a Facts,
-    layout: Layout,
+    layout: Placement,
     /// The targets that self-healing gives up.
     lost: BTreeSet<TargetId>,
     /// The chains that get no other move in this run.
@@ -265,7 +265,7 @@ impl<'a> Planner<'a> {
         Self {
             cluster,
             facts,
-            layout: Layout::new(routing, &usable, &leaving),
+            layout: Placement::new(routing, &usable, &leaving),
             lost,
             taken: moves.keys().copied().collect(),
             copies,

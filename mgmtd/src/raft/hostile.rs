@@ -160,7 +160,7 @@ impl Fixture {
     }
 
     /// Checks that nothing has panicked and openraft has not stopped.
-    fn is_sound(&self, after: &str) {
+    fn expect_sound(&self, after: &str) {
         assert_eq!(panics::take(), Vec::<String>::new(), "after {after}");
         assert_eq!(self.member.failure(), None, "after {after}");
         self.member.cluster().check().unwrap();
@@ -317,10 +317,10 @@ async fn no_message_stops_a_member() {
             taken += usize::from(answered.is_ok());
             refused += usize::from(answered.is_err());
             let shown = &body[..body.len().min(120)];
-            fixture.is_sound(&format!("seed {seed}, {method:?} {number}: {shown:02x?}"));
+            fixture.expect_sound(&format!("seed {seed}, {method:?} {number}: {shown:02x?}"));
             if fixture.hostile.below(8) == 0 {
                 fixture.env.sleep(Duration::from_millis(300)).await;
-                fixture.is_sound("a pause");
+                fixture.expect_sound("a pause");
             }
         }
         fixture.member.stop().await;
@@ -345,7 +345,7 @@ async fn no_reply_stops_a_leader() {
                 .member
                 .propose(registration(100 + id), deadline)
                 .await;
-            fixture.is_sound(&format!("seed {seed}, command {id}"));
+            fixture.expect_sound(&format!("seed {seed}, command {id}"));
         }
         *fixture.peers.rate.lock() = 0;
         let deadline = fixture.env.now() + Duration::from_secs(60);
@@ -374,7 +374,7 @@ async fn a_member_that_denies_confirmed_entries_does_not_stop_the_leader() {
             assert_eq!(status.code, StatusCode::NotLeader, "{status}");
             fixture.env.sleep(Duration::from_millis(50)).await;
         }
-        fixture.is_sound("a command");
+        fixture.expect_sound("a command");
     };
     propose(11).await;
     *fixture.peers.emptied.lock() = Some(NodeId(2));
@@ -382,7 +382,7 @@ async fn a_member_that_denies_confirmed_entries_does_not_stop_the_leader() {
         propose(id).await;
         fixture.env.sleep(Duration::from_millis(500)).await;
     }
-    fixture.is_sound("conflicts");
+    fixture.expect_sound("conflicts");
 }
 
 #[tokio::test(start_paused = true)]
@@ -403,7 +403,7 @@ async fn a_part_of_a_snapshot_far_beyond_its_end_is_refused() {
     let answer = send(&part).await.unwrap();
     // A mismatch makes the leader start again.
     assert_eq!(answer[0], 1);
-    fixture.is_sound("the part");
+    fixture.expect_sound("the part");
 }
 
 #[tokio::test(start_paused = true)]
@@ -418,5 +418,5 @@ async fn a_snapshot_that_cannot_be_read_replaces_nothing() {
         .handle(RaftMethod::InstallSnapshot, &body)
         .await;
     assert_eq!(answer.unwrap_err().code, StatusCode::Malformed);
-    fixture.is_sound("the snapshot");
+    fixture.expect_sound("the snapshot");
 }

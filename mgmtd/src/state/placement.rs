@@ -91,7 +91,7 @@ impl Load {
 
 /// Where the targets of all chains are, or will be.
 #[derive(Debug)]
-pub(crate) struct Layout {
+pub(crate) struct Placement {
     /// The members of each chain, in the preferred order.
     chains: BTreeMap<ChainId, Vec<Location>>,
     /// The disks that can get targets.
@@ -110,7 +110,7 @@ pub(crate) fn rack_of(node: &Node) -> Option<&str> {
     node.tags.iter().find_map(|tag| tag.strip_prefix("rack="))
 }
 
-impl Layout {
+impl Placement {
     /// The layout of a map without the targets in `leaving`. Only the disks in `usable` get or give targets.
     pub(crate) fn new(
         routing: &RoutingInfo,

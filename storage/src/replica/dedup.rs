@@ -27,7 +27,7 @@ const SWEEP_LENGTH_MIN: usize = 4096;
 
 /// What to do with an update that has arrived.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Admission {
+pub(crate) enum Arrival {
     /// It is new, or an earlier attempt has ended without a result: run it.
     Run,
     /// It has run, with this result.
@@ -77,23 +77,23 @@ impl Default for DedupTable {
 
 impl DedupTable {
     /// An update has arrived at the head. After `Run` the caller has to call `finish`.
-    pub(crate) fn begin(&mut self, tag: UpdateTag, chunk: ChunkId, now: Instant) -> Admission {
+    pub(crate) fn begin(&mut self, tag: UpdateTag, chunk: ChunkId, now: Instant) -> Arrival {
         if let Some(entry) = self.entries.get_mut(&(tag.client, tag.channel)) {
             if tag.seq < entry.seq {
-                return Admission::Stale;
+                return Arrival::Stale;
             }
             entry.touched = now;
             match &entry.state {
-                State::Running => return Admission::Busy,
+                State::Running => return Arrival::Busy,
                 _ if tag.seq > entry.seq => {}
-                _ if entry.chunk != chunk => return Admission::Reused,
-                State::Done(done) => return Admission::Answer(done.clone()),
-                State::Refused(status) => return Admission::Refused(status.clone()),
+                _ if entry.chunk != chunk => return Arrival::Reused,
+                State::Done(done) => return Arrival::Answer(done.clone()),
+                State::Refused(status) => return Arrival::Refused(status.clone()),
                 State::Open => {}
             }
         }
         self.put(tag, chunk, State::Running, now);
-        Admission::Run
+        Arrival::Run
     }
 
     /// The run that `begin` allowed has ended. `done` is `None` when its result is not known.
@@ -253,19 +253,19 @@ mod tests {
     #[tokio::test]
     async fn a_channel_runs_one_update_once() {
         let (mut table, now) = (DedupTable::default(), now());
-        assert_eq!(table.begin(tag(0, 5), chunk(0), now), Admission::Run);
-        assert_eq!(table.begin(tag(0, 5), chunk(0), now), Admission::Busy);
-        assert_eq!(table.begin(tag(0, 6), chunk(1), now), Admission::Busy);
-        assert_eq!(table.begin(tag(0, 4), chunk(0), now), Admission::Stale);
-        assert_eq!(table.begin(tag(1, 4), chunk(0), now), Admission::Run);
+        assert_eq!(table.begin(tag(0, 5), chunk(0), now), Arrival::Run);
+        assert_eq!(table.begin(tag(0, 5), chunk(0), now), Arrival::Busy);
+        assert_eq!(table.begin(tag(0, 6), chunk(1), now), Arrival::Busy);
+        assert_eq!(table.begin(tag(0, 4), chunk(0), now), Arrival::Stale);
+        assert_eq!(table.begin(tag(1, 4), chunk(0), now), Arrival::Run);
         table.finish(tag(0, 5), chunk(0), Some(done(3)), now);
         assert_eq!(
             table.begin(tag(0, 5), chunk(0), now),
-            Admission::Answer(done(3))
+            Arrival::Answer(done(3))
         );
-        assert_eq!(table.begin(tag(0, 5), chunk(1), now), Admission::Reused);
-        assert_eq!(table.begin(tag(0, 6), chunk(1), now), Admission::Run);
-        assert_eq!(table.begin(tag(0, 5), chunk(0), now), Admission::Stale);
+        assert_eq!(table.begin(tag(0, 5), chunk(1), now), Arrival::Reused);
+        assert_eq!(table.begin(tag(0, 6), chunk(1), now), Arrival::Run);
+        assert_eq!(table.begin(tag(0, 5), chunk(0), now), Arrival::Stale);
     }
 
     #[tokio::test]
@@ -292,27 +292,27 @@ mod tests {
     #[tokio::test]
     async fn a_failed_attempt_may_run_again() {
         let (mut table, now) = (DedupTable::default(), now());
-        assert_eq!(table.begin(tag(0, 5), chunk(0), now), Admission::Run);
+        assert_eq!(table.begin(tag(0, 5), chunk(0), now), Arrival::Run);
         table.finish(tag(0, 5), chunk(0), None, now);
-        assert_eq!(table.begin(tag(0, 5), chunk(0), now), Admission::Run);
+        assert_eq!(table.begin(tag(0, 5), chunk(0), now), Arrival::Run);
     }
 
     #[tokio::test]
     async fn what_was_refused_for_good_stays_refused() {
         let (mut table, now) = (DedupTable::default(), now());
         let full = Status::new(StatusCode::NoSpace, "full");
-        assert_eq!(table.begin(tag(0, 5), chunk(0), now), Admission::Run);
+        assert_eq!(table.begin(tag(0, 5), chunk(0), now), Arrival::Run);
         table.refuse(tag(0, 5), full.clone());
         table.finish(tag(0, 5), chunk(0), None, now);
         let again = table.begin(tag(0, 5), chunk(0), now);
-        assert_eq!(again, Admission::Refused(full));
-        assert_eq!(table.begin(tag(0, 6), chunk(0), now), Admission::Run);
+        assert_eq!(again, Arrival::Refused(full));
+        assert_eq!(table.begin(tag(0, 6), chunk(0), now), Arrival::Run);
     }
 
     #[tokio::test]
     async fn a_commit_from_the_predecessor_answers_a_running_retry() {
         let (mut table, now) = (DedupTable::default(), now());
-        assert_eq!(table.begin(tag(0, 5), chunk(0), now), Admission::Run);
+        assert_eq!(table.begin(tag(0, 5), chunk(0), now), Arrival::Run);
         assert_eq!(table.done(tag(0, 5)), None);
         table.record(tag(0, 5), chunk(0), done(3), now);
         assert_eq!(table.done(tag(0, 5)), Some(done(3)));
@@ -320,7 +320,7 @@ mod tests {
         table.finish(tag(0, 5), chunk(0), None, now);
         assert_eq!(
             table.begin(tag(0, 5), chunk(0), now),
-            Admission::Answer(done(3))
+            Arrival::Answer(done(3))
         );
     }
 
@@ -330,12 +330,12 @@ mod tests {
         table.record(tag(0, 7), chunk(1), done(2), now);
         table.record(tag(0, 3), chunk(0), done(9), now);
         table.record_pending(tag(1, 2), chunk(2), now);
-        assert_eq!(table.begin(tag(0, 3), chunk(0), now), Admission::Stale);
+        assert_eq!(table.begin(tag(0, 3), chunk(0), now), Arrival::Stale);
         assert_eq!(
             table.begin(tag(0, 7), chunk(1), now),
-            Admission::Answer(done(2))
+            Arrival::Answer(done(2))
         );
-        assert_eq!(table.begin(tag(1, 2), chunk(2), now), Admission::Run);
+        assert_eq!(table.begin(tag(1, 2), chunk(2), now), Arrival::Run);
     }
 
     #[tokio::test]
@@ -353,7 +353,7 @@ mod tests {
         assert!(table.entries.len() <= ENTRIES_MAX);
         let (n, soon) = (299_999, start + Duration::from_secs(301));
         let newest = table.begin(client(n), chunk(n), soon);
-        assert_eq!(newest, Admission::Answer(done(1)));
+        assert_eq!(newest, Arrival::Answer(done(1)));
         table.sweep(soon + ENTRY_AGE_MAX - Duration::from_millis(100));
         assert!(table.entries.len() <= 1, "{}", table.entries.len());
     }

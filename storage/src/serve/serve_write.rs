@@ -17,7 +17,7 @@ use crate::{
     metrics,
     node::Node,
     replica::{
-        dedup::Admission,
+        dedup::Arrival,
         role::Standing,
         update::{AtHead, Next, check_update},
     },
@@ -67,27 +67,27 @@ async fn admit(
     let (tag, chunk) = (item.tag, item.chunk);
     let admission = target.dedup.lock().begin(tag, chunk, node.env.now());
     match admission {
-        Admission::Answer(done) => return Ok(done),
-        Admission::Refused(status) => return Err(status),
-        Admission::Busy => {
+        Arrival::Answer(done) => return Ok(done),
+        Arrival::Refused(status) => return Err(status),
+        Arrival::Busy => {
             let why = "the channel's last update is still running";
             return Err(Status::new(StatusCode::ChannelBusy, why));
         }
-        Admission::Stale => {
+        Arrival::Stale => {
             let why = format!(
                 "the channel has already used a later number than {}",
                 tag.seq
             );
             return Err(Status::new(StatusCode::ChannelStale, why));
         }
-        Admission::Reused => {
+        Arrival::Reused => {
             let why = format!(
                 "number {} of the channel was used for another chunk",
                 tag.seq
             );
             return Err(Status::new(StatusCode::InvalidArgument, why).refused());
         }
-        Admission::Run => {}
+        Arrival::Run => {}
     }
     let admitted = Admitted {
         node,

@@ -275,7 +275,7 @@ async fn keep(cluster: &Cluster) -> Vec<Vec<u8>> {
 
 /// Checks that these chunks are unchanged at every replica and that the engines are consistent, and makes one more
 /// write.
-async fn is_sound(cluster: &Cluster, ids: &[u64], kept: &[Vec<u8>]) {
+async fn expect_sound(cluster: &Cluster, ids: &[u64], kept: &[Vec<u8>]) {
     assert_eq!(panics::take(), Vec::<String>::new());
     for &id in ids {
         let engine = cluster.engine(id);
@@ -307,7 +307,7 @@ async fn nonsense_of_clients_leaves_replicas_equal_and_in_order() {
     for node in [1, 2] {
         attack(&cluster, node, &client_cases(node, cluster.version()), node).await;
     }
-    is_sound(&cluster, &[1, 2], &kept).await;
+    expect_sound(&cluster, &[1, 2], &kept).await;
     let quiet = || {
         let idle = |id| cluster.contents(id).iter().all(|chunk| !chunk.5);
         idle(1) && idle(2)
@@ -324,7 +324,7 @@ async fn nonsense_of_a_predecessor_harms_no_other_chunk_of_a_serving_target() {
     let cluster = Cluster::start(2).await;
     let kept = keep(&cluster).await;
     attack(&cluster, 2, &neighbour_cases(cluster.version()), 21).await;
-    is_sound(&cluster, &[1, 2], &kept).await;
+    expect_sound(&cluster, &[1, 2], &kept).await;
 }
 
 #[tokio::test]
@@ -341,7 +341,7 @@ async fn nonsense_of_a_predecessor_harms_no_other_chunk_of_a_syncing_target() {
         .wait_local(2, types::target::LocalState::UpToDate)
         .await;
     attack(&cluster, 2, &neighbour_cases(cluster.version()), 22).await;
-    is_sound(&cluster, &[1, 2], &kept).await;
+    expect_sound(&cluster, &[1, 2], &kept).await;
 }
 
 /// After such a version, the chunk would have no versions left.
@@ -416,7 +416,7 @@ async fn a_successor_that_answers_nonsense_is_not_believed() {
         retry(&cluster, &item).await;
     }
     assert!(relay.changed() >= 60);
-    is_sound(&cluster, &[1, 2], &kept).await;
+    expect_sound(&cluster, &[1, 2], &kept).await;
     assert_eq!(cluster.contents(1), cluster.contents(2));
 }
 

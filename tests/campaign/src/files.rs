@@ -74,7 +74,7 @@ impl FileUser {
     ///
     /// # Errors
     /// If the process did not end in an orderly way.
-    pub(crate) fn stop(mut self, ground: &Ground) -> Result<(Kept, Damage), String> {
+    pub(crate) fn stop(mut self, ground: &Ground) -> Result<(Acknowledged, Damage), String> {
         drop(self.input.take());
         let lines = self.listener.join();
         ground.user_ends(Host::Mount);
@@ -83,7 +83,7 @@ impl FileUser {
         if !status.success() {
             return Err(format!("the user of files ended with {status}: {lines:?}"));
         }
-        let (mut kept, mut damage) = (Kept::new(), Damage::default());
+        let (mut kept, mut damage) = (Acknowledged::new(), Damage::default());
         for line in lines {
             let number = |text: &str| {
                 let number = text.parse::<u64>();
@@ -116,10 +116,10 @@ fn listen(ground: &Ground, output: impl io::Read) -> Vec<String> {
 }
 
 /// Acknowledged files: the name, and the seed of the content.
-pub(crate) type Kept = BTreeMap<String, u64>;
+pub(crate) type Acknowledged = BTreeMap<String, u64>;
 
 /// Compares a directory with its expected content.
-pub(crate) fn compare(dir: &Path, kept: &Kept) -> Damage {
+pub(crate) fn compare(dir: &Path, kept: &Acknowledged) -> Damage {
     let mut damage = Damage::default();
     for (name, seed) in kept {
         let expected = content(*seed);
@@ -174,7 +174,7 @@ pub(crate) fn use_files(dir: &Path) -> io::Result<()> {
     let mut user = User {
         env,
         dir,
-        kept: Kept::new(),
+        kept: Acknowledged::new(),
         number: 0,
         doing: String::new(),
         damage: Damage::default(),
@@ -211,7 +211,7 @@ fn say(line: &str) -> io::Result<()> {
 struct User<'a> {
     env: Env,
     dir: &'a Path,
-    kept: Kept,
+    kept: Acknowledged,
     number: u64,
     /// The present step.
     doing: String,
@@ -290,7 +290,7 @@ mod tests {
         let mut user = User {
             env: Env::real(),
             dir: dir.path(),
-            kept: Kept::new(),
+            kept: Acknowledged::new(),
             number: 0,
             doing: String::new(),
             damage: Damage::default(),
@@ -320,7 +320,7 @@ mod tests {
         let mut user = User {
             env: Env::real(),
             dir: dir.path(),
-            kept: Kept::new(),
+            kept: Acknowledged::new(),
             number: 0,
             doing: String::new(),
             damage: Damage::default(),

@@ -96,7 +96,7 @@ fn access_says_what_happens_with_each_kind_of_grant() {
         (0, anonymous),
     ];
     let mount = check("some", grant, "", &each);
-    // A successor knows that the kernel checks nothing.
+    // The next process knows that the kernel checks nothing.
     process::signal(mount.serving_pid(), Signal::KILL);
     for (user, expected) in each {
         let seen = as_user(user, mount.path(), COMPARE).expect_ok("a user");

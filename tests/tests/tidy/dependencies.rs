@@ -18,7 +18,7 @@ const ALLOWED: [(&str, &[&str]); 31] = [
     ("mapping", &[]),
     // A data directory belongs to a cluster, whose id is defined in `types`.
     ("common", &["types", "mapping"]),
-    // What a process leaves to its successor.
+    // What a process leaves to the next process.
     ("handover", &["common", "mapping"]),
     // Shared code of the benchmarks, for `penstock bench` and for benches.
     ("measure", &["types", "common"]),

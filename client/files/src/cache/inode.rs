@@ -5,7 +5,7 @@
 //! | event | attributes | unreported writes | write lease |
 //! | --- | --- | --- | --- |
 //! | reply (`learn`) | replaced unless they are newer | after a truncate by others, only the chains know their end | |
-//! | notice, new term | invalid, which `Leases` say | | `None`, or invalid |
+//! | notice, new term | invalid, which `MetaLeases` say | | `None`, or invalid |
 //! | open with a lease (`begin_lease`) | | | `Held` |
 //! | write (`wrote`) | | one more | |
 //! | report (`reported`) | as for a reply | those before it end | |

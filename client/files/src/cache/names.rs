@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use client::{Leases, Since};
+use client::{MetaLeases, Since};
 use common::sync::Mutex;
 use types::{dentry::NAME_LENGTH_MAX, id::InodeId, lease::Fact};
 
@@ -37,7 +37,7 @@ pub(crate) struct Names {
 /// The part of a [`Cache`](super::Cache) that has the names.
 #[derive(Debug)]
 pub struct NameCache {
-    leases: Leases,
+    leases: MetaLeases,
     names: Mutex<Table>,
 }
 
@@ -67,7 +67,7 @@ struct Directory {
 type Known = (Option<InodeId>, Since);
 
 impl NameCache {
-    pub(crate) fn new(leases: &Leases) -> Self {
+    pub(crate) fn new(leases: &MetaLeases) -> Self {
         Self {
             leases: leases.clone(),
             names: Mutex::default(),
@@ -241,7 +241,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_next_names_are_asked_for_if_programs_use_the_order_of_a_listing() {
-        let leases = Leases::granted(&Env::seeded(1));
+        let leases = MetaLeases::granted(&Env::seeded(1));
         let names = NameCache::new(&leases);
         let asks = |name: u32| {
             let name = format!("{name:04}");
@@ -260,7 +260,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_directory_is_listed_after_some_lookups_that_needed_a_server() {
-        let leases = Leases::granted(&Env::seeded(1));
+        let leases = MetaLeases::granted(&Env::seeded(1));
         let names = NameCache::new(&leases);
         let since = || leases.asks().cacheable();
         let lookups = |count: u32| (0..count).filter(|_| names.asked(DIRECTORY)).count();

@@ -1,13 +1,13 @@
 //! The state of an open file under its lock, and the record from which the next process of a mount learns of unreported writes.
 
 use common::sync::Mutex;
-use handover::{Found, Handover, Kept, Kind};
+use handover::{Field, Found, Handover, HandoverRecord, Kind};
 use serde::{Deserialize, Serialize};
 use types::{id::InodeId, inode::Modified, version::TruncateVersion};
 
 use super::inode::{InodeState, Unreported};
 
-/// `Unreported` at the time when the record was made. Later values are in its notes.
+/// `Unreported` at the time when the record was made. Later values are in its fields.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct LengthRecord {
     pub(crate) inode: InodeId,
@@ -17,6 +17,8 @@ pub(crate) struct LengthRecord {
 }
 
 impl LengthRecord {
+    const END: Field<u64> = Field::FIRST;
+    const FLAGS: Field<u64> = Field::SECOND;
     const UNSURE: u64 = 1;
     const HOLES: u64 = 2;
     /// Always set. The other bits are the modification time, in steps of two nanoseconds.
@@ -40,14 +42,15 @@ impl LengthRecord {
     }
 
     /// Updates an earlier record of the same truncate version.
-    fn encode(self, record: &Kept) {
-        record.note(1, self.flags);
-        record.note(0, self.end);
+    fn encode(self, record: &HandoverRecord) {
+        record.set(Self::FLAGS, self.flags);
+        record.set(Self::END, self.end);
     }
 
     fn decode(found: &Found<Self>) -> Unreported {
-        let (first, [end, flags]) = (found.content, found.notes);
-        // The notes are zero until the first change of the record.
+        let first = found.content;
+        let [end, flags] = [Self::END, Self::FLAGS].map(|field| found.kept.get(field));
+        // The fields are zero until the first change of the record.
         let flags = if flags == 0 { first.flags } else { flags };
         Unreported {
             truncate_version: first.truncate_version,
@@ -73,14 +76,14 @@ pub(crate) struct SharedState {
 #[derive(Debug)]
 struct Recorded {
     state: InodeState,
-    record: Kept,
+    record: HandoverRecord,
     /// What the record says.
     content: Option<Unreported>,
 }
 
 impl SharedState {
     pub(super) fn new(state: InodeState, handover: &Handover) -> Self {
-        let (record, content) = (Kept::default(), None);
+        let (record, content) = (HandoverRecord::default(), None);
         Self {
             handover: handover.clone(),
             locked: Mutex::new(Recorded {
@@ -118,7 +121,7 @@ impl SharedState {
             return;
         }
         let Some(now) = now else {
-            locked.record = Kept::default();
+            locked.record = HandoverRecord::default();
             return;
         };
         let new = LengthRecord::new(locked.state.attributes().inode.id, now);
@@ -157,9 +160,8 @@ mod tests {
                     end: 20,
                     flags: 0,
                 },
-                notes: [0, 0],
                 order: 1,
-                kept: Kept::default(),
+                kept: HandoverRecord::default(),
             });
             file.apply(|it| it.learn(&inode(30, version), None));
             assert_eq!(file.get(InodeState::length), length);

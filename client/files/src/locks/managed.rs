@@ -18,7 +18,7 @@ use crate::{
     operation,
     tables::{
         handles::{FileHandle, HandleId},
-        lock_table::{Alone, Holder, Return, Wanted},
+        lock_table::{Holder, LocalLock, Return, Wanted},
         open_file::OpenFile,
     },
     write::settling::REPORT_PAUSE_MAX,
@@ -36,7 +36,7 @@ pub(crate) fn too_many() -> Status {
 
 impl Locks {
     /// Takes a lock without asking a server, if this client manages the locks of the file or can begin to. Returns false if it cannot.
-    pub(crate) async fn lock_alone(
+    pub(crate) async fn lock_locally(
         self: &Arc<Self>,
         (id, handle): (HandleId, &FileHandle),
         holder: Holder,
@@ -49,32 +49,32 @@ impl Locks {
         loop {
             let mut released = pin!(locks.released.notified());
             released.as_mut().enable();
-            match locks.lock_alone(holder, id, lock, self.right()) {
-                Alone::Done => return Ok(true),
-                Alone::TooMany => return Err(too_many()),
-                Alone::Asks if may_ask => {
+            match locks.lock_locally(holder, id, lock, self.right()) {
+                LocalLock::Done => return Ok(true),
+                LocalLock::TooMany => return Err(too_many()),
+                LocalLock::Asks if may_ask => {
                     may_ask = false;
                     if !self.manage_locks(handle).await? {
                         return Ok(false);
                     }
                     continue;
                 }
-                Alone::Asks => return Ok(false),
-                Alone::Unsure => {
+                LocalLock::Asks => return Ok(false),
+                LocalLock::Unsure => {
                     let until =
                         *until.get_or_insert_with(|| self.ctx.env().now() + OPERATION_LIMIT);
                     let asking = operation::run(until, self.ask_again(handle));
                     self.unless_cancelled(id, on_conflict, asking).await?;
                     continue;
                 }
-                Alone::InTheWay if matches!(on_conflict, OnConflict::Fail) => {
+                LocalLock::InTheWay if matches!(on_conflict, OnConflict::Fail) => {
                     if std::mem::replace(&mut has_waited, true) {
                         return Err(locked());
                     }
                     self.ctx.until_released(holder.0).await;
                     continue;
                 }
-                Alone::InTheWay | Alone::Returning => {}
+                LocalLock::InTheWay | LocalLock::Returning => {}
             }
             trace::waits_for_program();
             let waits = async {
@@ -173,7 +173,7 @@ impl Locks {
         }
     }
 
-    /// `has_begun` is true if a predecessor has begun to store them. The server may have given the right to another client by now.
+    /// `has_begun` is true if the previous process has begun to store them. The server may have given the right to another client by now.
     pub(crate) fn store_locks_later(self: &Arc<Self>, inode: InodeId, has_begun: bool) {
         let this = self.clone();
         let background = &self.ctx.background;

@@ -14,7 +14,7 @@ use crate::{
 pub struct Duplicate {
     /// The handle. It has to be closed.
     pub handle: HandleId,
-    /// The handle with which the file was opened. A successor of this process needs both.
+    /// The handle with which the file was opened. The next process needs both.
     pub first: HandleId,
     /// The file.
     pub inode: InodeId,
@@ -50,7 +50,7 @@ impl FileSystem {
         Ok(Duplicate::of(handle, &open))
     }
 
-    /// A handle that a predecessor of this process has made with [`duplicate`](Self::duplicate), and that
+    /// A handle that the previous process has made with [`duplicate`](Self::duplicate), and that
     /// [`resume`](Self::resume) has taken over.
     ///
     /// # Errors

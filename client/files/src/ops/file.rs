@@ -5,7 +5,7 @@ use std::{sync::atomic::Ordering, time::Duration};
 use client::{AppendRecord, Reply, Since};
 use common::{backoff::Backoff, buf::SharedBuf};
 use futures::future::BoxFuture;
-use handover::{Kept, Kind};
+use handover::{HandoverRecord, Kind};
 use types::{
     id::{InodeId, LockOwner, SessionId},
     inode::Inode,
@@ -25,7 +25,7 @@ use crate::{
     operation,
     quotas::Extent,
     tables::{
-        handles::{Access, FileHandle, HandleId, KeptFile, WriterNote},
+        handles::{Access, FileHandle, FileRecord, HandleId, WriterState},
         write_errors::WriteErrors,
     },
     write::append::note_unknown,
@@ -302,7 +302,7 @@ impl FileSystem {
             self.note_use(&inode, CacheUse { hits: 1, misses: 0 });
         }
         let errors = self.ctx.errors.opened(inode.id);
-        let handle = KeptFile {
+        let handle = FileRecord {
             failures: WriteErrors::opened_after(&errors),
             handle: self.ctx.handles.new_id(),
             origin: operation::origin().map_or(0, |origin| origin.number()),
@@ -315,7 +315,7 @@ impl FileSystem {
         let (id, inode) = (handle.handle, handle.inode.clone());
         match self
             .ctx
-            .add_handle(file, handle, WriterNote::default(), errors, kept)
+            .add_handle(file, handle, WriterState::default(), errors, kept)
         {
             Ok(_) => Ok(Opened { inode, handle: id }),
             Err(handle) => {
@@ -404,9 +404,9 @@ impl FileSystem {
         let write = self.parts.sessions.begin_write(handle).await?;
         handle.file.check_flags(true)?;
         let before = handle.file.length();
-        let (origin, none) = (operation::origin(), Kept::default());
+        let (origin, none) = (operation::origin(), HandoverRecord::default());
         let earlier = origin.as_ref().map(|origin| origin.appended());
-        // What a predecessor has appended for the same request.
+        // What the previous process has appended for the same request.
         let done = earlier.map_or(0, |earlier| earlier.done());
         let done = usize::try_from(done).unwrap_or(usize::MAX).min(length);
         if done == 0 {
@@ -470,7 +470,7 @@ impl FileSystem {
             {
                 file.owes_report.store(true, Ordering::SeqCst);
                 // The data may be from before the lease.
-                file.was_lent.store(true, Ordering::Relaxed);
+                file.had_write_lease.store(true, Ordering::Relaxed);
                 file.check_kept()
             } else if handle.can_write {
                 self.parts.closes.end_writing(&handle).await

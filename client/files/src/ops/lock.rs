@@ -19,7 +19,7 @@ use crate::{
         managed::{locked, too_many},
     },
     operation,
-    tables::{handles::HandleId, lock_table::Alone},
+    tables::{handles::HandleId, lock_table::LocalLock},
 };
 
 /// How often a lock that must not wait is tried again because the program that had it has closed the file.
@@ -53,8 +53,8 @@ impl FileSystem {
             let lock = lockable(lock);
             let (locks, holder) = (&self.ctx.lock_table, (handle.file.inode, owner));
             waits.until_ended(id, holder, on_conflict).await?;
-            let alone = waits.lock_alone((id, &handle), holder, lock, on_conflict);
-            if alone.await? {
+            let local = waits.lock_locally((id, &handle), holder, lock, on_conflict);
+            if local.await? {
                 return Ok(None);
             }
             let had_locks = locks.last_request(holder).is_some();
@@ -141,9 +141,9 @@ impl FileSystem {
             let handle = self.ctx.handles.file(handle)?;
             let (holder, locks) = ((handle.file.inode, owner), &self.ctx.lock_table);
             loop {
-                match locks.unlock_alone(holder, (first, last)) {
-                    Alone::Done => return Ok(()),
-                    Alone::Returning => self.parts.locks.until_returned(holder.0).await,
+                match locks.unlock_locally(holder, (first, last)) {
+                    LocalLock::Done => return Ok(()),
+                    LocalLock::Returning => self.parts.locks.until_returned(holder.0).await,
                     _ => break,
                 }
             }
@@ -189,7 +189,7 @@ impl FileSystem {
             let found =
                 self.ctx
                     .lock_table
-                    .find_alone((inode, owner), &lock, self.parts.locks.right());
+                    .find_locally((inode, owner), &lock, self.parts.locks.right());
             if let Ok(found) = found {
                 return Ok(found);
             }
@@ -211,12 +211,12 @@ impl FileSystem {
             return None;
         }
         *open.file.used.lock() = self.env().now();
-        match locks.lock_alone(holder, handle, lockable(lock), self.parts.locks.right()) {
-            Alone::Done => Some(Ok(())),
-            Alone::InTheWay if self.ctx.awaits_release(&open.file) => None,
-            Alone::InTheWay => Some(Err(locked())),
-            Alone::TooMany => Some(Err(too_many())),
-            Alone::Returning | Alone::Asks | Alone::Unsure => None,
+        match locks.lock_locally(holder, handle, lockable(lock), self.parts.locks.right()) {
+            LocalLock::Done => Some(Ok(())),
+            LocalLock::InTheWay if self.ctx.awaits_release(&open.file) => None,
+            LocalLock::InTheWay => Some(Err(locked())),
+            LocalLock::TooMany => Some(Err(too_many())),
+            LocalLock::Returning | LocalLock::Asks | LocalLock::Unsure => None,
         }
     }
 
@@ -225,7 +225,7 @@ impl FileSystem {
         let open = self.ctx.handles.file(handle);
         open.is_ok_and(|open| {
             let holder = (open.file.inode, owner);
-            self.ctx.lock_table.unlock_alone(holder, range) == Alone::Done
+            self.ctx.lock_table.unlock_locally(holder, range) == LocalLock::Done
         })
     }
 

@@ -52,9 +52,9 @@ pub(super) struct Removing {
 
 /// A file that counts as open until this is dropped, so that it keeps its content if it is removed. Must be dropped on the runtime.
 #[derive(Debug)]
-pub struct KeptOpen(FileSystem, Arc<OpenFile>);
+pub struct HeldOpen(FileSystem, Arc<OpenFile>);
 
-impl Drop for KeptOpen {
+impl Drop for HeldOpen {
     fn drop(&mut self) {
         let Self(files, file) = self;
         file.handles.fetch_sub(1, Ordering::SeqCst);
@@ -391,13 +391,13 @@ impl FileSystem {
     }
 
     /// Lets a file count as open, although no program has opened it yet. `None` if the inode is no file.
-    pub fn keep(&self, inode: &Inode) -> Option<KeptOpen> {
+    pub fn keep(&self, inode: &Inode) -> Option<HeldOpen> {
         let file = self
             .ctx
             .files
             .acquire(&self.as_stored(inode), self.env().now())?;
         file.handles.fetch_add(1, Ordering::SeqCst);
-        Some(KeptOpen(self.clone(), file))
+        Some(HeldOpen(self.clone(), file))
     }
 
     /// Waits for the requests of this client that can remove a file which has just been opened (protocol DU8). If one of them has removed

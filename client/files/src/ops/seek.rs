@@ -9,7 +9,7 @@ use types::{
     user::Identity,
 };
 
-use crate::{FileSystem, operation, tables::admission::Needs};
+use crate::{FileSystem, operation, tables::user_limits::Needs};
 
 /// What to look for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,17 +4,21 @@ use std::collections::BTreeSet;
 
 use types::id::InodeId;
 
-use crate::{FileSystem, tables::handles::HandleId, takeover::Resumed};
+use crate::{
+    FileSystem,
+    tables::handles::{FileRecord, HandleId},
+    takeover::Resumed,
+};
 
 impl FileSystem {
-    /// Notes something about an open file for a successor.
-    pub fn note(&self, handle: HandleId, note: u64) {
+    /// Keeps the flags of an open file for the next process. Only the caller knows what they mean.
+    pub fn set_open_flags(&self, handle: HandleId, flags: u64) {
         if let Ok(open) = self.ctx.handles.file(handle) {
-            open.kept.note(0, note);
+            open.kept.set(FileRecord::FLAGS, flags);
         }
     }
 
-    /// Takes over from a predecessor whose handover is in the options of the client. Must be called once, on the runtime, and
+    /// Takes over from the previous process whose handover is in the options of the client. Must be called once, on the runtime, and
     /// before anything else. `repeated` are the requests of the kernel that will be carried out again. `duplicates` are the
     /// handles of [`duplicate`](Self::duplicate) that are still used, each with the first handle of its file.
     ///
@@ -32,7 +36,7 @@ impl FileSystem {
         self.ctx.lock_table.files()
     }
 
-    /// Waits until an inode is taken over from a predecessor. `None` if it is.
+    /// Waits until an inode is taken over from the previous process. `None` if it is.
     pub fn until_resumed(&self, inode: InodeId) -> Option<impl Future<Output = ()> + use<>> {
         if !self.ctx.resuming.is_active() {
             return None;
@@ -44,7 +48,7 @@ impl FileSystem {
         Some(async move { drop(resuming.read().await) })
     }
 
-    /// Waits until everything is taken over from a predecessor, whose buffers are not needed any more then.
+    /// Waits until everything is taken over from the previous process, whose buffers are not needed any more then.
     pub async fn all_resumed(&self) {
         self.parts.takeover.all_resumed().await
     }

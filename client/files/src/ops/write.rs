@@ -61,7 +61,7 @@ impl FileSystem {
     /// Writes `data` at `offset`, or at the end of the file if the write `appends`. Returns when the bytes are in a
     /// buffer of this process. They are on the chains within about 50 ms, unless storage nodes are away.
     ///
-    /// **If the process dies before that and has no successor, the bytes are lost.** [`sync`](Self::sync) waits for the chains, and returns
+    /// **If the process dies before that and none follows, the bytes are lost.** [`sync`](Self::sync) waits for the chains, and returns
     /// the error if the bytes could not be written. So does [`flush`](Self::flush) if other clients may use the file.
     ///
     /// If the buffer is full, this waits until there is space in it. If the disks are nearly full, this works like
@@ -110,7 +110,7 @@ impl FileSystem {
         let done = origin.as_ref().filter(|_| appends);
         let done = done.map_or(0, |origin| origin.appended().done());
         if done >= length as u64 && done > 0 {
-            // A predecessor has taken everything.
+            // The previous process has taken everything.
             return Ok(length);
         }
         while length > 0 && done == 0 && self.parts.space.has_space(file, &range).await {

@@ -13,7 +13,7 @@ use crate::{
     cache::inode::Draft,
     reports::note_removed,
     sessions::{Sessions, batches::Together},
-    tables::open_file::{KeptSession, OpenFile},
+    tables::open_file::{HeldSession, OpenFile},
 };
 
 /// The maximum number of attempts to close a file. Each attempt lasts for the whole time limit of a request. After that
@@ -36,11 +36,11 @@ impl Sessions {
         self: &Arc<Self>,
         identity: &Identity,
         inode: InodeId,
-        session: KeptSession,
+        session: HeldSession,
     ) {
         let (this, identity) = (self.clone(), identity.clone());
         self.ctx.start_closing(inode, async move {
-            let KeptSession { id, kept } = session;
+            let HeldSession { id, kept } = session;
             this.end_session(&identity, inode, id, None).await;
             drop(kept);
         });

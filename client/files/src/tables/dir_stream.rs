@@ -46,24 +46,24 @@ struct Page {
     since: Since,
 }
 
-/// A position as a successor finds it. It has the names of the page, because the numbers of entries are valid only together
+/// A position as the next process finds it. It has the names of the page, because the numbers of entries are valid only together
 /// with them: other names may have been removed since.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct KeptStream {
+pub(crate) struct StreamRecord {
     inode: InodeId,
     starts: Vec<PageStart>,
-    page: Option<KeptPage>,
+    page: Option<PageRecord>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-struct KeptPage {
+struct PageRecord {
     first: u64,
     names: Vec<(Vec<u8>, Dentry)>,
     more: bool,
     parent: InodeId,
 }
 
-/// The page starts that a successor gets. Readers rarely go back further.
+/// The page starts that the next process gets. Readers rarely go back further.
 const KEPT_STARTS: usize = 16;
 
 /// What a stream needs next.
@@ -88,25 +88,25 @@ impl DirStream {
         }
     }
 
-    /// What a successor needs to continue.
-    pub(crate) fn kept(&self) -> KeptStream {
+    /// What the next process needs to continue.
+    pub(crate) fn kept(&self) -> StreamRecord {
         let recent = self.starts.len().saturating_sub(KEPT_STARTS);
         let first = self.starts.iter().take(1.min(recent));
-        let page = self.page.as_ref().map(|page| KeptPage {
+        let page = self.page.as_ref().map(|page| PageRecord {
             first: page.first,
             names: page.reply.entries.iter().map(name_of).collect(),
             more: page.reply.more,
             parent: page.reply.parent,
         });
-        KeptStream {
+        StreamRecord {
             inode: self.inode,
             starts: first.chain(&self.starts[recent..]).cloned().collect(),
             page,
         }
     }
 
-    /// Continues the stream of a predecessor.
-    pub(crate) fn resume(kept: KeptStream, since: Since) -> Self {
+    /// Continues the stream of the previous process.
+    pub(crate) fn resume(kept: StreamRecord, since: Since) -> Self {
         let page = kept.page.map(|page| Page {
             first: page.first,
             // They are missing, but fetching the page again would change the numbers of its entries.
@@ -237,7 +237,7 @@ impl Page {
 
 #[cfg(test)]
 mod tests {
-    use client::Leases;
+    use client::MetaLeases;
     use common::env::Env;
     use types::{dentry::Dentry, inode::FileKind};
 
@@ -288,7 +288,7 @@ mod tests {
     }
 
     fn now() -> Since {
-        Leases::new(&Env::real()).asks()
+        MetaLeases::new(&Env::real()).asks()
     }
 
     fn server(count: usize) -> (Server, DirStream) {
@@ -331,7 +331,7 @@ mod tests {
 
     /// A program removes what it lists, and then the process dies.
     #[test]
-    fn a_successor_continues_although_names_were_removed() {
+    fn the_next_process_continues_although_names_were_removed() {
         let (mut server, mut stream) = server(5000);
         for number in [2, 258, 1282] {
             server.get(&mut stream, number, true);

@@ -1,5 +1,5 @@
-//! Handles: the numbers of open files and directories. Numbers are never used twice, also not by a successor of this
-//! process, which finds the open files and directories in records (`KeptFile`, `KeptDirectory`).
+//! Handles: the numbers of open files and directories. Numbers are never used twice, also not by the next process of this
+//! process, which finds the open files and directories in records (`FileRecord`, `DirectoryRecord`).
 
 use std::{
     collections::BTreeMap,
@@ -38,7 +38,7 @@ impl Access {
 
 use client::unique_id;
 use common::{env::Instant, sync::Mutex};
-use handover::{Counter, Handover, Kept, Kind};
+use handover::{Counter, Field, Handover, HandoverRecord, Kind, Word};
 use serde::{Deserialize, Serialize};
 use types::{
     id::{ClientId, InodeId, SessionId},
@@ -48,7 +48,7 @@ use types::{
 };
 
 use super::{
-    dir_stream::{DirStream, KeptStream},
+    dir_stream::{DirStream, StreamRecord},
     open_file::OpenFile,
     write_errors::SeenErrors,
 };
@@ -85,10 +85,9 @@ pub(crate) struct Allowance {
     pub(crate) unlimited_until: Option<Instant>,
 }
 
-/// An open file as a successor finds it. The first note of the record belongs to the page cache, the second one is a
-/// `WriterNote`.
+/// An open file as the next process finds it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct KeptFile {
+pub(crate) struct FileRecord {
     pub(crate) handle: HandleId,
     /// The operation that has opened it, or 0.
     pub(crate) origin: u64,
@@ -102,14 +101,30 @@ pub(crate) struct KeptFile {
     pub(crate) failures: u64,
 }
 
-/// The state of the writer of an open file, for a successor.
+impl FileRecord {
+    /// See `FileSystem::set_open_flags`.
+    pub(crate) const FLAGS: Field<u64> = Field::FIRST;
+    pub(crate) const WRITER: Field<WriterState> = Field::SECOND;
+}
+
+/// The state of the writer of an open file, for the next process.
 ///
 /// The lowest two bits are the kind of state, the next one says whether the file was closed, and the others are the seed of
 /// the session, or 0 for the session with which the file was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct WriterNote(pub(crate) u64);
+pub(crate) struct WriterState(u64);
 
-impl WriterNote {
+impl Word for WriterState {
+    fn encode(self) -> u64 {
+        self.0
+    }
+
+    fn decode(bits: u64) -> Self {
+        Self(bits)
+    }
+}
+
+impl WriterState {
     const CLOSED: u64 = 4;
 
     fn new(writer: Writer, seed: u64, is_closed: bool) -> Self {
@@ -152,12 +167,12 @@ pub(crate) fn session_of(client: ClientId, seed: u64) -> SessionId {
     SessionId(unique_id(client, 1 << 63 | seed))
 }
 
-/// An open directory as a successor finds it.
+/// An open directory as the next process finds it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct KeptDirectory {
+pub(crate) struct DirectoryRecord {
     pub(crate) handle: HandleId,
     pub(crate) identity: Identity,
-    pub(crate) stream: KeptStream,
+    pub(crate) stream: StreamRecord,
 }
 
 /// An open file.
@@ -166,8 +181,8 @@ pub(crate) struct FileHandle {
     pub(crate) allowance: Mutex<Allowance>,
     /// The number that it got when it was opened.
     pub(crate) id: HandleId,
-    pub(crate) kept: Kept,
-    /// See `WriterNote`.
+    pub(crate) kept: HandoverRecord,
+    /// See `WriterState`.
     pub(crate) seed: AtomicU64,
     /// The first number was removed.
     pub(crate) is_closed: AtomicBool,
@@ -190,19 +205,19 @@ pub(crate) struct FileHandle {
 }
 
 impl FileHandle {
-    /// Changes the state of the writer, also for a successor.
+    /// Changes the state of the writer, also for the next process.
     pub(crate) fn set_writer(&self, writer: &mut Writer, now: Writer) {
         *writer = now;
         self.note_writer(now);
     }
 
-    /// Tells a successor about the state of the writer.
+    /// Tells the next process about the state of the writer.
     pub(crate) fn note_writer(&self, writer: Writer) {
         loop {
             let seed = self.seed.load(Ordering::Relaxed);
             let is_closed = self.is_closed.load(Ordering::SeqCst);
-            let note = WriterNote::new(writer, seed, is_closed);
-            self.kept.note(1, note.0);
+            let note = WriterState::new(writer, seed, is_closed);
+            self.kept.set(FileRecord::WRITER, note);
             fence(Ordering::SeqCst);
             // It may have been closed at the same time.
             if is_closed == self.is_closed.load(Ordering::SeqCst) {
@@ -232,7 +247,7 @@ impl FileHandle {
 pub(crate) struct DirHandle {
     id: HandleId,
     handover: Handover,
-    kept: Mutex<Kept>,
+    kept: Mutex<HandoverRecord>,
     /// The identity that opened it, with whose rights it is listed.
     pub(crate) identity: Identity,
     /// Two requests for parts of the listing are answered one after the other.
@@ -240,12 +255,12 @@ pub(crate) struct DirHandle {
 }
 
 impl DirHandle {
-    /// Keeps the position for a successor.
+    /// Keeps the position for the next process.
     pub(crate) fn keep(&self, stream: &DirStream) {
         if !self.handover.is_kept() {
             return;
         }
-        let directory = KeptDirectory {
+        let directory = DirectoryRecord {
             handle: self.id,
             identity: self.identity.clone(),
             stream: stream.kept(),
@@ -327,12 +342,18 @@ impl Handles {
 
     pub(crate) fn add_dir(&self, identity: &Identity, inode: InodeId) -> HandleId {
         let (id, stream) = (self.new_id(), DirStream::new(inode));
-        self.put_dir(id, identity.clone(), stream, Kept::default());
+        self.put_dir(id, identity.clone(), stream, HandoverRecord::default());
         id
     }
 
     /// Adds an open directory under a number.
-    pub(crate) fn put_dir(&self, id: HandleId, identity: Identity, stream: DirStream, kept: Kept) {
+    pub(crate) fn put_dir(
+        &self,
+        id: HandleId,
+        identity: Identity,
+        stream: DirStream,
+        kept: HandoverRecord,
+    ) {
         let handle = DirHandle {
             id,
             handover: self.handover.clone(),

@@ -7,7 +7,7 @@ mod managed;
 use std::collections::{BTreeMap, BTreeSet};
 
 use common::{env::Instant, sync::Mutex};
-use handover::{Found, Handover, Kept, Kind};
+use handover::{Field, Found, Handover, HandoverRecord, Kind};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use types::{
@@ -16,7 +16,7 @@ use types::{
 };
 
 use self::managed::Managed;
-pub(crate) use self::managed::{Alone, Return, Unlocking, Wanted};
+pub(crate) use self::managed::{LocalLock, Return, Unlocking, Wanted};
 use super::handles::HandleId;
 
 /// An owner of locks on a file.
@@ -45,26 +45,31 @@ struct Table {
     requests: u64,
     /// Holders whose locks are being released. The kernel uses the number of an owner again, possibly at once for the
     /// next open file.
-    ending: BTreeMap<Holder, Kept>,
+    ending: BTreeMap<Holder, HandoverRecord>,
     /// Those of them that `take_ending` must not return any more.
     releasing: BTreeSet<Holder>,
     /// How many of them have ended.
     ended: u64,
 }
 
-/// The locks of a holder as a successor finds them.
+/// The locks of a holder as the next process finds them.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-struct KeptLocks {
+struct LocksRecord {
     holder: Holder,
     handles: Vec<HandleId>,
     held: Held,
     is_stored: bool,
 }
 
+impl LocksRecord {
+    /// They have to be released. The second field belongs to `managed`.
+    const IS_ENDING: Field<bool> = Field::FIRST;
+}
+
 #[derive(Debug, Default)]
 struct HeldLocks {
     /// The first note is 1 when the locks have to be released.
-    kept: Kept,
+    kept: HandoverRecord,
     /// The handles through which the holder locked.
     handles: BTreeSet<HandleId>,
     last_request: u64,
@@ -98,10 +103,10 @@ impl Held {
 }
 
 impl HeldLocks {
-    /// Keeps the locks for a successor.
+    /// Keeps the locks for the next process.
     fn keep(&mut self, handover: &Handover, holder: Holder) {
         if handover.is_kept() {
-            let locks = KeptLocks {
+            let locks = LocksRecord {
                 holder,
                 handles: self.handles.iter().copied().collect(),
                 held: self.held.clone(),
@@ -113,13 +118,13 @@ impl HeldLocks {
 }
 
 impl LockTable {
-    /// With the locks that a predecessor of this process has left.
+    /// With the locks that the previous process has left.
     pub(crate) fn new(handover: &Handover) -> Self {
         let mut table = Table {
             handover: handover.clone(),
             ..Table::default()
         };
-        for Found { content, kept, .. } in handover.found::<KeptLocks>(Kind::Locks) {
+        for Found { content, kept, .. } in handover.found::<LocksRecord>(Kind::Locks) {
             let (inode, owner) = content.holder;
             if owner == MANAGER {
                 let managed = Managed::resume(kept, content.held.losses);
@@ -162,7 +167,8 @@ impl LockTable {
     ) -> Vec<Holder> {
         let table = &mut *self.table.lock();
         let is_over = |held: &HeldLocks| {
-            held.kept.noted(0) != 0 || !held.handles.iter().any(|handle| is_open(*handle))
+            held.kept.get(LocksRecord::IS_ENDING)
+                || !held.handles.iter().any(|handle| is_open(*handle))
         };
         let left = table.holders.iter().filter(|(_, held)| is_over(held));
         let left: Vec<Holder> = left.map(|(holder, _)| *holder).collect();
@@ -181,10 +187,10 @@ impl LockTable {
         left
     }
 
-    /// Keeps a lock that this client takes for itself, so that a successor releases it. The lock counts until the result is
+    /// Keeps a lock that this client takes for itself, so that the next process releases it. The lock counts until the result is
     /// dropped.
-    pub(crate) fn keep_own(&self, holder: Holder) -> Kept {
-        let locks = KeptLocks {
+    pub(crate) fn keep_own(&self, holder: Holder) -> HandoverRecord {
+        let locks = LocksRecord {
             holder,
             handles: Vec::new(),
             held: Held::default(),
@@ -333,7 +339,7 @@ impl LockTable {
 
     /// Takes over the locks of this holder that are still to be released, with the duty to release them. Returns nothing if there are
     /// none, or if their release has begun.
-    pub(crate) fn take_ending(&self, holder: Holder) -> Option<Kept> {
+    pub(crate) fn take_ending(&self, holder: Holder) -> Option<HandoverRecord> {
         let table = &mut *self.table.lock();
         match table.releasing.contains(&holder) {
             true => None,
@@ -355,7 +361,7 @@ impl LockTable {
 }
 
 impl Table {
-    /// Returns whether the caller has to release the locks of a holder. A successor finds them until they are released.
+    /// Returns whether the caller has to release the locks of a holder. The next process finds them until they are released.
     fn end(&mut self, holder: Holder) -> bool {
         let Some(held) = self.holders.remove(&holder) else {
             return false;
@@ -363,7 +369,7 @@ impl Table {
         if !held.is_stored && !self.is_returning(holder.0) {
             return false;
         }
-        held.kept.note(0, 1);
+        held.kept.set(LocksRecord::IS_ENDING, true);
         let before = self.ending.insert(holder, held.kept);
         before.is_none()
     }

@@ -17,9 +17,10 @@ use std::sync::{
     atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
 };
 
-use client::{Leases, Since};
+use client::{MetaLeases, Since};
 use common::{env::Instant, sync::Mutex};
-use handover::Kept;
+use handover::HandoverRecord;
+use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use types::{
     id::{InodeId, SessionId},
@@ -55,12 +56,12 @@ pub(crate) struct OpenFile {
     pub(crate) progress: Notify,
     /// What `SessionClock::losses` returned when the oldest of these bytes were written.
     pub(crate) buffered_at: AtomicU64,
-    /// The truncate version at that time. `u64::MAX` if a predecessor of this process has buffered them.
+    /// The truncate version at that time. `u64::MAX` if the previous process has buffered them.
     pub(crate) buffered_version: AtomicU64,
     /// Some of the buffered bytes were written while a program had locked the file.
     pub(crate) was_locked: AtomicBool,
     /// Some of the buffered bytes were written or closed under the write lease.
-    pub(crate) was_lent: AtomicBool,
+    pub(crate) had_write_lease: AtomicBool,
     /// When a program has last used the write lease, or has taken a lock.
     pub(crate) used: Mutex<Instant>,
     /// The number of the handle of which a program has last closed a descriptor, and when.
@@ -77,19 +78,26 @@ pub(crate) struct OpenFile {
     pub(crate) is_unlisted: AtomicBool,
     /// The handles that programs have not closed.
     pub(crate) handles: AtomicUsize,
-    /// Held while this process takes over the file from a predecessor.
+    /// Held while this process takes over the file from the previous process.
     pub(crate) resuming: Arc<tokio::sync::RwLock<()>>,
     pub(crate) reservation: Reservation,
     /// Sessions that keep the content after the last name was removed.
-    holds: Mutex<Vec<KeptSession>>,
+    holds: Mutex<Vec<HeldSession>>,
     pub(crate) state: Arc<SharedState>,
 }
 
-/// A session that has to be ended, also by a successor of this process.
-#[derive(Debug)]
-pub(crate) struct KeptSession {
+/// A `HeldSession` as the next process finds it.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct SessionRecord {
+    pub(crate) inode: InodeId,
     pub(crate) id: SessionId,
-    pub(crate) kept: Kept,
+}
+
+/// A session that has to be ended, also by the next process.
+#[derive(Debug)]
+pub(crate) struct HeldSession {
+    pub(crate) id: SessionId,
+    pub(crate) kept: HandoverRecord,
 }
 
 impl OpenFile {
@@ -105,7 +113,7 @@ impl OpenFile {
             buffered_at: AtomicU64::new(0),
             buffered_version: AtomicU64::new(u64::MAX),
             was_locked: AtomicBool::new(false),
-            was_lent: AtomicBool::new(false),
+            had_write_lease: AtomicBool::new(false),
             used: Mutex::new(now),
             flushed: Mutex::new(None),
             pages_clean: Mutex::new(now),
@@ -138,7 +146,7 @@ impl OpenFile {
     }
 
     /// Whether another client may have changed the file since its attributes were asked for.
-    pub(crate) fn was_changed(&self, leases: &Leases, read_began: Instant) -> bool {
+    pub(crate) fn was_changed(&self, leases: &MetaLeases, read_began: Instant) -> bool {
         let notified = self.state.get(InodeState::notified);
         leases.was_notified_since(&Fact::Inode(self.inode), notified, read_began)
     }
@@ -297,31 +305,34 @@ impl OpenFile {
         self.state.get(|state| state.is_durable_up_to(end))
     }
 
-    fn lease_check<'a>(&self, leases: &'a Leases) -> impl Fn(SessionId, Since) -> bool + use<'a> {
+    fn lease_check<'a>(
+        &self,
+        leases: &'a MetaLeases,
+    ) -> impl Fn(SessionId, Since) -> bool + use<'a> {
         let inode = self.inode;
         move |session, since| !leases.left(&Fact::Written(inode, session), since).is_zero()
     }
 
     /// See `InodeState::has_write_lease`.
-    pub(crate) fn has_write_lease(&self, leases: &Leases) -> bool {
+    pub(crate) fn has_write_lease(&self, leases: &MetaLeases) -> bool {
         self.state
             .get(|state| state.has_write_lease(&self.lease_check(leases)))
     }
 
     /// See `InodeState::may_defer`.
-    pub(crate) fn may_defer(&self, leases: &Leases) -> bool {
+    pub(crate) fn may_defer(&self, leases: &MetaLeases) -> bool {
         self.state
             .get(|state| state.may_defer(&self.lease_check(leases)))
     }
 
     /// See `InodeState::take_returned_lease`.
-    pub(crate) fn take_returned_lease(&self, leases: &Leases) -> Option<ContentStamp> {
+    pub(crate) fn take_returned_lease(&self, leases: &MetaLeases) -> Option<ContentStamp> {
         self.state
             .apply(|state| state.take_returned_lease(&self.lease_check(leases)))
     }
 
     /// See `InodeState::own_attributes`.
-    pub(crate) fn own_attributes(&self, leases: &Leases) -> Option<(Inode, Since)> {
+    pub(crate) fn own_attributes(&self, leases: &MetaLeases) -> Option<(Inode, Since)> {
         self.state.get(InodeState::has_any_lease).then_some(())?;
         *self.used.lock() = leases.now();
         let buffered = {

@@ -160,7 +160,7 @@ impl Files {
             return false;
         };
         if least.fetched.drop_unused(|_| true) {
-            least.pattern.was_wasted();
+            least.pattern.note_waste();
         }
         true
     }
@@ -251,7 +251,7 @@ impl Table {
         if let Taken::Ready(parts) = &taken
             && parts.iter().all(|part| part.since + SOON >= now)
         {
-            observed.pattern.was_used();
+            observed.pattern.note_use();
         }
         taken
     }
@@ -267,7 +267,7 @@ impl Table {
         let mut files = self.files.lock();
         files.observed.retain(|_, file| {
             if file.fetched.drop_unused(|since| since + AGE_MAX <= now) {
-                file.pattern.was_wasted();
+                file.pattern.note_waste();
             }
             !file.fetched.is_empty() || file.last_read + IDLE_MAX > now
         });

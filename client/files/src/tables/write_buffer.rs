@@ -11,7 +11,9 @@
 //! Appended bytes have no position until the chains have taken them, so they are a segment of their own. A buffer never
 //! holds appended bytes and others at the same time (`accepts`).
 //!
-//! If the process has a successor, this finds the bytes (`KeptRun`): they lie in memory that it can read.
+//! If the process has the next process, this finds the bytes (`RunRecord`): they lie in memory that it can read.
+
+mod record;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -24,9 +26,10 @@ use common::{
     buf::{BUF_ALIGN, BufPool, RegisteredBuf, SharedBuf},
     env::Instant,
 };
-use handover::{Handover, Kept, Kind, Location};
-use serde::{Deserialize, Serialize};
+use handover::{Handover, HandoverRecord, Kind};
 use types::id::InodeId;
+
+pub(crate) use self::record::{RunExtent, RunRecord};
 
 /// The largest segment, and the most appended bytes that wait.
 pub(crate) const SEGMENT_BYTES_MAX: u32 = 1 << 20;
@@ -50,50 +53,6 @@ pub(crate) struct Memory<'a> {
     /// The request of the kernel that writes, or 0.
     pub(crate) request: u64,
 }
-
-/// Bytes of a file as a successor finds them. Its first note is a `RunNote`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct KeptRun {
-    pub(crate) inode: InodeId,
-    pub(crate) offset: u64,
-    /// They belong to the end of the file, wherever that is.
-    pub(crate) appends: bool,
-    location: Location,
-    /// How many bytes there were when the record was made.
-    length: u64,
-}
-
-impl KeptRun {
-    /// Where the bytes lie, and how many there are.
-    pub(crate) fn location(&self, note: RunNote) -> (Location, usize) {
-        (self.location, index(note.length().max(self.length)))
-    }
-}
-
-/// How many bytes a run has, and the last request that has appended some. Both change at the same time, so that a successor
-/// knows whether the bytes of a request are among them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct RunNote(pub(crate) u64);
-
-impl RunNote {
-    const LENGTH_BITS: u32 = 21;
-
-    fn new(length: usize, request: u64) -> Self {
-        Self(request << Self::LENGTH_BITS | length as u64)
-    }
-
-    fn length(self) -> u64 {
-        self.0 & ((1 << Self::LENGTH_BITS) - 1)
-    }
-
-    /// Whether a request was the last one.
-    pub(crate) fn is_last(self, request: u64) -> bool {
-        self.0 >> Self::LENGTH_BITS == request << Self::LENGTH_BITS >> Self::LENGTH_BITS
-    }
-}
-
-// A run can have a whole segment.
-const _: () = assert!((SEGMENT_BYTES_MAX as u64) < 1 << RunNote::LENGTH_BITS);
 
 /// A segment of the file by its number, or the bytes that are appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -121,7 +80,7 @@ pub(crate) struct Batch {
     /// Bytes with their offsets in the file. For appended bytes, the offset is where the program assumed the end.
     pub(crate) runs: Vec<(u64, SharedBuf)>,
     /// The record of each run, which is valid until `WriteBuffer::sent`.
-    pub(crate) records: Vec<Arc<Kept>>,
+    pub(crate) records: Vec<Arc<HandoverRecord>>,
 }
 
 /// See the module documentation.
@@ -169,8 +128,8 @@ struct Age {
 
 #[derive(Debug)]
 struct Sending {
-    /// Dropped before the buffers, which a successor may use as long as a record names them.
-    _records: Vec<Arc<Kept>>,
+    /// Dropped before the buffers, which the next process may use as long as a record names them.
+    _records: Vec<Arc<HandoverRecord>>,
     runs: Vec<(u64, SharedBuf)>,
     bytes: usize,
     memory: usize,
@@ -203,8 +162,8 @@ impl Source<'_> {
 /// Adjacent bytes in a buffer that can grow.
 #[derive(Debug)]
 struct Run {
-    /// Dropped before the buffer, which a successor may use as long as a record names it.
-    kept: Kept,
+    /// Dropped before the buffer, which the next process may use as long as a record names it.
+    kept: HandoverRecord,
     buf: RegisteredBuf,
     /// How much of the buffer is used.
     length: usize,
@@ -231,7 +190,7 @@ impl Run {
             }
         };
         let mut run = Self {
-            kept: Kept::default(),
+            kept: HandoverRecord::default(),
             buf,
             length,
         };
@@ -243,21 +202,19 @@ impl Run {
     fn keep(&mut self, memory: Memory<'_>, position: Position) {
         let Some(location) = memory.handover.location_in(&self.buf) else {
             memory.handover.lacks_location();
-            self.kept = Kept::default();
+            self.kept = HandoverRecord::default();
             return;
         };
-        let run = KeptRun {
+        let run = RunRecord {
             inode: memory.inode,
             offset: position.offset,
             appends: position.appends,
             location,
             length: self.length as u64,
         };
-        let note = RunNote::new(self.length, memory.request).0;
+        let note = RunExtent::new(self.length, memory.request);
         let before = &self.kept;
-        self.kept = memory
-            .handover
-            .keep_noted(Kind::Written, &run, note, before);
+        self.kept = memory.handover.keep_with(Kind::Written, &run, note, before);
     }
 
     fn memory(&self) -> usize {
@@ -270,7 +227,9 @@ impl Run {
         if length <= self.buf.len() {
             self.buf[self.length..length].copy_from_slice(bytes);
             self.length = length;
-            return self.kept.note(0, RunNote::new(length, memory.request).0);
+            return self
+                .kept
+                .set(RunRecord::EXTENT, RunExtent::new(length, memory.request));
         }
         let wanted = match length > SMALL_BYTES {
             true => max.max(length),
@@ -285,7 +244,7 @@ impl Run {
         self.keep(memory, position);
     }
 
-    fn freeze(mut self) -> (SharedBuf, Arc<Kept>) {
+    fn freeze(mut self) -> (SharedBuf, Arc<HandoverRecord>) {
         self.buf.truncate(self.length);
         (self.buf.freeze(), Arc::new(self.kept))
     }
@@ -385,7 +344,7 @@ impl WriteBuffer {
         }
     }
 
-    /// Takes bytes for the end of the file. The program assumes that they start at `offset`. Returns whether a successor finds
+    /// Takes bytes for the end of the file. The program assumes that they start at `offset`. Returns whether the next process finds
     /// them.
     pub(crate) fn append(
         &mut self,
@@ -682,7 +641,7 @@ impl Segment {
         memory: Memory<'_>,
         appends: bool,
         segment_bytes: u64,
-    ) -> (Vec<(u64, SharedBuf)>, Vec<Arc<Kept>>, usize) {
+    ) -> (Vec<(u64, SharedBuf)>, Vec<Arc<HandoverRecord>>, usize) {
         let mut joined: Vec<(u64, Run)> = Vec::new();
         for (at, run) in std::mem::take(&mut self.waiting) {
             match joined.last_mut() {

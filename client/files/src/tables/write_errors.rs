@@ -8,7 +8,7 @@
 //! - **rename** does not replace a file by one whose data is lost, until an fsync has returned the failure.
 //! - **syncfs** and the end of the client report the failure, until an fsync has returned it (`unwritten`).
 //!
-//! Failures are kept after the last close of their file, also for a successor of this process. They are forgotten when the
+//! Failures are kept after the last close of their file, also for the next process. They are forgotten when the
 //! file is emptied.
 
 use std::{
@@ -17,7 +17,8 @@ use std::{
 };
 
 use common::sync::Mutex;
-use handover::{Counter, Handover, Kept, Kind};
+use handover::{Counter, Field, Handover, HandoverRecord, Kind};
+use serde::{Deserialize, Serialize};
 use types::{id::InodeId, status::Status};
 
 /// The number of files with failures that are remembered. The oldest failure is forgotten first.
@@ -42,8 +43,19 @@ struct Failure {
     status: Status,
     /// An fsync has returned it.
     is_synced: bool,
-    /// The first note is 1 when an fsync has returned it.
-    kept: Kept,
+    kept: HandoverRecord,
+}
+
+/// A failure as the next process finds it.
+#[derive(Debug, Serialize, Deserialize)]
+struct FailureRecord {
+    inode: InodeId,
+    number: u64,
+    status: Status,
+}
+
+impl FailureRecord {
+    const IS_SYNCED: Field<bool> = Field::FIRST;
 }
 
 /// Which failures an open handle has returned.
@@ -56,7 +68,7 @@ pub(crate) struct SeenErrors {
 }
 
 impl WriteErrors {
-    /// With the failures that a predecessor has left. An fsync may return one of them again.
+    /// With the failures that the previous process has left. An fsync may return one of them again.
     pub(crate) fn new(handover: &Handover) -> Self {
         let mut failures = Failures {
             handover: handover.clone(),
@@ -64,12 +76,16 @@ impl WriteErrors {
         };
         let last = handover.counter(Counter::Failure);
         failures.last = last.map_or(0, |last| last.load(Ordering::Relaxed));
-        for found in handover.found::<(InodeId, u64, Status)>(Kind::Failure) {
-            let (inode, number, status) = found.content;
+        for found in handover.found::<FailureRecord>(Kind::Failure) {
+            let FailureRecord {
+                inode,
+                number,
+                status,
+            } = found.content;
             let failure = Failure {
                 number,
                 status,
-                is_synced: found.notes[0] != 0,
+                is_synced: found.kept.get(FailureRecord::IS_SYNCED),
                 kept: found.kept,
             };
             failures.files.insert(inode, failure);
@@ -77,7 +93,7 @@ impl WriteErrors {
         Self(Mutex::new(failures))
     }
 
-    /// For a handle that a predecessor has opened after so many failures.
+    /// For a handle that the previous process has opened after so many failures.
     pub(crate) fn resumed(opened: u64) -> SeenErrors {
         SeenErrors {
             opened,
@@ -91,11 +107,15 @@ impl WriteErrors {
         if let Some(last) = failures.handover.counter(Counter::Failure) {
             last.store(failures.last, Ordering::Relaxed);
         }
-        let kept = (inode, failures.last, &status);
+        let record = FailureRecord {
+            inode,
+            number: failures.last,
+            status,
+        };
         let failure = Failure {
             number: failures.last,
-            kept: failures.handover.keep(Kind::Failure, &kept),
-            status,
+            kept: failures.handover.keep(Kind::Failure, &record),
+            status: record.status,
             is_synced: false,
         };
         failures.files.insert(inode, failure);
@@ -127,7 +147,7 @@ impl WriteErrors {
             Some(failure) if failure.number > seen.synced.load(Ordering::Relaxed) => {
                 seen.synced.store(failure.number, Ordering::Relaxed);
                 failure.is_synced = true;
-                failure.kept.note(0, 1);
+                failure.kept.set(FailureRecord::IS_SYNCED, true);
                 Err(failure.status.clone())
             }
             _ => Ok(()),

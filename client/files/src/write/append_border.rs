@@ -7,7 +7,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use handover::Kept;
+use handover::HandoverRecord;
 use tokio::sync::OwnedMutexGuard;
 use types::{
     lock::{FileLock, LockMode},
@@ -41,7 +41,7 @@ pub(crate) struct Border<'a> {
     locks: &'a Arc<LockRequests>,
     pub(crate) file: &'a OpenFile,
     /// Set while the lock is held, or may be.
-    lock: Option<(OwnedMutexGuard<()>, Kept)>,
+    lock: Option<(OwnedMutexGuard<()>, HandoverRecord)>,
 }
 
 impl<'a> Border<'a> {

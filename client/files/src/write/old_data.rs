@@ -24,7 +24,7 @@ use types::{
 use crate::{
     context::lock_has_ended,
     sessions::Sessions,
-    tables::open_file::{KeptSession, OpenFile},
+    tables::open_file::{HeldSession, OpenFile},
     write::Writes,
 };
 
@@ -36,7 +36,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 pub(crate) struct Unchanged<'a> {
     sessions: &'a Arc<Sessions>,
     inode: InodeId,
-    session: Option<KeptSession>,
+    session: Option<HeldSession>,
 }
 
 impl Drop for Unchanged<'_> {
@@ -94,7 +94,7 @@ impl Writes {
         };
         let is_unchanged = if self.ctx.env().makes_mistake("send-old-data") {
             Ok(true)
-        } else if file.was_lent.load(Ordering::Relaxed) {
+        } else if file.had_write_lease.load(Ordering::Relaxed) {
             let session = self.ctx.new_session();
             unchanged.session = Some(self.ctx.keep_session(inode, session));
             let request = ReclaimRequest {

@@ -234,8 +234,8 @@ impl Writes {
         let identity = Identity::of_client();
         let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
         for ((expected, bytes), record) in batch.runs.iter().zip(&batch.records) {
-            // A predecessor of this process may have sent a part.
-            let done = usize::try_from(record.noted(1)).unwrap_or(usize::MAX);
+            // The previous process may have sent a part.
+            let done = usize::try_from(record.get(AppendRecord::DONE)).unwrap_or(usize::MAX);
             let (mut done, mut end) = (done.min(bytes.len()), 0);
             while done < bytes.len() {
                 let rest = bytes.slice(done..bytes.len());

@@ -80,7 +80,7 @@ impl Writes {
             if waits || !file.has_write_lease(self.ctx.leases()) {
                 self.report_writes(&file).await?;
             } else {
-                file.was_lent.store(true, Ordering::Relaxed);
+                file.had_write_lease.store(true, Ordering::Relaxed);
             }
         }
         Ok(self.ctx.errors.unseen(inode))

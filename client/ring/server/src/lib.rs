@@ -21,7 +21,6 @@ mod batching;
 mod budget;
 mod failure;
 mod io;
-mod kept;
 mod links;
 mod listener;
 mod memory;
@@ -30,6 +29,7 @@ mod open_file;
 mod process;
 mod queue;
 mod quota;
+mod records;
 mod ring_task;
 mod running;
 mod server;
@@ -39,8 +39,8 @@ mod stalls;
 mod tables;
 
 pub use crate::{
-    kept::LeftRings,
     links::{Link, Links, Program},
     listener::Users,
+    records::LeftRings,
     server::RingServer,
 };

@@ -26,10 +26,10 @@ use rustix::{
 use types::status::{Status, StatusCode};
 
 use crate::{
-    kept::{KeptLink, Left, Taken},
     memory::{Memory, ids::Memories},
     process::Process,
     quota::{Quotas, Resource},
+    records::{Left, LinkRecord, Taken},
 };
 
 /// The type of a memory file system (statfs(2)).
@@ -77,7 +77,7 @@ struct Known {
 #[derive(Debug, Default)]
 struct Names {
     links: BTreeMap<Vec<u8>, Known>,
-    /// The last number, if there is no counter for a successor.
+    /// The last number, if there is no counter for the next process.
     last: u64,
     /// The processes that are watched.
     watched: BTreeSet<i32>,
@@ -116,9 +116,9 @@ impl Links {
     }
 
     /// Takes over the links of a previous process.
-    pub(crate) fn resume(&self, left: Vec<Taken<KeptLink>>) {
+    pub(crate) fn resume(&self, left: Vec<Taken<LinkRecord>>) {
         for mut link in left {
-            let KeptLink {
+            let LinkRecord {
                 number,
                 owner: [user, group, thread],
                 process,
@@ -235,11 +235,11 @@ impl Links {
         Ok(link)
     }
 
-    /// Leaves a link to a successor.
+    /// Leaves a link to the next process.
     fn keep(&self, name: &[u8], known: &Known) -> Left {
         let held = self.handover.hold(&[known.memory.file().as_fd()]);
         let owner = known.link.owner;
-        let link = KeptLink {
+        let link = LinkRecord {
             name: name.to_vec(),
             target: known.link.target.clone(),
             number: known.link.number,

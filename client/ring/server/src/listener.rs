@@ -23,7 +23,7 @@ use rustix::{
 };
 use tokio::net::{UnixListener, UnixStream};
 
-use crate::kept::{KeptListener, Left, Taken};
+use crate::records::{Left, ListenerRecord, Taken};
 
 /// The directory for the sockets of root.
 const SYSTEM_DIRECTORY: &str = "/run/penstock";
@@ -106,7 +106,7 @@ impl Listener {
     /// Listens for the mount at `point`, at the socket of the previous process if there is one. Removes the sockets that killed
     /// mounts have left there.
     pub(crate) fn new(handover: &Handover, point: &Path, users: Users) -> io::Result<Self> {
-        let held = |listener: &KeptListener| listener.held;
+        let held = |listener: &ListenerRecord| listener.held;
         let earlier = Taken::all(handover, Kind::RingListener, held).pop();
         if let Some(mut earlier) = earlier
             && let Some(socket) = earlier.files.pop()
@@ -120,7 +120,7 @@ impl Listener {
         }
         let mut listener = Self::make(point, users)?;
         let held = handover.hold(&[listener.socket.as_fd()]);
-        let kept = KeptListener {
+        let kept = ListenerRecord {
             path: listener.path.clone(),
             held: held.number(),
         };

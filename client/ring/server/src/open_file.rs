@@ -3,7 +3,7 @@
 use std::sync::OnceLock;
 
 use files::{Duplicate, FileSystem};
-use handover::Kept;
+use handover::HandoverRecord;
 use tokio::runtime::Handle;
 
 use crate::quota::Share;
@@ -17,7 +17,7 @@ pub(crate) struct OpenFile {
     pub(crate) is_synchronous: bool,
     _share: Share,
     /// Set once the file has a number.
-    pub(crate) kept: OnceLock<Kept>,
+    pub(crate) kept: OnceLock<HandoverRecord>,
 }
 
 impl OpenFile {

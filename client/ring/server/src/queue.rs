@@ -6,7 +6,7 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-use handover::Kept;
+use handover::HandoverRecord;
 use ring::{
     Completion,
     protocol::{
@@ -19,7 +19,7 @@ use tokio::{
     net::UnixStream,
 };
 
-use crate::{kept::RESULT, stalls::UserStalls};
+use crate::{records::IoRecord, stalls::UserStalls};
 
 /// See the module documentation.
 #[derive(Debug)]
@@ -79,28 +79,22 @@ impl Queue {
         self.stalls.watch(|| drop(self.memory));
     }
 
-    /// Whether the previous process has returned the result of an I/O, or has not taken its request. `note` is the first
-    /// note of its record.
-    pub(crate) fn is_past(&self, count: u32, note: u64) -> bool {
-        let result = note.checked_sub(RESULT);
-        let result = result.and_then(|result| u32::try_from(result).ok());
+    /// Whether the previous process has returned the result of an I/O, or has not taken its request. See `IoRecord::RESULT`.
+    pub(crate) fn is_past(&self, count: u32, result: Option<u32>) -> bool {
         let is_returned = result.is_some_and(|result| is_before(result, self.completed));
         is_returned || !is_before(count, self.taken)
     }
 
-    /// How many requests still belong to a batch that the previous process has begun. `note` is the first note of the ring's
-    /// record.
-    pub(crate) fn rest(&self, note: u64) -> u32 {
-        let begun = note.checked_sub(RESULT);
-        let begun = begun.and_then(|begun| u32::try_from(begun).ok());
+    /// How many requests still belong to a batch that the previous process has begun. See `RingRecord::BEGUN`.
+    pub(crate) fn rest(&self, begun: Option<u32>) -> u32 {
         let begun = begun.filter(|begun| is_before(self.taken, *begun));
         let rest = begun.map_or(0, |begun| begun.wrapping_sub(self.taken));
         rest.min(self.waiting().unwrap_or_default())
     }
 
-    /// The note for a batch of `count` requests that begins now.
-    pub(crate) fn begins(&self, count: u32) -> u64 {
-        RESULT + u64::from(self.taken.wrapping_add(count))
+    /// How many requests belong to batches that have begun, if one of `count` requests begins now.
+    pub(crate) fn begins(&self, count: u32) -> u32 {
+        self.taken.wrapping_add(count)
     }
 
     /// Wakes the program. It looks again by itself whether there is something for it.
@@ -127,8 +121,8 @@ impl Queue {
     pub(crate) fn take(
         &mut self,
         count: u32,
-        keep: impl Fn(u32, &Request) -> Kept,
-    ) -> Vec<(Request, Kept)> {
+        keep: impl Fn(u32, &Request) -> HandoverRecord,
+    ) -> Vec<(Request, HandoverRecord)> {
         let requests = (0..count).map(|next| {
             let number = self.taken.wrapping_add(next);
             let request = self.access(|memory| memory.read_request(number));
@@ -142,8 +136,8 @@ impl Queue {
     }
 
     /// Adds a result. The program sees it after `publish`, and the record of the I/O must be kept until then.
-    pub(crate) fn complete(&mut self, completion: &Completion, kept: &Kept) {
-        kept.note(0, RESULT + u64::from(self.completed));
+    pub(crate) fn complete(&mut self, completion: &Completion, kept: &HandoverRecord) {
+        kept.set(IoRecord::RESULT, Some(self.completed));
         self.access(|memory| memory.write_completion(self.completed, completion));
         self.completed = self.completed.wrapping_add(1);
     }
@@ -184,7 +178,7 @@ mod tests {
     use crate::stalls::Stalls;
 
     fn take(queue: &mut Queue, count: u32) -> Vec<Request> {
-        let taken = queue.take(count, |_, _| Kept::default());
+        let taken = queue.take(count, |_, _| HandoverRecord::default());
         taken.into_iter().map(|(request, _)| request).collect()
     }
 
@@ -212,7 +206,7 @@ mod tests {
         assert_eq!((queue.waiting(), program.taken()), (Ok(1), 2));
         assert!(queue.sleeps(1) && !queue.sleeps(0));
         let completion = Completion { id: 1, result: 7 };
-        queue.complete(&completion, &Kept::default());
+        queue.complete(&completion, &HandoverRecord::default());
         assert_eq!(program.completed(), 0);
         queue.publish();
         assert_eq!(program.completed(), 1);
@@ -220,23 +214,23 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_successor_knows_which_ios_are_under_way() {
+    async fn the_next_process_knows_which_ios_are_under_way() {
         let (mut queue, program) = queue(4);
         program.publish_requests(4);
         take(&mut queue, 3);
-        queue.complete(&Completion::default(), &Kept::default());
+        queue.complete(&Completion::default(), &HandoverRecord::default());
         queue.publish();
-        queue.complete(&Completion::default(), &Kept::default());
+        queue.complete(&Completion::default(), &HandoverRecord::default());
         let (socket, _) = UnixStream::pair().unwrap();
         let queue = Queue::resume((queue.memory, queue.stalls), socket, 4);
         assert_eq!(queue.under_way(), 2);
         assert_eq!(
-            [0, RESULT + 3, RESULT + 4].map(|note| queue.rest(note)),
+            [None, Some(3), Some(4)].map(|begun| queue.rest(begun)),
             [0, 0, 1]
         );
         // Returned, not published, not completed, not taken.
-        let notes = [(0, RESULT), (1, RESULT + 1), (2, 0), (3, 0)];
-        let past = notes.map(|(count, note)| queue.is_past(count, note));
+        let results = [(0, Some(0)), (1, Some(1)), (2, None), (3, None)];
+        let past = results.map(|(count, result)| queue.is_past(count, result));
         assert_eq!(past, [true, false, false, true]);
         assert!(is_before(u32::MAX, 2) && !is_before(2, 2) && !is_before(3, 2));
     }

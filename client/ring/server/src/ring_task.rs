@@ -14,7 +14,7 @@ use futures::{
     FutureExt as _,
     future::{BoxFuture, poll_fn},
 };
-use handover::{Kept, Kind as RecordKind};
+use handover::{HandoverRecord, Kind as RecordKind};
 use ring::{Completion, Direction, protocol::layout::Request};
 use rustix::io::Errno;
 use tokio::task::yield_now;
@@ -22,9 +22,9 @@ use tokio::task::yield_now;
 use crate::{
     batching::Batching,
     io::{Io, Kind},
-    kept::{KeptIo, Left},
     queue::{Queue, TooManyRequests},
     quota::{Resource, Share},
+    records::{IoRecord, Left, RingRecord},
     running::Running,
     shared::RingSessions,
     tables::Tables,
@@ -49,14 +49,14 @@ pub(crate) struct RingTask {
     /// No more I/Os can start before one of those under way has ended.
     pub(crate) is_full: bool,
     /// Results that are not in the ring yet.
-    pub(crate) done: Vec<(Completion, Kept)>,
+    pub(crate) done: Vec<(Completion, HandoverRecord)>,
     /// Ends when the ring may be accessed again (`stalls`).
     pub(crate) pause: Option<BoxFuture<'static, ()>>,
     pub(crate) _shares: [Share; 2],
     /// The record of the ring, by whose number the I/Os know it.
     pub(crate) left: Left,
     /// I/Os that the previous process has begun.
-    pub(crate) begun: Vec<(Request, Kept)>,
+    pub(crate) begun: Vec<(Request, HandoverRecord)>,
 }
 
 /// What the task does next.
@@ -105,8 +105,10 @@ impl RingTask {
                             yield_now().await;
                             started = 0;
                         }
-                        // A successor must not wait for a complete batch again.
-                        self.left.kept.note(0, self.queue.begins(count));
+                        // The next process must not wait for a complete batch again.
+                        self.left
+                            .kept
+                            .set(RingRecord::BEGUN, Some(self.queue.begins(count)));
                         let permits = self.permits(count, running.len());
                         let now = u32::try_from(permits.len()).unwrap_or(count);
                         self.rest = count - now;
@@ -132,7 +134,10 @@ impl RingTask {
     }
 
     /// Returns the results of the I/Os under way, and ends the ring.
-    async fn finish<F: Future<Output = (Completion, Kept)>>(mut self, mut running: Running<F>) {
+    async fn finish<F: Future<Output = (Completion, HandoverRecord)>>(
+        mut self,
+        mut running: Running<F>,
+    ) {
         let finished = poll_fn(|context| {
             ready!(self.poll_results(&mut running, context));
             match running.len() {
@@ -156,11 +161,11 @@ impl RingTask {
     }
 
     /// Takes requests out of the ring.
-    fn take(&mut self, count: u32) -> Vec<(Request, Kept)> {
+    fn take(&mut self, count: u32) -> Vec<(Request, HandoverRecord)> {
         let (handover, ring) = (self.shared.files.handover(), self.left.kept.order());
         self.queue.take(count, |number, request| match ring {
-            0 => Kept::default(),
-            _ => handover.keep(RecordKind::RingIo, &KeptIo::new(ring, number, request)),
+            0 => HandoverRecord::default(),
+            _ => handover.keep(RecordKind::RingIo, &IoRecord::new(ring, number, request)),
         })
     }
 
@@ -178,7 +183,7 @@ impl RingTask {
 
     /// Lets the I/Os continue, and returns all results that are there. Pending while the ring may not be accessed. The I/Os
     /// continue even then, because they can hold locks that other users need.
-    fn poll_results<F: Future<Output = (Completion, Kept)>>(
+    fn poll_results<F: Future<Output = (Completion, HandoverRecord)>>(
         &mut self,
         running: &mut Running<F>,
         context: &mut Context<'_>,
@@ -251,9 +256,9 @@ impl RingTask {
     fn perform(
         &self,
         request: Request,
-        kept: Kept,
+        kept: HandoverRecord,
         permit: Option<Share>,
-    ) -> impl Future<Output = (Completion, Kept)> + Send + use<> {
+    ) -> impl Future<Output = (Completion, HandoverRecord)> + Send + use<> {
         let io = self.check(&request);
         async move {
             let _permit = permit;
@@ -315,7 +320,7 @@ mod tests {
         time::Duration,
     };
 
-    use client::{Client, Leases, MetaClient, StorageClient, StorageOptions};
+    use client::{Client, MetaClient, MetaLeases, StorageClient, StorageOptions};
     use common::{buf::BufPool, env::Env, shutdown::Shutdown};
     use discovery::{MgmtdClient, RoutingCache};
     use files::FileSystem;
@@ -356,7 +361,7 @@ mod tests {
         let (of_meta, of_storage) = (endpoint.clone(), endpoint.clone());
         let options = StorageOptions::default();
         let client = Client {
-            leases: Leases::new(env),
+            leases: MetaLeases::new(env),
             mgmtd: MgmtdClient::new(env, endpoint.clone(), Vec::new(), id),
             meta: MetaClient::new(env, of_meta, routing.clone(), id),
             storage: StorageClient::new(env, of_storage, routing.clone(), id, options),
@@ -493,7 +498,7 @@ mod tests {
     async fn a_ring_is_not_accessed_during_a_pause() {
         let (env, shutdown) = (Env::real(), Shutdown::new());
         let (task, program) = ring(&env, 0, Duration::ZERO);
-        task.kind.stalls.was_slow(Duration::from_millis(300), true);
+        task.kind.stalls.note_slow(Duration::from_millis(300), true);
         let _ring = env.spawn("ring", task.run(shutdown.signal()));
         program.publish(3);
         for (milliseconds, done) in [(990, 0), (20, 3)] {

@@ -20,11 +20,11 @@ use tokio::sync::mpsc;
 
 use crate::{
     failure::errno_of,
-    kept::{KeptFile, LeftRings},
     links::Links,
     listener::{Listener, Users},
     open_file::OpenFile,
     quota::Resource,
+    records::{FileRecord, LeftRings},
     session::{self, Alive},
     shared::RingSessions,
 };
@@ -133,7 +133,7 @@ impl RingServer {
         let file = Arc::new(file);
         // If the session has ended meanwhile, the file is closed here.
         let number = tables.files.add(file.clone()).ok_or(Errno::NOTCONN)?;
-        let record = KeptFile {
+        let record = FileRecord {
             session: registration.session,
             number,
             handle: open.handle,

@@ -16,7 +16,7 @@ use common::{
     shutdown::{Shutdown, ShutdownSignal},
     sync::Mutex,
 };
-use handover::{Found, Kept, Kind};
+use handover::{Found, HandoverRecord, Kind};
 use ring::{
     FORBID_HOLES, RingOptions,
     protocol::{
@@ -31,14 +31,15 @@ use tokio::{io::Interest, net::UnixStream, sync::mpsc};
 use crate::{
     batching::Batching,
     io::Kind as IoKind,
-    kept::{
-        KeptCommand, KeptIo, KeptMemory, KeptRing, KeptSession, Left, LeftSession, SessionId, Taken,
-    },
     memory::Memory,
     open_file::OpenFile,
     process::Process,
     queue::Queue,
     quota::{Resource, Share},
+    records::{
+        CommandRecord, IoRecord, Left, LeftSession, MemoryRecord, RingRecord, SessionId,
+        SessionRecord, Taken,
+    },
     ring_task::RingTask,
     shared::RingSessions,
     stalls::UserStalls,
@@ -99,7 +100,7 @@ pub(crate) async fn serve(
     let id = Env::real().random_u128().to_le_bytes();
     let handover = shared.files.handover().clone();
     let held = handover.hold(&[connection.as_fd()]);
-    let session = KeptSession {
+    let session = SessionRecord {
         id,
         held: held.number(),
     };
@@ -115,7 +116,7 @@ pub(crate) async fn serve(
 /// Takes over a program that a previous process has served. The result serves it. `None` if the program has ended.
 pub(crate) fn resume(
     shared: &Arc<RingSessions>,
-    (session, left): (Taken<KeptSession>, LeftSession),
+    (session, left): (Taken<SessionRecord>, LeftSession),
     server_ended: ShutdownSignal,
     alive: &Alive,
 ) -> Option<impl Future<Output = ()> + use<>> {
@@ -171,7 +172,7 @@ impl Session {
         &self,
         connection: &UnixStream,
         mut server_ended: ShutdownSignal,
-        command: Option<Found<KeptCommand>>,
+        command: Option<Found<CommandRecord>>,
     ) {
         let process = self.process.and_then(Process::find);
         let process_ended = async {
@@ -196,7 +197,7 @@ impl Session {
     async fn answer_all(
         &self,
         connection: &UnixStream,
-        earlier: Option<Found<KeptCommand>>,
+        earlier: Option<Found<CommandRecord>>,
     ) -> Result<(), &'static str> {
         let mut is_known = self.shared.sessions.lock().contains_key(&self.id);
         if let Some(earlier) = earlier {
@@ -214,7 +215,7 @@ impl Session {
             }
         }
         while let Some(message) = peek(connection).await {
-            let command = KeptCommand {
+            let command = CommandRecord {
                 session: self.id,
                 message: message.to_vec(),
             };
@@ -252,10 +253,10 @@ impl Session {
     }
 
     /// Takes over what the program has registered in the previous process. Returns a command without reply.
-    fn take_over(&self, left: LeftSession) -> Option<Found<KeptCommand>> {
+    fn take_over(&self, left: LeftSession) -> Option<Found<CommandRecord>> {
         let (files, quotas) = (&self.shared.files, &self.shared.quotas);
         for mut memory in left.memories {
-            let KeptMemory { number, id, .. } = memory.content;
+            let MemoryRecord { number, id, .. } = memory.content;
             let opened = memory.files.pop().ok_or(Errno::BADF);
             let opened =
                 opened.and_then(|file| Memory::open(files.env(), (quotas, self.user), file));
@@ -295,7 +296,11 @@ impl Session {
         left.command
     }
 
-    fn take_over_ring(&self, ring: Taken<KeptRing>, ios: Vec<Found<KeptIo>>) -> Result<(), Errno> {
+    fn take_over_ring(
+        &self,
+        ring: Taken<RingRecord>,
+        ios: Vec<Found<IoRecord>>,
+    ) -> Result<(), Errno> {
         let files = <[OwnedFd; 2]>::try_from(ring.files);
         let [memory, socket] = files.map_err(|_| Errno::BADF)?;
         let Some(Command::MakeRing(options)) = Command::decode(&ring.content.command) else {
@@ -309,7 +314,8 @@ impl Session {
         let memory = (memory, self.stalls.clone());
         let queue = Queue::resume(memory, socket.map_err(|_| Errno::IO)?, options.entries);
         let begun = ios.into_iter();
-        let begun = begun.filter(|io| !queue.is_past(io.content.count, io.notes[0]));
+        let begun =
+            begun.filter(|io| !queue.is_past(io.content.count, io.kept.get(IoRecord::RESULT)));
         let begun: Vec<_> = begun.map(|io| (io.content.request(), io.kept)).collect();
         if u32::try_from(begun.len()) != Ok(queue.under_way()) {
             return Err(Errno::PROTO);
@@ -392,7 +398,7 @@ impl Session {
         let handover = self.shared.files.handover();
         let held = handover.hold(&[memory.file().as_fd()]);
         let number = self.tables.memories.add(memory).ok_or(Errno::NOTCONN)?;
-        let memory = KeptMemory {
+        let memory = MemoryRecord {
             session: self.id,
             number,
             id,
@@ -425,7 +431,7 @@ impl Session {
             sockets.map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::IO))?;
         let handover = self.shared.files.handover();
         let held = handover.hold(&[file.as_fd(), here.as_fd()]);
-        let ring = KeptRing {
+        let ring = RingRecord {
             session: self.id,
             command: Command::MakeRing(options.clone()).encode().to_vec(),
             held: held.number(),
@@ -444,7 +450,7 @@ impl Session {
         &self,
         options: &RingOptions,
         queue: Queue,
-        (left, begun): (Left, Vec<(Request, Kept)>),
+        (left, begun): (Left, Vec<(Request, HandoverRecord)>),
     ) -> Result<(), Errno> {
         let (quotas, size) = (&self.shared.quotas, size_for(options.entries)?);
         let shares = [
@@ -452,7 +458,7 @@ impl Session {
             quotas.take(self.user, Resource::RingBytes, size as u64)?,
         ];
         let task = RingTask {
-            rest: queue.rest(left.kept.noted(0)),
+            rest: queue.rest(left.kept.get(RingRecord::BEGUN)),
             shared: self.shared.clone(),
             tables: self.tables.clone(),
             kind: Arc::new(IoKind {

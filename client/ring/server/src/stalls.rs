@@ -1,7 +1,7 @@
 //! Bounds the share of time for which the memory of a user blocks threads of the daemon.
 //!
 //! A thread that uses a page of shared memory sleeps while a program punches a hole there. The program decides how long that
-//! takes, by mapping the memory very often. Seals cannot forbid it: they would also keep a successor of this process from
+//! takes, by mapping the memory very often. Seals cannot forbid it: they would also keep the next process from
 //! mapping a ring, and files in `/dev/shm` have none. So each access is timed. Those that have slept for long cost the user
 //! a multiple of their time, during which none of its memory is accessed. A small allowance is free, because a thread also sleeps
 //! while the memory of other users is mapped.
@@ -103,12 +103,12 @@ impl UserStalls {
         let result = access();
         let took = Duration::from_nanos(self.now().saturating_sub(began));
         if took >= SLOW {
-            self.was_slow(took, sleeps.is_some_and(|before| thread_sleeps() > before));
+            self.note_slow(took, sleeps.is_some_and(|before| thread_sleeps() > before));
         }
         result
     }
 
-    pub(crate) fn was_slow(&self, took: Duration, has_slept: bool) {
+    pub(crate) fn note_slow(&self, took: Duration, has_slept: bool) {
         let after = |duration| self.now().saturating_add(nanoseconds(duration));
         self.watched_until.fetch_max(after(WATCHED), Relaxed);
         if !has_slept {
@@ -159,17 +159,17 @@ mod tests {
         let (env, stalls) = (Env::seeded(1), Stalls::default());
         let (took, began) = (Duration::from_millis(100), env.now());
         for (user, times, has_slept) in [(1, 3, true), (2, 3, false), (3, 2, true)] {
-            (0..times).for_each(|_| stalls.of(&env, user).was_slow(took, has_slept));
+            (0..times).for_each(|_| stalls.of(&env, user).note_slow(took, has_slept));
         }
         let paused = [3, 2, 1].map(|user| stalls.of(&env, user).is_paused());
         assert_eq!(paused, [false, false, true]);
         let (user, pause) = (stalls.of(&env, 1), 3 * took * PAUSE_FACTOR - ALLOWANCE);
         user.until_allowed().await;
         assert_eq!(env.now() - began, pause);
-        user.was_slow(Duration::from_secs(3600), true);
+        user.note_slow(Duration::from_secs(3600), true);
         user.until_allowed().await;
         assert_eq!(env.now() - began, pause + PAUSE_MAX);
-        user.was_slow(took, true);
+        user.note_slow(took, true);
         stalls.end();
         assert!(!user.is_paused());
     }

@@ -22,13 +22,13 @@ fn pool() -> ChannelPool {
     ChannelPool::new(&Env::seeded(1))
 }
 
-fn flat(lease: &ChannelLease<'_>) -> (u16, u64) {
+fn flat(lease: &HeldChannel<'_>) -> (u16, u64) {
     let tag = lease.tag(CLIENT);
     (tag.channel.0, tag.seq.0)
 }
 
 /// Takes channels for a chain until it has to wait.
-fn take_all(pool: &ChannelPool, chain: Option<ChainId>) -> Vec<ChannelLease<'_>> {
+fn take_all(pool: &ChannelPool, chain: Option<ChainId>) -> Vec<HeldChannel<'_>> {
     std::iter::from_fn(|| pool.take(chain).now_or_never()).collect()
 }
 
@@ -169,7 +169,7 @@ async fn a_cancelled_update_leaves_its_channel_to_the_next_one() {
     let lease = waiting.remove(0).now_or_never().unwrap();
     assert_eq!(flat(&lease), (channel, seq + 1));
     lease.finish();
-    held.into_iter().for_each(ChannelLease::finish);
+    held.into_iter().for_each(HeldChannel::finish);
     let channels = pool.channels.lock();
     check(&channels);
     assert_eq!(channels.used, 0);
@@ -226,12 +226,12 @@ fn step() -> impl prop::strategy::Strategy<Value = Step> {
     ]
 }
 
-type Taking<'a> = Pin<Box<dyn Future<Output = ChannelLease<'a>> + 'a>>;
+type Taking<'a> = Pin<Box<dyn Future<Output = HeldChannel<'a>> + 'a>>;
 
 /// The updates of a client with few channels.
 struct Updates<'a> {
     pool: &'a ChannelPool,
-    held: Vec<ChannelLease<'a>>,
+    held: Vec<HeldChannel<'a>>,
     waiting: Vec<(Option<ChainId>, Taking<'a>)>,
     tags: HashSet<(u16, u64)>,
 }
@@ -239,7 +239,7 @@ struct Updates<'a> {
 impl<'a> Updates<'a> {
     const LIMIT: usize = 7;
 
-    fn hold(&mut self, lease: ChannelLease<'a>) {
+    fn hold(&mut self, lease: HeldChannel<'a>) {
         assert!(self.tags.insert(flat(&lease)), "a tag was used twice");
         self.held.push(lease);
     }
@@ -315,8 +315,8 @@ proptest! {
             for step in steps {
                 updates.run(step).await;
             }
-            updates.held.drain(..).for_each(ChannelLease::finish);
-            let rest = updates.waiting.drain(..).map(|(_, taking)| taking.map(ChannelLease::finish));
+            updates.held.drain(..).for_each(HeldChannel::finish);
+            let rest = updates.waiting.drain(..).map(|(_, taking)| taking.map(HeldChannel::finish));
             let all = futures::future::join_all(rest);
             env.timeout(Duration::from_secs(1), all).await.expect("an update was not woken");
             let channels = pool.channels.lock();

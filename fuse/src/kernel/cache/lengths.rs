@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use common::env::Instant;
 use files::FileSystem;
-use handover::{Found, Kept, Kind};
+use handover::{Field, Found, HandoverRecord, Kind};
 use types::{id::InodeId, inode::Inode};
 
 use super::{KernelCache, Stale};
@@ -68,20 +68,27 @@ impl Drop for Shortening<'_> {
 
 /// The `Summary` of an open file, for the next process of the mount.
 #[derive(Debug)]
-pub(super) struct LengthRecord(Kept);
+pub(super) struct LengthRecord(HandoverRecord);
 
 impl LengthRecord {
+    const LONGEST: Field<u64> = Field::FIRST;
+    const FLAGS: Field<u64> = Field::SECOND;
+    const MAY_CLEAR: u64 = 1;
+    const MAY_BE_LONGER: u64 = 2;
+
     fn encode(&self, summary: Summary) {
-        self.0.note(0, summary.longest);
-        let flags = u64::from(summary.may_clear) | u64::from(summary.may_be_longer) << 1;
-        self.0.note(1, flags);
+        let may_clear = Self::MAY_CLEAR * u64::from(summary.may_clear);
+        let may_be_longer = Self::MAY_BE_LONGER * u64::from(summary.may_be_longer);
+        self.0.set(Self::FLAGS, may_clear | may_be_longer);
+        self.0.set(Self::LONGEST, summary.longest);
     }
 
     fn decode(found: &Found<InodeId>) -> Summary {
+        let flags = found.kept.get(Self::FLAGS);
         Summary {
-            longest: found.notes[0],
-            may_clear: found.notes[1] & 1 != 0,
-            may_be_longer: found.notes[1] & 2 != 0,
+            longest: found.kept.get(Self::LONGEST),
+            may_clear: flags & Self::MAY_CLEAR != 0,
+            may_be_longer: flags & Self::MAY_BE_LONGER != 0,
         }
     }
 }

@@ -1,6 +1,6 @@
 //! What the kernel is made to drop when files are opened that other clients have changed.
 
-use client::Leases;
+use client::MetaLeases;
 use types::{
     acl::Acls,
     extension::Extensions,
@@ -64,7 +64,7 @@ fn inode(length: u64) -> Inode {
 #[tokio::test(start_paused = true)]
 async fn an_open_makes_the_kernel_drop_what_it_knew_before_a_change_by_another_client() {
     let env = Env::seeded(1);
-    let leases = Leases::new(&env);
+    let leases = MetaLeases::new(&env);
     let cache = KernelCache::new(
         &env,
         &Cache::new(&leases),
@@ -100,7 +100,7 @@ async fn appends_and_direct_access_bypass_the_cache() {
     let env = Env::seeded(1);
     let cache = KernelCache::new(
         &env,
-        &Cache::new(&Leases::new(&env)),
+        &Cache::new(&MetaLeases::new(&env)),
         &Handover::NONE,
         Top(types::id::ROOT_INODE),
     );
@@ -127,7 +127,7 @@ async fn appends_and_direct_access_bypass_the_cache() {
 async fn a_notice_is_confirmed_when_the_kernel_does_not_use_the_name_any_more() {
     const ROOT: InodeId = InodeId(1);
     let env = Env::seeded(1);
-    let leases = Leases::granted(&env);
+    let leases = MetaLeases::granted(&env);
     let cache = KernelCache::new(
         &env,
         &Cache::new(&leases),
@@ -135,15 +135,15 @@ async fn a_notice_is_confirmed_when_the_kernel_does_not_use_the_name_any_more() 
         Top(types::id::ROOT_INODE),
     );
     cache.connect(Notified::default());
-    // A predecessor may have sent names to the kernel.
+    // The previous process may have sent names to the kernel.
     env.sleep(TERM / 4).await;
     let (since, named) = (leases.asks().cacheable(), (ROOT, &b"directory"[..]));
     cache.known.names.knows(named, Some(FILE), since);
-    let lent = cache.names.lend(named, FILE);
-    assert!(!lent.is_zero());
+    let allowed = cache.names.allow(named, FILE);
+    assert!(!allowed.is_zero());
     let (begun, name) = (env.now(), |name: &[u8]| [Fact::Name(ROOT, name.to_vec())]);
     cache.notified(&name(b"other")).await;
     assert_eq!(env.now(), begun);
     cache.notified(&name(b"directory")).await;
-    assert!(env.now() > begun + lent);
+    assert!(env.now() > begun + allowed);
 }

@@ -34,7 +34,7 @@ pub(crate) enum Verdict {
     Shorten,
     /// Read again after a pause. The file may have grown, or the kernel may have learned its length.
     Wait,
-    /// Read again when this thread has run, and call `KernelLength::has_run` before.
+    /// Read again when this thread has run, and call `KernelLength::end_wait` before.
     WaitFor(u32),
     /// Notify the kernel of other attributes, and read again.
     Notify,
@@ -68,7 +68,7 @@ impl KernelLength {
     }
 
     /// Notes that the thread of `Verdict::WaitFor` has run since this time.
-    pub(crate) fn has_run(&mut self, since: Instant) {
+    pub(crate) fn end_wait(&mut self, since: Instant) {
         let truncated = &mut self.shrinking.get_or_insert_default().truncated;
         truncated.take_if(|it| it.sent < since);
     }

@@ -229,7 +229,7 @@ fn only_other_threads_wait_for_the_end_of_a_truncate() {
     assert_eq!(length.judge(&other, now), Wait);
     let (mut waiting, later) = (length.clone(), now + SETTLING);
     assert_eq!(waiting.judge(&other, later), WaitFor(short.thread));
-    waiting.has_run(later);
+    waiting.end_wait(later);
     assert_eq!(waiting.judge(&other, later), Answer);
     length.written(50, false, now);
     assert_eq!(length.judge(&other, now), Answer);

@@ -163,10 +163,10 @@ mod tests {
 
     #[test]
     fn only_shared_locks_share() {
-        let (shared, alone) = (LockMode::Shared, LockMode::Exclusive);
+        let (shared, exclusive) = (LockMode::Shared, LockMode::Exclusive);
         assert!(!lock(0, 9, shared).conflicts(&lock(0, 9, shared)));
-        assert!(lock(0, 9, shared).conflicts(&lock(9, 9, alone)));
-        assert!(lock(9, 20, alone).conflicts(&lock(0, 9, shared)));
-        assert!(!lock(0, 9, alone).conflicts(&lock(10, 20, alone)));
+        assert!(lock(0, 9, shared).conflicts(&lock(9, 9, exclusive)));
+        assert!(lock(9, 20, exclusive).conflicts(&lock(0, 9, shared)));
+        assert!(!lock(0, 9, exclusive).conflicts(&lock(10, 20, exclusive)));
     }
 }

@@ -15,7 +15,7 @@ async fn no_client_uses_what_was_there_before_a_change_that_has_ended() {
     for seed in 0..300 {
         let env = Env::seeded(seed);
         let world = Arc::new(World {
-            leases: Leases::new(&env),
+            leases: LeaseServer::new(&env),
             values: Mutex::new([0; 3]),
             returned: Mutex::new([0; 3]),
             env: env.clone(),
@@ -31,7 +31,7 @@ async fn no_client_uses_what_was_there_before_a_change_that_has_ended() {
 }
 
 struct World {
-    leases: Leases,
+    leases: LeaseServer,
     /// The store.
     values: Mutex<[u64; 3]>,
     /// The newest value of each name whose change has returned. Each look that begins from now on must see it.

@@ -9,10 +9,10 @@ use super::{
 };
 
 const FILE: InodeId = InodeId(300);
-const LENT: (InodeId, SessionId) = (FILE, SessionId(1));
+const LEASED: (InodeId, SessionId) = (FILE, SessionId(1));
 
 /// A request that opens the file, which its client repeats until it succeeds.
-async fn open(env: &Env, leases: &Leases) {
+async fn open(env: &Env, leases: &LeaseServer) {
     loop {
         let patience = Patience::Needs(env.now() + RECALL_LIMIT * 2);
         match leases.recall(READER, &[FILE], patience).await {
@@ -38,23 +38,29 @@ async fn while_polling<T>(client: &mut Client<'_>, work: impl Future<Output = T>
 #[tokio::test(start_paused = true)]
 async fn a_write_lease_is_given_back_before_others_see_the_file() {
     let env = Env::seeded(1);
-    let leases = Leases::new(&env);
+    let leases = LeaseServer::new(&env);
     let mut writer = Client::new(&leases, WRITER).await;
     let reader = Client::new(&leases, READER).await;
     let old = (InodeId(301), SessionId(2));
     // Another client may know a neighbour of the file, and so the file. It cannot know one that does not exist yet.
     assert!(reader.reads(&Fact::Inode(InodeId(302))));
-    assert!(!leases.lend(WRITER, old, false) && leases.lend(WRITER, LENT, true));
-    assert!(!leases.lend(ClientId(9), old, true), "it has no term");
+    assert!(
+        !leases.grant_write_lease(WRITER, old, false)
+            && leases.grant_write_lease(WRITER, LEASED, true)
+    );
+    assert!(
+        !leases.grant_write_lease(ClientId(9), old, true),
+        "it has no term"
+    );
     assert!(leases.has_other_writer(FILE, READER) && !leases.has_other_writer(FILE, WRITER));
     assert!(!leases.has_other_writer(old.0, READER));
 
     let mut opened = pin!(open(&env, &leases));
     assert!(opened.as_mut().now_or_never().is_none());
-    assert_eq!(writer.poll().await, [Fact::Written(FILE, LENT.1)]);
+    assert_eq!(writer.poll().await, [Fact::Written(FILE, LEASED.1)]);
     assert!(writer.poll().now_or_never().is_none());
     assert!(opened.as_mut().now_or_never().is_none());
-    leases.take_back(WRITER, LENT);
+    leases.take_back(WRITER, LEASED);
     assert!(opened.now_or_never().is_some());
     assert!(!leases.has_other_writer(FILE, READER));
 }
@@ -62,10 +68,13 @@ async fn a_write_lease_is_given_back_before_others_see_the_file() {
 #[tokio::test(start_paused = true)]
 async fn the_lease_of_a_client_whose_chains_are_away_does_not_end() {
     let env = Env::seeded(1);
-    let leases = Leases::new(&env);
+    let leases = LeaseServer::new(&env);
     let mut writer = Client::new(&leases, WRITER).await;
     let other = (InodeId(301), SessionId(2));
-    assert!(leases.lend(WRITER, LENT, true) && leases.lend(WRITER, other, true));
+    assert!(
+        leases.grant_write_lease(WRITER, LEASED, true)
+            && leases.grant_write_lease(WRITER, other, true)
+    );
     let requests = async {
         // Listings wait once for each client, and not for each file.
         let begun = env.now();
@@ -80,18 +89,18 @@ async fn the_lease_of_a_client_whose_chains_are_away_does_not_end() {
         assert!(opened.await.is_err());
     };
     while_polling(&mut writer, requests).await;
-    assert!(leases.has_lent(WRITER, LENT) && leases.has_lent(WRITER, other));
+    assert!(leases.has_write_lease(WRITER, LEASED) && leases.has_write_lease(WRITER, other));
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_lease_of_a_silent_client_ends_only_when_the_client_will_check_its_data() {
     for pause in [1, 4, 19, 22, 23, 30].map(Duration::from_secs) {
         let env = Env::seeded(1);
-        let leases = Leases::new(&env);
+        let leases = LeaseServer::new(&env);
         let mut writer = Client::new(&leases, WRITER).await;
         let begun = env.now();
         writer.poll().await;
-        assert!(leases.lend(WRITER, LENT, true));
+        assert!(leases.grant_write_lease(WRITER, LEASED, true));
         let opened = env.timeout_at(begun + pause, open(&env, &leases)).await;
         assert_eq!(opened.is_ok(), pause > SILENCE_LIMIT, "{pause:?}");
         assert!(env.now() - begun <= SILENCE_LIMIT + CHECK_EVERY);
@@ -101,7 +110,7 @@ async fn the_lease_of_a_silent_client_ends_only_when_the_client_will_check_its_d
         } else if pause > TERM {
             // It is asked again in its new term.
             assert!(open(&env, &leases).now_or_never().is_none());
-            assert_eq!(writer.poll().await, [Fact::Written(FILE, LENT.1)]);
+            assert_eq!(writer.poll().await, [Fact::Written(FILE, LEASED.1)]);
         }
     }
 }
@@ -109,9 +118,9 @@ async fn the_lease_of_a_silent_client_ends_only_when_the_client_will_check_its_d
 #[tokio::test(start_paused = true)]
 async fn a_server_that_was_suspended_gives_writers_time_to_come_back() {
     let env = Env::seeded(1);
-    let leases = Leases::new(&env);
+    let leases = LeaseServer::new(&env);
     let _writer = Client::new(&leases, WRITER).await;
-    assert!(leases.lend(WRITER, LENT, true));
+    assert!(leases.grant_write_lease(WRITER, LEASED, true));
     env.sleep(SILENCE_LIMIT * 2).await;
     assert!(env.timeout(TERM, open(&env, &leases)).await.is_err());
     assert!(env.timeout(TERM, open(&env, &leases)).await.is_ok());
@@ -122,7 +131,7 @@ async fn a_server_that_was_suspended_gives_writers_time_to_come_back() {
 #[tokio::test(start_paused = true)]
 async fn a_new_server_assumes_leases_until_their_client_has_reported_everything() {
     let env = Env::seeded(1);
-    let leases = Leases::new(&env);
+    let leases = LeaseServer::new(&env);
     leases.follow(vec![WRITER]);
     assert!(leases.has_earlier(READER) && !leases.has_earlier(WRITER));
     env.sleep(CUT_OFF).await;
@@ -138,7 +147,7 @@ async fn a_new_server_assumes_leases_until_their_client_has_reported_everything(
         panic!("{notices:?}");
     };
     // The session ends, but the client has written more with another one (seed 16).
-    leases.take_back(WRITER, LENT);
+    leases.take_back(WRITER, LEASED);
     assert!(opened.as_mut().now_or_never().is_none());
     leases.take_back(WRITER, (FILE, asked));
     assert!(opened.now_or_never().is_some());
@@ -154,7 +163,7 @@ async fn a_new_server_assumes_leases_until_their_client_has_reported_everything(
 #[tokio::test(start_paused = true)]
 async fn a_new_server_waits_as_long_for_a_silent_client_as_its_predecessor() {
     let env = Env::seeded(1);
-    let leases = Leases::new(&env);
+    let leases = LeaseServer::new(&env);
     leases.follow(vec![WRITER]);
     let begun = env.now();
     leases.assume_earlier(WRITER, FILE);

@@ -82,7 +82,7 @@ impl Model {
     }
 
     pub(crate) fn with_chains(mut self, count: u32, replicas: u32) -> Self {
-        let layout = Layout::new(
+        let layout = Placement::new(
             &self.cluster.routing,
             &self.facts.usable(&self.cluster),
             &BTreeSet::new(),

@@ -1,6 +1,6 @@
 //! All short sequences of events, against a plain model of the chains and the metadata server.
 
-use client::Leases;
+use client::MetaLeases;
 use common::env::Env;
 use types::{
     acl::Acls,
@@ -73,7 +73,7 @@ const EVENTS: [Event; 8] = {
 };
 
 struct World<'a> {
-    leases: &'a Leases,
+    leases: &'a MetaLeases,
     state: InodeState,
     /// The length on the chains, and what the metadata server has.
     chains: u64,
@@ -206,7 +206,7 @@ impl World<'_> {
 
 #[tokio::test(start_paused = true)]
 async fn all_sequences_of_six_events_agree_with_the_model() {
-    let leases = Leases::granted(&Env::seeded(1));
+    let leases = MetaLeases::granted(&Env::seeded(1));
     for number in 0..EVENTS.len().pow(6) {
         let events =
             [0, 1, 2, 3, 4, 5].map(|at| EVENTS[number / EVENTS.len().pow(at) % EVENTS.len()]);

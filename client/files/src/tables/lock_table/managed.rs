@@ -4,22 +4,19 @@
 use std::time::Duration;
 
 use common::env::Instant;
-use handover::{Kept, Kind};
+use handover::{Field, HandoverRecord, Kind, Word};
 use types::{
     id::{InodeId, LockOwner},
     lock::{FileLock, MANAGER, RANGES_MAX},
 };
 
-use super::{Held, Holder, KeptLocks, LockTable, Table};
+use super::{Held, Holder, LockTable, LocksRecord, Table};
 use crate::tables::handles::HandleId;
 
 /// After another client has used locks of a file, the server manages them for this long.
 const CONTENDED: Duration = Duration::from_secs(10);
 /// With more such files, the oldest are forgotten.
 const CONTENDED_MAX: usize = 10_000;
-/// Notes of `State` for a successor.
-const GRANTED: u64 = 1;
-const RETURNING: u64 = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
@@ -31,26 +28,39 @@ enum State {
     Returning,
 }
 
-/// The first note of the record is 1 when the lock has to be released, and the second one is `GRANTED` or `RETURNING`.
+impl Word for State {
+    fn encode(self) -> u64 {
+        self as u64
+    }
+
+    fn decode(bits: u64) -> Self {
+        let mut known = [Self::Granted, Self::Returning].into_iter();
+        known.find(|it| it.encode() == bits).unwrap_or(Self::Asked)
+    }
+}
+
+impl LocksRecord {
+    const STATE: Field<State> = Field::SECOND;
+}
+
 #[derive(Debug)]
 pub(super) struct Managed {
-    kept: Kept,
+    kept: HandoverRecord,
     /// A task waits until the locks can be stored.
     is_wanted: bool,
     /// What `SessionClock::losses` returned before the server was asked.
     losses: u64,
-    /// What `Leases::term` returned then.
+    /// What `MetaLeases::term` returned then.
     term: Option<u64>,
     state: State,
 }
 
 impl Managed {
-    /// What a predecessor has left.
-    pub(super) fn resume(kept: Kept, losses: u64) -> Self {
-        let state = match (kept.noted(0), kept.noted(1)) {
-            (0, GRANTED) => State::Granted,
-            (0, RETURNING) => State::Returning,
-            _ => State::Asked,
+    /// What the previous process has left.
+    pub(super) fn resume(kept: HandoverRecord, losses: u64) -> Self {
+        let state = match kept.get(LocksRecord::IS_ENDING) {
+            true => State::Asked,
+            false => kept.get(LocksRecord::STATE),
         };
         Self {
             kept,
@@ -62,14 +72,7 @@ impl Managed {
     }
 
     fn set(&mut self, state: State) {
-        self.kept.note(
-            1,
-            if state == State::Returning {
-                RETURNING
-            } else {
-                GRANTED
-            },
-        );
+        self.kept.set(LocksRecord::STATE, state);
         self.state = state;
     }
 
@@ -96,7 +99,7 @@ pub(crate) enum Wanted {
 
 /// The result of a change of locks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Alone {
+pub(crate) enum LocalLock {
     /// It is made.
     Done,
     /// Another program of this client has a conflicting lock.
@@ -152,14 +155,18 @@ impl Table {
     }
 
     /// The state of a file for a change of its locks.
-    fn state(&self, inode: InodeId, losses: u64, term: Option<u64>) -> Result<(), Alone> {
+    fn state(&self, inode: InodeId, losses: u64, term: Option<u64>) -> Result<(), LocalLock> {
         match self.managed.get(&inode) {
-            Some(managed) if managed.state == State::Returning => Err(Alone::Returning),
+            Some(managed) if managed.state == State::Returning => Err(LocalLock::Returning),
             Some(managed) if managed.is_granted() && managed.losses == losses => {
                 let is_sure = term.is_some() && managed.term == term;
-                if is_sure { Ok(()) } else { Err(Alone::Unsure) }
+                if is_sure {
+                    Ok(())
+                } else {
+                    Err(LocalLock::Unsure)
+                }
             }
-            _ => Err(Alone::Asks),
+            _ => Err(LocalLock::Asks),
         }
     }
 
@@ -185,7 +192,7 @@ impl Table {
     /// The lock at the server has to be released. Returns its holder, whose release the caller begins.
     pub(super) fn end_managed(&mut self, inode: InodeId) -> Option<Holder> {
         let managed = self.managed.remove(&inode)?;
-        managed.kept.note(0, 1);
+        managed.kept.set(LocksRecord::IS_ENDING, true);
         let manager = (inode, MANAGER);
         self.ending.insert(manager, managed.kept);
         Some(manager)
@@ -202,7 +209,7 @@ impl LockTable {
         if is_contended || is_ending || table.managed.contains_key(&inode) {
             return false;
         }
-        let locks = KeptLocks {
+        let locks = LocksRecord {
             holder: (inode, MANAGER),
             handles: Vec::new(),
             held: Held {
@@ -237,7 +244,7 @@ impl LockTable {
     /// while it was asked. `right` is from before that.
     pub(crate) fn lose(&self, inode: InodeId, right: (u64, Option<u64>), now: Instant) {
         let table = &mut *self.table.lock();
-        if table.state(inode, right.0, right.1) != Err(Alone::Unsure) {
+        if table.state(inode, right.0, right.1) != Err(LocalLock::Unsure) {
             return;
         }
         let all = (inode, LockOwner(0))..=(inode, LockOwner(u64::MAX));
@@ -295,64 +302,64 @@ impl LockTable {
     }
 
     /// Takes a lock without asking the server, if this client manages the locks of the file.
-    pub(crate) fn lock_alone(
+    pub(crate) fn lock_locally(
         &self,
         holder: Holder,
         handle: HandleId,
         lock: FileLock,
         (losses, term): (u64, Option<u64>),
-    ) -> Alone {
+    ) -> LocalLock {
         let table = &mut *self.table.lock();
-        if let Err(alone) = table.state(holder.0, losses, term) {
-            return alone;
+        if let Err(result) = table.state(holder.0, losses, term) {
+            return result;
         }
         if table.in_the_way(holder, &lock).is_some() {
-            return Alone::InTheWay;
+            return LocalLock::InTheWay;
         }
         let held = table.holders.get(&holder);
         if held.is_some_and(|held| held.held.locks.ranges().len() >= RANGES_MAX - 1) {
-            return Alone::TooMany;
+            return LocalLock::TooMany;
         }
         let _before = table.add(holder, handle, lock, losses, false);
         // A shared lock may have replaced an exclusive one.
         self.released.notify_waiters();
-        Alone::Done
+        LocalLock::Done
     }
 
     /// Releases locks without asking the server, if it does not know them.
-    pub(crate) fn unlock_alone(&self, holder: Holder, (first, last): (u64, u64)) -> Alone {
+    pub(crate) fn unlock_locally(&self, holder: Holder, (first, last): (u64, u64)) -> LocalLock {
         let table = &mut *self.table.lock();
         if table.is_returning(holder.0) {
-            return Alone::Returning;
+            return LocalLock::Returning;
         }
         let held = table.holders.get_mut(&holder);
         let Some(held) = held.filter(|held| !held.is_stored) else {
-            return Alone::Asks;
+            return LocalLock::Asks;
         };
         let mut left = held.held.locks.clone();
         left.unlock(first, last);
         if left.ranges().len() > RANGES_MAX {
-            return Alone::TooMany;
+            return LocalLock::TooMany;
         }
         held.held.locks = left;
         held.keep(&table.handover, holder);
         self.released.notify_waiters();
-        Alone::Done
+        LocalLock::Done
     }
 
     /// A lock of another program that conflicts with this one. `Err` if the server has to be asked.
-    pub(crate) fn find_alone(
+    pub(crate) fn find_locally(
         &self,
         holder: Holder,
         lock: &FileLock,
         (losses, term): (u64, Option<u64>),
-    ) -> Result<Option<FileLock>, Alone> {
+    ) -> Result<Option<FileLock>, LocalLock> {
         let table = self.table.lock();
         let found = table.in_the_way(holder, lock);
         match table.state(holder.0, losses, term) {
             // The server does not know this lock yet.
-            Err(Alone::Unsure | Alone::Returning) if found.is_some() => Ok(found),
-            Err(alone) => Err(alone),
+            Err(LocalLock::Unsure | LocalLock::Returning) if found.is_some() => Ok(found),
+            Err(result) => Err(result),
             Ok(()) => Ok(found),
         }
     }
@@ -371,7 +378,7 @@ impl LockTable {
         }
     }
 
-    /// The files whose locks a predecessor was storing.
+    /// The files whose locks the previous process was storing.
     pub(crate) fn returning(&self) -> Vec<InodeId> {
         let table = self.table.lock();
         let managed = table.managed.iter();
@@ -401,7 +408,9 @@ impl LockTable {
             }
             None if table.ending.contains_key(&(inode, MANAGER)) => Wanted::Soon,
             None => {
-                table.ending.insert((inode, MANAGER), Kept::default());
+                table
+                    .ending
+                    .insert((inode, MANAGER), HandoverRecord::default());
                 Wanted::Never
             }
         }
@@ -466,47 +475,52 @@ mod tests {
     fn a_client_manages_locks_until_another_one_needs_them() {
         let (locks, now) = (LockTable::default(), Env::seeded(1).now());
         let holder = |owner| (FILE, LockOwner(owner));
-        let take = |owner, lock| locks.lock_alone(holder(owner), HandleId(owner), lock, (0, TERM));
-        let (shared, alone) = (LockMode::Shared, LockMode::Exclusive);
-        assert_eq!(take(1, lock(0, 9, shared)), Alone::Asks);
+        let take =
+            |owner, lock| locks.lock_locally(holder(owner), HandleId(owner), lock, (0, TERM));
+        let (shared, exclusive) = (LockMode::Shared, LockMode::Exclusive);
+        assert_eq!(take(1, lock(0, 9, shared)), LocalLock::Asks);
         assert!(locks.ask_to_manage(FILE, 0, now) && !locks.ask_to_manage(FILE, 0, now));
         // Meanwhile, another program has asked the server.
         assert!(
             locks
-                .add(holder(3), HandleId(3), lock(50, 59, alone), 0)
+                .add(holder(3), HandleId(3), lock(50, 59, exclusive), 0)
                 .is_some()
         );
         locks.manages(FILE, TERM);
         assert!(
             locks
-                .add(holder(4), HandleId(4), lock(60, 69, alone), 0)
+                .add(holder(4), HandleId(4), lock(60, 69, exclusive), 0)
                 .is_none()
         );
-        assert_eq!(take(1, lock(0, 9, shared)), Alone::Done);
-        assert_eq!(take(2, lock(5, 5, shared)), Alone::Done);
+        assert_eq!(take(1, lock(0, 9, shared)), LocalLock::Done);
+        assert_eq!(take(2, lock(5, 5, shared)), LocalLock::Done);
         for range in [(9, 20), (50, 50)] {
-            assert_eq!(take(2, lock(range.0, range.1, alone)), Alone::InTheWay);
+            assert_eq!(
+                take(2, lock(range.0, range.1, exclusive)),
+                LocalLock::InTheWay
+            );
         }
         assert_eq!(
-            locks.find_alone(holder(2), &lock(0, 0, alone), (0, TERM)),
+            locks.find_locally(holder(2), &lock(0, 0, exclusive), (0, TERM)),
             Ok(Some(lock(0, 9, shared)))
         );
-        assert_eq!(locks.unlock_alone(holder(1), (0, 4)), Alone::Done);
+        assert_eq!(locks.unlock_locally(holder(1), (0, 4)), LocalLock::Done);
         // The server knows this one.
-        assert_eq!(locks.unlock_alone(holder(3), (50, 59)), Alone::Asks);
+        assert_eq!(locks.unlock_locally(holder(3), (50, 59)), LocalLock::Asks);
         // After this client was cut off, it must not rely on its right.
         assert!(locks.has_lost_management(FILE, 1) && !locks.has_lost_management(FILE, 0));
         assert_eq!(
-            locks.lock_alone(holder(2), HandleId(2), lock(70, 70, alone), (1, TERM)),
-            Alone::Asks
+            locks.lock_locally(holder(2), HandleId(2), lock(70, 70, exclusive), (1, TERM)),
+            LocalLock::Asks
         );
 
         // The server may have given the right away before a new term.
         for term in [None, Some(4)] {
-            let locked = locks.lock_alone(holder(2), HandleId(2), lock(70, 70, alone), (0, term));
-            assert_eq!(locked, Alone::Unsure);
+            let locked =
+                locks.lock_locally(holder(2), HandleId(2), lock(70, 70, exclusive), (0, term));
+            assert_eq!(locked, LocalLock::Unsure);
             // The server does not know it yet.
-            let found = locks.find_alone(holder(2), &lock(5, 5, alone), (0, term));
+            let found = locks.find_locally(holder(2), &lock(5, 5, exclusive), (0, term));
             assert_eq!(found, Ok(Some(lock(5, 9, shared))));
         }
 
@@ -519,13 +533,16 @@ mod tests {
         // The answers to questions from before that change nothing.
         locks.manages(FILE, Some(4));
         locks.lose(FILE, (0, Some(4)), now);
-        assert_eq!(take(1, lock(30, 30, alone)), Alone::Returning);
-        assert_eq!(locks.unlock_alone(holder(1), (0, 9)), Alone::Returning);
+        assert_eq!(take(1, lock(30, 30, exclusive)), LocalLock::Returning);
+        assert_eq!(
+            locks.unlock_locally(holder(1), (0, 9)),
+            LocalLock::Returning
+        );
         let all = locks.all(FILE);
         assert_eq!(all.len(), 3);
         all.iter().for_each(|(holder, _)| locks.stored(*holder));
         locks.manages_not(FILE, now);
-        assert_eq!(take(1, lock(30, 30, alone)), Alone::Asks);
+        assert_eq!(take(1, lock(30, 30, exclusive)), LocalLock::Asks);
         assert!(locks.end(holder(1)) && locks.is_ending(holder(1)));
         assert!(!locks.ask_to_manage(FILE, 0, now + CONTENDED - Duration::from_secs(1)));
         assert!(locks.ask_to_manage(FILE, 0, now + CONTENDED));
@@ -538,12 +555,15 @@ mod tests {
         assert!(locks.ask_to_manage(FILE, 0, now));
         locks.manages(FILE, TERM);
         let all = lock(0, u64::MAX, LockMode::Exclusive);
-        let take = |term| locks.lock_alone(holder, HandleId(1), all, (0, term));
-        assert_eq!((take(TERM), take(Some(4))), (Alone::Done, Alone::Unsure));
+        let take = |term| locks.lock_locally(holder, HandleId(1), all, (0, term));
+        assert_eq!(
+            (take(TERM), take(Some(4))),
+            (LocalLock::Done, LocalLock::Unsure)
+        );
         locks.lose(FILE, (0, TERM), now);
-        assert_eq!(take(Some(4)), Alone::Unsure);
+        assert_eq!(take(Some(4)), LocalLock::Unsure);
         locks.lose(FILE, (0, Some(4)), now);
-        assert_eq!(take(Some(4)), Alone::Asks);
+        assert_eq!(take(Some(4)), LocalLock::Asks);
     }
 
     #[test]
@@ -554,8 +574,8 @@ mod tests {
         locks.manages(FILE, TERM);
         let all = lock(0, u64::MAX, LockMode::Exclusive);
         assert_eq!(
-            locks.lock_alone(holder, handle, all, (0, TERM)),
-            Alone::Done
+            locks.lock_locally(holder, handle, all, (0, TERM)),
+            LocalLock::Done
         );
         assert_eq!(locks.end_unused(FILE), None);
         assert_eq!(locks.end_handle(handle), []);

@@ -2,7 +2,7 @@
 
 use types::id::InodeId;
 
-use super::{KeptSession, OpenFiles};
+use super::{HeldSession, OpenFiles};
 
 impl OpenFiles {
     /// The files that programs have open here. `None` if there are more than `max`.
@@ -23,7 +23,7 @@ impl OpenFiles {
     ///
     /// # Errors
     /// Returns the session if the file is no longer open.
-    pub(crate) fn hold(&self, inode: InodeId, session: KeptSession) -> Result<(), KeptSession> {
+    pub(crate) fn hold(&self, inode: InodeId, session: HeldSession) -> Result<(), HeldSession> {
         match self.files.lock().get(&inode) {
             Some(slot) => {
                 slot.file.holds.lock().push(session);

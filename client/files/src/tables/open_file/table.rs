@@ -6,7 +6,7 @@ use common::{env::Instant, sync::Mutex};
 use handover::Handover;
 use types::{id::InodeId, inode::Inode};
 
-use super::{KeptSession, OpenFile};
+use super::{HeldSession, OpenFile};
 use crate::cache::Cache;
 
 /// All files that are open here.
@@ -51,7 +51,7 @@ impl OpenFiles {
     }
 
     /// Ends one use of the file. After the last, returns the sessions that held its content.
-    pub(crate) fn release(&self, inode: InodeId) -> Vec<KeptSession> {
+    pub(crate) fn release(&self, inode: InodeId) -> Vec<HeldSession> {
         let mut files = self.files.lock();
         let Some(slot) = files.get_mut(&inode) else {
             return Vec::new();

@@ -12,7 +12,7 @@ use crate::cache::{Cache, inode::tests::inode};
 
 fn open(inode: &Inode) -> (OpenFiles, Arc<OpenFile>) {
     let files = OpenFiles::new(
-        &Cache::new(&Leases::new(&Env::seeded(1))),
+        &Cache::new(&MetaLeases::new(&Env::seeded(1))),
         &handover::Handover::NONE,
     );
     let file = files.acquire(inode, Env::seeded(1).now()).unwrap();
@@ -153,9 +153,9 @@ fn a_file_lives_until_its_last_use_and_then_returns_its_holds() {
     let again = files.acquire(&inode(4, 0), Env::seeded(1).now()).unwrap();
     assert!(Arc::ptr_eq(&file, &again));
     assert_eq!(file.length(), 4);
-    file.holds.lock().push(KeptSession {
+    file.holds.lock().push(HeldSession {
         id: SessionId(3),
-        kept: Kept::default(),
+        kept: HandoverRecord::default(),
     });
     assert!(files.release(InodeId(7)).is_empty());
     assert!(files.get(InodeId(7)).is_some());

@@ -243,12 +243,12 @@ impl Pattern {
     }
 
     /// Fetched data was used soon after it had arrived.
-    pub(super) fn was_used(&mut self) {
+    pub(super) fn note_use(&mut self) {
         self.reach = (self.reach + 1).min(REACH_MAX);
     }
 
     /// Fetched data was dropped before a program asked for it: programs do not read that far, or that fast.
-    pub(super) fn was_wasted(&mut self) {
+    pub(super) fn note_waste(&mut self) {
         self.reach /= 2;
         self.restart();
     }

@@ -10,7 +10,7 @@ use super::*;
 const CHUNK: u32 = 64 << 10;
 const MILLISECOND: Duration = Duration::from_millis(1);
 
-static NO_SUCCESSOR: Handover = Handover::NONE;
+static NO_HANDOVER: Handover = Handover::NONE;
 
 fn pool() -> BufPool {
     BufPool::new(1 << 20)
@@ -19,7 +19,7 @@ fn pool() -> BufPool {
 fn memory(pool: &BufPool) -> Memory<'_> {
     Memory {
         pool,
-        handover: &NO_SUCCESSOR,
+        handover: &NO_HANDOVER,
         inode: InodeId(5),
         request: 0,
     }
@@ -213,10 +213,10 @@ proptest! {
             let buffers = pool.memory().unwrap().as_fd().try_clone_to_owned().unwrap();
             let file = handover.descriptor().unwrap().try_clone_to_owned().unwrap();
             let _left = ManuallyDrop::new((buffer, under_way));
-            let successor = Handover::take_over(file, vec![(1, buffers)]).unwrap();
-            for run in successor.found::<KeptRun>(Kind::Written) {
-                let (location, length) = run.content.location(RunNote(run.notes[0]));
-                let bytes = successor.load(&pool, location, length).unwrap();
+            let next = Handover::take_over(file, vec![(1, buffers)]).unwrap();
+            for run in next.found::<RunRecord>(Kind::Written) {
+                let (location, length) = run.content.location(run.kept.get(RunRecord::EXTENT));
+                let bytes = next.load(&pool, location, length).unwrap();
                 let (at, end) = (run.content.offset as usize, run.content.offset as usize + length);
                 if chains.len() < end {
                     chains.resize(end, 0);
@@ -241,7 +241,7 @@ proptest! {
 }
 
 #[test]
-fn a_successor_knows_whether_an_append_is_complete() {
+fn the_next_process_knows_whether_an_append_is_complete() {
     let (pool, handover) = (BufPool::shared(1 << 20), Handover::create().unwrap());
     handover.set_buffers(&pool);
     let mut memory = Memory {
@@ -255,11 +255,11 @@ fn a_successor_knows_whether_an_append_is_complete() {
     }
     let file = handover.descriptor().unwrap().try_clone_to_owned().unwrap();
     let _left = ManuallyDrop::new(buffer);
-    let successor = Handover::take_over(file, Vec::new()).unwrap();
-    let [run] = &successor.found::<KeptRun>(Kind::Written)[..] else {
+    let next = Handover::take_over(file, Vec::new()).unwrap();
+    let [run] = &next.found::<RunRecord>(Kind::Written)[..] else {
         panic!("there is one run");
     };
-    let note = RunNote(run.notes[0]);
+    let note = run.kept.get(RunRecord::EXTENT);
     assert!(note.is_last(8) && !note.is_last(1 << 50 | 7) && !note.is_last(9));
     assert!(run.content.appends && run.content.location(note).1 == 7);
 }

@@ -143,7 +143,7 @@ impl Fixture {
     }
 
     /// Reads until the peer closes; panics when it does not.
-    async fn is_closed(&self, stream: &mut (impl AsyncRead + Unpin), within: Duration) {
+    async fn expect_closed(&self, stream: &mut (impl AsyncRead + Unpin), within: Duration) {
         let mut rest = Vec::new();
         let read = stream.read_to_end(&mut rest);
         // A reset is an end as well.
@@ -250,7 +250,9 @@ async fn malformed_frames_close_their_connection_and_nothing_else() {
         }
         stream.write_all(&bytes).await.unwrap();
         println_claim(what);
-        fixture.is_closed(&mut stream, Duration::from_secs(2)).await;
+        fixture
+            .expect_closed(&mut stream, Duration::from_secs(2))
+            .await;
         assert!(fixture.is_serving(&client, &address).await, "after {what}");
     }
 }
@@ -310,7 +312,7 @@ async fn a_peer_that_stalls_is_closed() {
     let within = Duration::from_secs(2);
     // Sends nothing at all.
     let mut silent = TcpStream::connect(&address).await.unwrap();
-    fixture.is_closed(&mut silent, within).await;
+    fixture.expect_closed(&mut silent, within).await;
     // Stops in the middle of a header, of a body.
     let mut body_missing = Header::new(Kind::Request);
     body_missing.body_length = 100;
@@ -321,7 +323,7 @@ async fn a_peer_that_stalls_is_closed() {
             .write_all(&[&hello(Lane::Calls), sent].concat())
             .await
             .unwrap();
-        fixture.is_closed(&mut stream, within).await;
+        fixture.expect_closed(&mut stream, within).await;
     }
     // Idle between frames is no stall.
     let mut idle = TcpStream::connect(&address).await.unwrap();

@@ -62,7 +62,7 @@ pub(super) struct Accessed {
     sent: VecDeque<Sent>,
     /// The buffers of the RECVs, in order.
     posted: VecDeque<RegisteredBuf>,
-    _kept: KeptUntilDrop,
+    _kept: RetainedUntilDrop,
 }
 
 /// A request in the send queue with its memory.
@@ -89,9 +89,9 @@ pub(super) struct TransferResources {
 
 /// Buffers of a client that its server may access although the connection has ended. They are released when the queue
 /// pair was destroyed.
-pub(super) struct Kept(Mutex<Option<Vec<SharedBuf>>>);
+pub(super) struct RetainedBuffers(Mutex<Option<Vec<SharedBuf>>>);
 
-impl Kept {
+impl RetainedBuffers {
     pub(super) fn keep(&self, buffers: Vec<SharedBuf>) {
         if let Some(kept) = self.0.lock().as_mut() {
             kept.extend(buffers);
@@ -99,9 +99,9 @@ impl Kept {
     }
 }
 
-struct KeptUntilDrop(Arc<Kept>);
+struct RetainedUntilDrop(Arc<RetainedBuffers>);
 
-impl Drop for KeptUntilDrop {
+impl Drop for RetainedUntilDrop {
     fn drop(&mut self) {
         let kept = self.0.0.lock().take();
         drop(kept);
@@ -110,14 +110,17 @@ impl Drop for KeptUntilDrop {
 
 impl Accessed {
     /// A queue pair whose messages lie in `messages`. Also returns what keeps buffers until it is destroyed.
-    pub(super) fn new(queue_pair: QueuePair, messages: Arc<MemoryRegion>) -> (Self, Arc<Kept>) {
-        let kept = Arc::new(Kept(Mutex::new(Some(Vec::new()))));
+    pub(super) fn new(
+        queue_pair: QueuePair,
+        messages: Arc<MemoryRegion>,
+    ) -> (Self, Arc<RetainedBuffers>) {
+        let kept = Arc::new(RetainedBuffers(Mutex::new(Some(Vec::new()))));
         let accessed = Self {
             queue_pair,
             messages,
             sent: VecDeque::with_capacity(SEND_REQUESTS),
             posted: VecDeque::with_capacity(RECEIVES),
-            _kept: KeptUntilDrop(kept.clone()),
+            _kept: RetainedUntilDrop(kept.clone()),
         };
         (accessed, kept)
     }

@@ -11,7 +11,8 @@ use super::{
     RdmaError,
     cards::{Candidate, protocol},
     queues::{
-        Accessed, Kept, MESSAGE_BYTES, MESSAGES, Queues, RECEIVES, SEND_REQUESTS, SENDS, TRANSFERS,
+        Accessed, MESSAGE_BYTES, MESSAGES, Queues, RECEIVES, RetainedBuffers, SEND_REQUESTS, SENDS,
+        TRANSFERS,
     },
     seal::Seal,
     socket::RdmaSocket,
@@ -31,7 +32,7 @@ pub(crate) struct Prepared {
     candidate: Candidate,
     completions: Arc<CompletionQueue>,
     accessed: Accessed,
-    kept: Arc<Kept>,
+    kept: Arc<RetainedBuffers>,
     /// Buffers for messages to send.
     free: Vec<RegisteredBuf>,
     reads: u8,

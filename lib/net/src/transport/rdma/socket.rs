@@ -27,7 +27,7 @@ use tokio::{
 use super::{
     RdmaError,
     cards::Card,
-    queues::{Kept, Queues, Sent, TransferResources},
+    queues::{Queues, RetainedBuffers, Sent, TransferResources},
 };
 use crate::{
     buf::RemoteBuf,
@@ -48,7 +48,7 @@ pub(crate) struct RdmaSocket {
     card: Arc<Card>,
     completions: Arc<CompletionQueue>,
     queues: Mutex<Queues>,
-    kept: Arc<Kept>,
+    kept: Arc<RetainedBuffers>,
     /// A permit for each READ or WRITE that may be in the send queue.
     transfers: Arc<Semaphore>,
     /// The longest READ or WRITE.
@@ -63,7 +63,7 @@ impl RdmaSocket {
     pub(super) fn new(
         card: Arc<Card>,
         completions: Arc<CompletionQueue>,
-        (queues, kept): (Queues, Arc<Kept>),
+        (queues, kept): (Queues, Arc<RetainedBuffers>),
         (transfers, transfer_bytes_max): (usize, usize),
     ) -> Arc<Self> {
         Arc::new(Self {

@@ -51,7 +51,7 @@ impl Replay {
         let is_hit = pages(&read).all(|page| self.ready.contains(&page));
         if is_hit {
             self.hits += length;
-            self.pattern.was_used();
+            self.pattern.note_use();
         }
         for page in pages(&read) {
             if self.ready.remove(&page) && !is_hit {
@@ -124,7 +124,7 @@ fn as_much_is_fetched_as_was_read_up_to_the_limit() {
         let end = read.end;
         pattern.read(&read, GIB);
         pieces.push((pattern.runs[0].fetched_to - end) / MIB);
-        pattern.was_used();
+        pattern.note_use();
     }
     assert_eq!(pieces[..8], [0, 0, 0, 0, 1, 2, 3, 4]);
     assert_eq!(pieces[20..], [REACH_MAX; 20]);
@@ -170,13 +170,13 @@ fn the_reach_depends_on_the_use_of_fetched_data() {
     // A program that needs the data late gets no more of it.
     assert_eq!(ahead(&mut pattern, 30), REACH_START);
     for reach in REACH_START + 1..=REACH_MAX {
-        pattern.was_used();
+        pattern.note_use();
         assert_eq!(ahead(&mut pattern, 1), reach);
     }
-    pattern.was_used();
+    pattern.note_use();
     assert_eq!(ahead(&mut pattern, 1), REACH_MAX);
     for reach in [8, 4, 2, 1, 0] {
-        pattern.was_wasted();
+        pattern.note_waste();
         assert_eq!(ahead(&mut pattern, 1), reach);
     }
     let until_retry = usize::try_from(READS_UNTIL_RETRY).unwrap();

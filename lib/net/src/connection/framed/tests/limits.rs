@@ -43,7 +43,9 @@ async fn a_peer_that_stops_reading_is_closed() {
             .unwrap();
     }
     fixture.env.sleep(Duration::from_millis(600)).await;
-    fixture.is_closed(&mut stream, Duration::from_secs(5)).await;
+    fixture
+        .expect_closed(&mut stream, Duration::from_secs(5))
+        .await;
     let client = fixture.endpoint();
     assert!(fixture.is_serving(&client, &address).await);
     server.kill().await;

@@ -159,7 +159,7 @@ async fn a_descriptor_that_is_not_sealed_memory_ends_the_connection() {
             Some(passed) => shm::pass_memory(&stream, passed.as_fd()).unwrap(),
             None => stream.write_all(&[1]).await.unwrap(),
         }
-        fixture.is_closed(&mut stream, SOON).await;
+        fixture.expect_closed(&mut stream, SOON).await;
         assert!(fixture.is_serving(&client, &address).await, "after {what}");
     }
 }
@@ -182,7 +182,7 @@ async fn a_buffer_outside_of_the_memory_ends_the_connection() {
         ] {
             let mut stream = share(&fixture.env, &address, &memory).await;
             stream.write_all(&frame).await.unwrap();
-            fixture.is_closed(&mut stream, SOON).await;
+            fixture.expect_closed(&mut stream, SOON).await;
         }
     }
     // On TCP there is no memory.
@@ -194,7 +194,7 @@ async fn a_buffer_outside_of_the_memory_ends_the_connection() {
         let mut stream = TcpStream::connect(&address).await.unwrap();
         stream.write_all(&hello(Lane::Calls)).await.unwrap();
         stream.write_all(&frame).await.unwrap();
-        fixture.is_closed(&mut stream, SOON).await;
+        fixture.expect_closed(&mut stream, SOON).await;
     }
     assert!(fixture.is_serving(&client, &address).await);
 }

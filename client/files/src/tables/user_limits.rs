@@ -1,4 +1,4 @@
-//! Admission control: no user can stop the operations of the others.
+//! UserLimits control: no user can stop the operations of the others.
 //!
 //! Each user has a number of permits for operations that need storage nodes, and as many for those that need metadata
 //! servers only. An operation without a permit waits in memory, and others continue.
@@ -51,7 +51,7 @@ impl Permit {
 
 /// See the module documentation.
 #[derive(Debug)]
-pub(crate) struct Admission {
+pub(crate) struct UserLimits {
     pub(crate) under_way: Background,
     metadata: UserPermits,
     storage: UserPermits,
@@ -61,7 +61,7 @@ pub(crate) struct Admission {
     has_ended: AtomicBool,
 }
 
-impl Admission {
+impl UserLimits {
     /// Each user has `max` permits of each kind.
     pub(crate) fn new(max: usize) -> Self {
         Self {
@@ -168,7 +168,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_user_without_permits_leaves_those_of_others_and_of_the_other_kind() {
-        let admission = Admission::new(2);
+        let admission = UserLimits::new(2);
         let take = |user, needs| admission.permit(user, needs).now_or_never();
         let permits = [take(7, Needs::Storage), take(7, Needs::Storage)];
         assert!(permits.iter().all(Option::is_some));
@@ -186,7 +186,7 @@ mod tests {
 
     #[tokio::test]
     async fn data_of_all_users_together_has_a_limit() {
-        let admission = Admission::new(1);
+        let admission = UserLimits::new(1);
         let take = |bytes| admission.memory(bytes).now_or_never();
         let most = take(DATA_BYTES_MAX - PAGE_BYTES);
         assert!(most.is_some() && take(1).is_none());
@@ -197,7 +197,7 @@ mod tests {
 
     #[tokio::test]
     async fn reads_have_a_limit_and_each_user_has_a_part_of_its_own() {
-        let admission = Admission::new(1);
+        let admission = UserLimits::new(1);
         // Without this, tokio interrupts a task that takes many permits.
         let take = |user| unconstrained(admission.read_memory(user, 1 << 20)).now_or_never();
         let count = |user| std::iter::from_fn(|| take(user)).collect::<Vec<_>>();

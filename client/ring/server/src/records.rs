@@ -1,27 +1,27 @@
-//! What a successor of this process needs, so that programs that use rings do not notice the change (`handover`).
+//! What the next process needs, so that programs that use rings do not notice the change (`handover`).
 //!
 //! The sockets of programs and the memory of rings stay open in another process meanwhile. A program that waits for results
-//! goes on waiting, and the successor performs the I/Os that were under way again.
+//! goes on waiting, and the next process performs the I/Os that were under way again.
 
 use std::{collections::BTreeMap, os::fd::OwnedFd, path::PathBuf};
 
 use files::HandleId;
-use handover::{Found, Handover, Held, Kept, Kind};
+use handover::{Field, Found, Handover, HandoverRecord, Held, Kind};
 use ring::protocol::{layout::Request, message::MemoryId};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 /// The secret id of a session.
 pub(crate) type SessionId = [u8; 16];
 
-/// A record with its descriptors. A successor finds both until this is dropped.
+/// A record with its descriptors. The next process finds both until this is dropped.
 #[derive(Debug, Default)]
 pub(crate) struct Left {
-    pub(crate) kept: Kept,
+    pub(crate) kept: HandoverRecord,
     pub(crate) _held: Held,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct KeptSession {
+pub(crate) struct SessionRecord {
     pub(crate) id: SessionId,
     /// The number of its socket.
     pub(crate) held: u64,
@@ -29,20 +29,20 @@ pub(crate) struct KeptSession {
 
 /// The socket at which programs connect.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct KeptListener {
+pub(crate) struct ListenerRecord {
     pub(crate) path: PathBuf,
     pub(crate) held: u64,
 }
 
 /// A command that has no reply yet.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct KeptCommand {
+pub(crate) struct CommandRecord {
     pub(crate) session: SessionId,
     pub(crate) message: Vec<u8>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct KeptMemory {
+pub(crate) struct MemoryRecord {
     pub(crate) session: SessionId,
     pub(crate) number: u32,
     pub(crate) id: MemoryId,
@@ -51,7 +51,7 @@ pub(crate) struct KeptMemory {
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct KeptFile {
+pub(crate) struct FileRecord {
     pub(crate) session: SessionId,
     pub(crate) number: u32,
     pub(crate) handle: HandleId,
@@ -59,9 +59,9 @@ pub(crate) struct KeptFile {
     pub(crate) is_synchronous: bool,
 }
 
-/// A ring. Its first note is 0, or how many requests belong to batches that have begun, plus `RESULT`.
+/// A ring.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct KeptRing {
+pub(crate) struct RingRecord {
     pub(crate) session: SessionId,
     /// The command that has made it.
     pub(crate) command: Vec<u8>,
@@ -69,9 +69,9 @@ pub(crate) struct KeptRing {
     pub(crate) held: u64,
 }
 
-/// An I/O. Its first note is 0, or the number of its result plus `RESULT`.
+/// An I/O.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct KeptIo {
+pub(crate) struct IoRecord {
     /// The number of the record of the ring.
     pub(crate) ring: u64,
     /// The number of the request.
@@ -84,7 +84,7 @@ pub(crate) struct KeptIo {
 
 /// Memory that a program has registered with a link.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct KeptLink {
+pub(crate) struct LinkRecord {
     pub(crate) name: Vec<u8>,
     pub(crate) target: Vec<u8>,
     pub(crate) number: u64,
@@ -96,10 +96,15 @@ pub(crate) struct KeptLink {
     pub(crate) held: u64,
 }
 
-/// See `KeptIo`.
-pub(crate) const RESULT: u64 = 1 << 32;
+impl RingRecord {
+    /// How many requests belong to batches that have begun.
+    pub(crate) const BEGUN: Field<Option<u32>> = Field::FIRST;
+}
 
-impl KeptIo {
+impl IoRecord {
+    /// The number of its result.
+    pub(crate) const RESULT: Field<Option<u32>> = Field::FIRST;
+
     pub(crate) fn new(ring: u64, count: u32, request: &Request) -> Self {
         Self {
             ring,
@@ -156,47 +161,47 @@ impl<T: DeserializeOwned> Taken<T> {
 /// What a program has left in the previous process.
 #[derive(Debug, Default)]
 pub(crate) struct LeftSession {
-    pub(crate) command: Option<Found<KeptCommand>>,
-    pub(crate) memories: Vec<Taken<KeptMemory>>,
-    pub(crate) files: Vec<Found<KeptFile>>,
-    pub(crate) rings: Vec<(Taken<KeptRing>, Vec<Found<KeptIo>>)>,
+    pub(crate) command: Option<Found<CommandRecord>>,
+    pub(crate) memories: Vec<Taken<MemoryRecord>>,
+    pub(crate) files: Vec<Found<FileRecord>>,
+    pub(crate) rings: Vec<(Taken<RingRecord>, Vec<Found<IoRecord>>)>,
 }
 
 /// What all programs have left in the previous process.
 #[derive(Debug, Default)]
 pub struct LeftRings {
-    pub(crate) sessions: Vec<(Taken<KeptSession>, LeftSession)>,
-    pub(crate) links: Vec<Taken<KeptLink>>,
+    pub(crate) sessions: Vec<(Taken<SessionRecord>, LeftSession)>,
+    pub(crate) links: Vec<Taken<LinkRecord>>,
 }
 
 impl LeftRings {
-    /// Takes what the predecessor has left.
+    /// Takes what the previous process has left.
     pub fn take(handover: &Handover) -> Self {
         let mut ios = BTreeMap::<u64, Vec<_>>::new();
-        for io in handover.found::<KeptIo>(Kind::RingIo) {
+        for io in handover.found::<IoRecord>(Kind::RingIo) {
             ios.entry(io.content.ring).or_default().push(io);
         }
         let mut left = BTreeMap::<SessionId, LeftSession>::new();
-        for command in handover.found::<KeptCommand>(Kind::RingCommand) {
+        for command in handover.found::<CommandRecord>(Kind::RingCommand) {
             let session = left.entry(command.content.session).or_default();
             session.command = Some(command);
         }
-        let held = |memory: &KeptMemory| memory.held;
+        let held = |memory: &MemoryRecord| memory.held;
         for memory in Taken::all(handover, Kind::RingMemory, held) {
             let session = left.entry(memory.content.session).or_default();
             session.memories.push(memory);
         }
-        for file in handover.found::<KeptFile>(Kind::RingFile) {
+        for file in handover.found::<FileRecord>(Kind::RingFile) {
             let session = left.entry(file.content.session).or_default();
             session.files.push(file);
         }
-        for ring in Taken::all(handover, Kind::Ring, |ring: &KeptRing| ring.held) {
+        for ring in Taken::all(handover, Kind::Ring, |ring: &RingRecord| ring.held) {
             let ios = ios.remove(&ring.order).unwrap_or_default();
             let session = left.entry(ring.content.session).or_default();
             session.rings.push((ring, ios));
         }
         // What belongs to no session is forgotten here.
-        let held = |session: &KeptSession| session.held;
+        let held = |session: &SessionRecord| session.held;
         let sessions = Taken::all(handover, Kind::RingSession, held).into_iter();
         let sessions = sessions.map(|session| {
             let left = left.remove(&session.content.id);
@@ -204,7 +209,7 @@ impl LeftRings {
         });
         Self {
             sessions: sessions.collect(),
-            links: Taken::all(handover, Kind::RingLink, |link: &KeptLink| link.held),
+            links: Taken::all(handover, Kind::RingLink, |link: &LinkRecord| link.held),
         }
     }
 

@@ -10,7 +10,7 @@ use types::{
 use super::*;
 
 /// A client with leases, and a file that it has opened for writing.
-async fn alone() -> (Fixture, HandleId) {
+async fn leased() -> (Fixture, HandleId) {
     let fixture = fixture().await;
     fixture.files.leases().grant_all();
     fixture.world.lock().opened = Extensions::marks(&[Tag::CACHEABLE, Tag::WRITE_LEASE]);
@@ -21,7 +21,7 @@ async fn alone() -> (Fixture, HandleId) {
 
 #[tokio::test(start_paused = true)]
 async fn a_close_waits_for_the_chains_only_if_others_may_use_the_file() {
-    let (fixture, handle) = alone().await;
+    let (fixture, handle) = leased().await;
     let (files, env) = (&fixture.files, fixture.files.env());
     fixture.world.lock().write_takes = Duration::from_secs(1);
     fixture.buffer(handle, 0, b"first").await.unwrap();
@@ -43,14 +43,14 @@ async fn a_close_waits_for_the_chains_only_if_others_may_use_the_file() {
     files.flush(handle, LockOwner(1)).await.unwrap();
     assert!(env.now() - begin >= Duration::from_secs(1));
 
-    let (fixture, handle) = alone().await;
+    let (fixture, handle) = leased().await;
     fixture.files.sync_on_close();
     fixture.buffer(handle, 0, b"first").await.unwrap();
     fixture.files.flush(handle, LockOwner(1)).await.unwrap();
     assert!(fixture.asked().contains(&Asked::Write));
 
     // A program has to learn that there is no space.
-    let (fixture, handle) = alone().await;
+    let (fixture, handle) = leased().await;
     fixture.world.lock().space.filling_chains = vec![ChainId(1)];
     fixture.files.parts.space.ask_for_space().await;
     fixture.buffer(handle, 0, b"first").await.unwrap();
@@ -61,7 +61,7 @@ async fn a_close_waits_for_the_chains_only_if_others_may_use_the_file() {
 /// A program that writes many files does not cause a request for each close.
 #[tokio::test(start_paused = true)]
 async fn sessions_of_files_that_are_closed_at_the_same_time_end_together() {
-    let (fixture, first) = alone().await;
+    let (fixture, first) = leased().await;
     let second = fixture.open(Access::Write).await;
     fixture.asked();
     let (files, session) = (&fixture.files, fixture.session(first));
@@ -84,7 +84,7 @@ async fn sessions_of_files_that_are_closed_at_the_same_time_end_together() {
 /// Programs see the time of a write at once, and it does not change later.
 #[tokio::test(start_paused = true)]
 async fn the_client_says_what_the_attributes_are() {
-    let (fixture, handle) = alone().await;
+    let (fixture, handle) = leased().await;
     let files = &fixture.files;
     fixture.buffer(handle, 90, b"0123456789").await.unwrap();
     let shown = files.stat(&fixture.identity, FILE).await.unwrap().value;
@@ -112,7 +112,7 @@ async fn the_client_says_what_the_attributes_are() {
 
 #[tokio::test(start_paused = true)]
 async fn a_time_that_was_set_after_a_write_stays() {
-    let (fixture, handle) = alone().await;
+    let (fixture, handle) = leased().await;
     fixture.buffer(handle, 0, b"copied").await.unwrap();
     let change = AttrChange {
         mtime: Some(SetTime::At(7)),
@@ -127,7 +127,7 @@ async fn a_time_that_was_set_after_a_write_stays() {
 
 #[tokio::test(start_paused = true)]
 async fn fdatasync_asks_no_metadata_server_if_the_length_is_durable() {
-    let (fixture, handle) = alone().await;
+    let (fixture, handle) = leased().await;
     let files = &fixture.files;
     fixture.buffer(handle, 0, b"0123456789more").await.unwrap();
     files.sync_data(handle).await.unwrap();
@@ -142,7 +142,7 @@ async fn fdatasync_asks_no_metadata_server_if_the_length_is_durable() {
 /// The first lock asks for the right to manage all of them.
 #[tokio::test(start_paused = true)]
 async fn locks_need_a_server_only_when_another_client_wants_one() {
-    let (fixture, handle) = alone().await;
+    let (fixture, handle) = leased().await;
     let files = &fixture.files;
     let lock = |first| FileLock {
         first,
@@ -188,7 +188,7 @@ async fn locks_need_a_server_only_when_another_client_wants_one() {
 /// Protocol LE13.
 #[tokio::test(start_paused = true)]
 async fn rights_are_given_back_when_they_were_not_used_for_a_while() {
-    let (fixture, handle) = alone().await;
+    let (fixture, handle) = leased().await;
     let (files, env) = (&fixture.files, fixture.files.env());
     let lock = FileLock {
         first: 0,
@@ -217,7 +217,7 @@ async fn rights_are_given_back_when_they_were_not_used_for_a_while() {
     assert_eq!(files.parts.rights.give_back_unused(), 0);
 
     // Data that is not sent keeps the lease.
-    let (fixture, handle) = alone().await;
+    let (fixture, handle) = leased().await;
     fixture.world.lock().write_takes = IDLE_LIMIT * 100;
     fixture.buffer(handle, 0, b"first").await.unwrap();
     fixture.files.env().sleep(IDLE_LIMIT * 2).await;
