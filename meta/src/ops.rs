@@ -12,7 +12,9 @@ pub mod data_sets;
 pub mod files;
 pub mod locks;
 pub mod names;
+pub mod naming;
 pub mod quotas;
+mod resizing;
 pub mod resolve;
 pub mod stat_fs;
 pub mod trees;
@@ -26,7 +28,6 @@ use std::sync::{
 use async_trait::async_trait;
 use kv::Transaction;
 use types::{
-    dentry::Dentry,
     extension::Extensions,
     id::{InodeId, SessionId},
     inode::{Inode, InodeData, InodeFlags, Times},
@@ -41,6 +42,7 @@ use types::{
     version::TruncateVersion,
 };
 
+use self::naming::Naming;
 pub use crate::leases::Reading;
 use crate::{
     error::MetaError,
@@ -320,34 +322,16 @@ fn new_inode(ctx: &Context<'_>, owner: Ownership, data: InodeData) -> Inode {
     }
 }
 
-/// Creates an inode with its first name.
-fn add_inode(
-    txn: &mut dyn Transaction,
-    ctx: &Context<'_>,
-    (parent, name): (InodeId, &[u8]),
-    owner: Ownership,
-    data: InodeData,
-) -> Inode {
-    let inode = new_inode(ctx, owner, data);
-    let dentry = Dentry {
-        inode: inode.id,
-        kind: inode.kind(),
-    };
-    store::inode::store(txn, &inode);
-    store::dentry::store(txn, parent, name, &dentry);
-    store::directory_times::raise(txn, parent, ctx.now_ns);
-    store::server::counters::count(txn, inode.id, 1);
-    inode
-}
-
-/// Counts an inode that has got a name in `directory`, and returns the result. The operation has read `resolve::keys_to_change`.
+/// Gives an inode a name in `directory`, and returns both. The operation has read `resolve::keys_to_change`.
 async fn new_name(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
-    mut inode: Inode,
-    (directory, name): (Inode, &[u8]),
+    inode: Inode,
+    directory: Inode,
+    name: &[u8],
+    naming: Naming<'_>,
 ) -> Result<NewName, MetaError> {
-    counting::enter(txn, ctx, &mut inode, (&directory, Some(name))).await?;
+    let inode = naming::give_name(txn, ctx, inode, &directory, name, naming).await?;
     let directory = store::merge_content(txn, directory).await?;
     Ok(NewName { inode, directory })
 }

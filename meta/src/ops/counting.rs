@@ -1,5 +1,5 @@
-//! What other operations do for quotas and cache directories (protocol QU1, QU2, TR6). An operation calls these functions when it gives an
-//! inode a name, removes one, or changes the data of a file. They read nothing if neither the inode nor its directory is counted.
+//! What other operations do for quotas and cache directories (protocol QU1, QU2, TR6). `naming` and `resizing` call these functions, and so does
+//! `unlink::drop_link`. They read nothing if neither the inode nor its directory is counted.
 
 use kv::Transaction;
 use types::{
@@ -8,7 +8,7 @@ use types::{
     limit::{Amount, LimitId, LimitKind},
 };
 
-use super::Context;
+use super::{Context, resizing::Resize};
 use crate::{
     error::{MetaError, Need},
     limiters::Growth,
@@ -319,20 +319,20 @@ pub(super) async fn unlinked(
 pub(super) async fn moved(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
-    (mut inode, stays): (Inode, bool),
+    (inode, stays): (&mut Inode, bool),
     [(from, old_name), (to, name)]: [(&Inode, &[u8]); 2],
 ) -> Result<(), MetaError> {
     let is_directory = inode.kind() == FileKind::Directory;
     let left = limit::member(txn, from).await?.tops;
     let tops = limit::member(txn, to).await?.tops;
     if !is_directory && inode.nlink == 1 && (!stays || left == tops) {
-        return enter(txn, ctx, &mut inode, (to, Some(name))).await;
+        return enter(txn, ctx, inode, (to, Some(name))).await;
     }
     let leaves_cache = !is_directory && !stays && left.quota == tops.quota && tops.cache.is_none();
     if left != tops && !leaves_cache {
         return Err(MetaError::OtherLimits);
     }
-    let old = limit::member(txn, &inode).await?;
+    let old = limit::member(txn, inode).await?;
     // A count that is under way could miss a directory that it has not reached yet.
     let is_reached = [tops.quota, Some(inode.id)].contains(&old.tops.quota)
         && [tops.cache, Some(inode.id), None].contains(&old.tops.cache);
@@ -342,7 +342,7 @@ pub(super) async fn moved(
     let mut new = old.clone();
     if let Some(top) = tops.cache.filter(|_| tops.cache == old.tops.cache) {
         new.names.retain(|it| (it.0, &*it.1) != (from.id, old_name));
-        add_cached_name(txn, ctx, (&inode, &mut new), (to.id, name)).await?;
+        add_cached_name(txn, ctx, (inode, &mut new), (to.id, name)).await?;
         if is_directory {
             // Programs fill a directory and then rename it, so that others find all of its content or none.
             if old.is_incomplete {
@@ -353,9 +353,9 @@ pub(super) async fn moved(
             touch(txn, ctx, &mut new).await?;
         }
     } else if !is_directory {
-        forget_cached_name(&mut new, &inode, (from.id, old_name));
+        forget_cached_name(&mut new, inode, (from.id, old_name));
     }
-    save(txn, &mut inode, (&old, &new)).await
+    save(txn, inode, (&old, &new)).await
 }
 
 /// Keeps a directory of a cache when it is emptied. `penstock.kv` knows its directory by the inode.
@@ -370,17 +370,6 @@ pub(super) async fn keep_directory(
         limit::replace(txn, directory.id, &old, &new);
     }
     Ok(())
-}
-
-/// Why the data of a file may have changed. A quota refuses none of them: the data is written already, and a truncate adds none.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Resize {
-    /// A writer has reported it.
-    Report,
-    /// The same at the end of a session. The last one releases the reserved space.
-    Close,
-    /// A truncate. It releases the reserved space too.
-    Truncate,
 }
 
 /// Counts the data that a file has now.

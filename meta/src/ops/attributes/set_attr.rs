@@ -18,7 +18,11 @@ use types::{
 
 use crate::{
     error::{MetaError, Need},
-    ops::{Context, Operation, counting, counting::Resize, files::open},
+    ops::{
+        Context, Operation,
+        files::open,
+        resizing::{self, Resize},
+    },
     rules::{length, length::Plan, permission, permission::Access},
     store,
     store::garbage::{Entry, Garbage},
@@ -60,8 +64,9 @@ impl Operation for SetAttr {
         if let Some(wanted) = change.length {
             check_length(ctx.identity(), &inode, wanted, opened)?;
             open::check_not_running(txn, ctx, &inode).await?;
+            let before = inode.clone();
             set_length(txn, ctx, &mut inode, wanted).await?;
-            counting::resized(txn, ctx, &inode, Resize::Truncate).await?;
+            resizing::store(txn, ctx, &before, &inode, Resize::Truncate).await?;
             if wanted == 0 && inode.has_extras() {
                 // An empty file cannot lack any data.
                 store::lacking::clear(txn, inode.id).await?;

@@ -10,9 +10,9 @@ use types::{
 use crate::{
     error::MetaError,
     ops::{
-        Context, Operation, counting,
-        counting::Resize,
+        Context, Operation,
         files::close::{Count, content_of, take_asked},
+        resizing::{self, Resize},
         shown,
     },
     store,
@@ -46,11 +46,11 @@ impl Operation for AcceptLoss {
                 true => Count::Estimate,
                 false => Count::Final(content_of(&inode)),
             };
+            let before = inode.clone();
             inode.flags.set(InodeFlags::HOLES_KNOWN, false);
             take_asked(ctx, &mut inode, count)?;
             inode.times.changed(ctx.now_ns);
-            counting::resized(txn, ctx, &inode, Resize::Report).await?;
-            store::inode::store(txn, &inode);
+            resizing::store(txn, ctx, &before, &inode, Resize::Report).await?;
         }
         shown(txn, inode).await
     }

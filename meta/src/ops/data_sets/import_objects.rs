@@ -14,7 +14,6 @@ use kv::{RangeOptions, ReadMode, Transaction};
 use types::{
     acl::Acls,
     data_set::{DataSet, DataSetState, LeftOut, ObjectFile, SOURCE_ATTRIBUTE, STRIPE_SIZE, Source},
-    dentry::Dentry,
     extension::Extensions,
     id::InodeId,
     inode::{FileKind, Inode, InodeData, InodeFlags, Times, WrittenBy},
@@ -32,7 +31,7 @@ use self::{
 };
 use crate::{
     error::{MetaError, Need},
-    ops::{Context, Operation, check_superuser, names::unlink},
+    ops::{Context, Operation, check_superuser, names::unlink, naming},
     store,
     store::object::Which,
 };
@@ -453,13 +452,7 @@ impl<'a> Import<'a> {
         (parent, name): (InodeId, &str),
         inode: &Inode,
     ) {
-        let dentry = Dentry {
-            inode: inode.id,
-            kind: inode.kind(),
-        };
-        store::inode::store(txn, inode);
-        store::dentry::store(txn, parent, name.as_bytes(), &dentry);
-        store::directory_times::raise(txn, parent, self.ctx.now_ns);
+        naming::give_imported_name(txn, self.ctx, inode, parent, name);
         store::server::counters::count(txn, inode.id, 1);
     }
 

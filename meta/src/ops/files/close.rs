@@ -21,8 +21,12 @@ use types::{
 use crate::{
     chunks::chains_of,
     error::{MetaError, Need},
-    ops::{AskedChains, Context, Operation, counting, counting::Resize, shown},
-    rules::{grant, grant::Use, length, length::Verdict, permission, permission::Access},
+    ops::{
+        AskedChains, Context, Operation,
+        resizing::{self, Resize},
+        shown,
+    },
+    rules::{grant, grant::Use, permission, permission::Access},
     store,
 };
 
@@ -61,13 +65,9 @@ impl Operation for Close {
             let inode = end(txn, ctx, inode, request.session, Ending::Lost).await?;
             return shown(txn, inode).await;
         }
-        let ending = match request.length {
-            Some(report) => {
-                permission::check_mutable(&inode)?;
-                Ending::Report(report)
-            }
-            None => Ending::NothingWritten,
-        };
+        let ending = request
+            .length
+            .map_or(Ending::NothingWritten, Ending::Report);
         if let Some(report) = request.length
             && request.keeps_removed
             && report.truncate_version != inode.truncate_version()
@@ -114,10 +114,7 @@ async fn report(
     }
     count_for_limits(ctx, &mut inode, ending)?;
     store::xattr::drop_capability(txn, &inode).await?;
-    counting::resized(txn, ctx, &inode, Resize::Report).await?;
-    if inode != before {
-        store::inode::store(txn, &inode);
-    }
+    resizing::store(txn, ctx, &before, &inode, Resize::Report).await?;
     Ok(inode)
 }
 
@@ -156,7 +153,7 @@ pub async fn end(
             (true, 0) => {
                 store::unreported::clear(txn, inode.id);
                 // Readers on other clients may keep the file.
-                counting::resized(txn, ctx, &inode, Resize::Close).await?;
+                resizing::store(txn, ctx, &before, &inode, Resize::Close).await?;
                 ctx.discard(txn, &inode).await?;
                 return Ok(inode);
             }
@@ -172,10 +169,7 @@ pub async fn end(
             }
         }
     }
-    counting::resized(txn, ctx, &inode, Resize::Close).await?;
-    if inode != before {
-        store::inode::store(txn, &inode);
-    }
+    resizing::store(txn, ctx, &before, &inode, Resize::Close).await?;
     Ok(inode)
 }
 
@@ -209,24 +203,9 @@ fn apply_report(
         return Ok(true);
     }
     let mode = permission::mode_after_write(ctx.identity(), inode);
-    let InodeData::File {
-        length,
-        truncate_version,
-        truncating,
-        ..
-    } = &mut inode.data
-    else {
-        return Err(MetaError::InvalidArgument {
-            reason: "only files have a length to report",
-        });
-    };
-    if truncating.is_some() {
-        return Err(MetaError::Needs(Need::FinishTruncate(inode.id)));
-    }
-    match length::judge(*length, *truncate_version, report) {
-        Verdict::Length(now) => *length = now,
-        Verdict::Stale => return Ok(false),
-        Verdict::TooLarge => return Err(MetaError::FileTooLarge { length: report.end }),
+    match resizing::take_report(inode, report) {
+        Err(MetaError::TruncateVersionMismatch { .. }) => return Ok(false),
+        taken => taken?,
     }
     if known {
         inode.mode = mode;

@@ -65,13 +65,23 @@ impl Operation for Open {
                     });
                 }
             }
-            permission::check_mutable(&inode)?;
-            permission::check(ctx.identity(), &inode, Access::WRITE)?;
-            check_not_running(txn, ctx, &inode).await?;
-            begin_session(txn, ctx, &inode, session).await?;
+            begin_writing(txn, ctx, &inode, session).await?;
         }
         shown(txn, inode).await
     }
+}
+
+/// Opens an existing file for writing.
+pub(crate) async fn begin_writing(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    inode: &Inode,
+    session: SessionId,
+) -> Result<(), MetaError> {
+    permission::check_mutable(inode)?;
+    permission::check(ctx.identity(), inode, Access::WRITE)?;
+    check_not_running(txn, ctx, inode).await?;
+    begin_session(txn, ctx, inode, session).await
 }
 
 #[async_trait]

@@ -6,16 +6,20 @@
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
-    inode::{Inode, InodeData},
+    inode::Inode,
     lease::Fact,
     rpc::meta::{Sync, SyncRequest},
 };
 
 use super::close::{Count, can_count, note_holes, take_asked};
 use crate::{
-    error::{MetaError, Need},
-    ops::{Context, Operation, counting, counting::Resize, shown},
-    rules::{length, length::Verdict, permission, permission::Access},
+    error::MetaError,
+    ops::{
+        Context, Operation,
+        resizing::{self, Resize},
+        shown,
+    },
+    rules::{permission, permission::Access},
     store,
 };
 
@@ -46,7 +50,7 @@ impl Operation for Sync {
             return shown(txn, inode).await;
         };
         let mut inode = store::inode::require(txn, request.inode, ReadMode::Serializable).await?;
-        permission::check_mutable(&inode)?;
+        let before = inode.clone();
         if let Err(denied) = permission::check(ctx.identity(), &inode, Access::WRITE) {
             // A client that opened the file with write permission may continue to write.
             let known = match request.session {
@@ -58,33 +62,8 @@ impl Operation for Sync {
         inode.mode = permission::mode_after_write(ctx.identity(), &inode);
         inode.times.reported(report.modified, ctx.now_ns);
         inode.written_by(ctx.caller.client, ctx.now_ns);
-        let InodeData::File {
-            length,
-            truncate_version,
-            truncating,
-            layout,
-            ..
-        } = &mut inode.data
-        else {
-            return Err(MetaError::InvalidArgument {
-                reason: "only files have a length to report",
-            });
-        };
-        if truncating.is_some() {
-            return Err(MetaError::Needs(Need::FinishTruncate(inode.id)));
-        }
-        let count_holes = report.count_holes && can_count(ctx, layout);
-        match length::judge(*length, *truncate_version, report) {
-            Verdict::Length(now) => *length = now,
-            Verdict::Stale => {
-                return Err(MetaError::TruncateVersionMismatch {
-                    inode: inode.id,
-                    reported: report.truncate_version,
-                    current: *truncate_version,
-                });
-            }
-            Verdict::TooLarge => return Err(MetaError::FileTooLarge { length: report.end }),
-        }
+        resizing::take_report(&mut inode, report)?;
+        let count_holes = report.count_holes && inode.layout().is_some_and(|it| can_count(ctx, it));
         // An fsync happens often and should not wait for the count. The holes are counted when the last session ends. But a quota
         // would take them for data until then.
         let count_now = count_holes && (!request.durable || inode.is_counted());
@@ -98,8 +77,7 @@ impl Operation for Sync {
         }
         note_holes(&mut inode, report);
         store::xattr::drop_capability(txn, &inode).await?;
-        counting::resized(txn, ctx, &inode, Resize::Report).await?;
-        store::inode::store(txn, &inode);
+        resizing::store(txn, ctx, &before, &inode, Resize::Report).await?;
         shown(txn, inode).await
     }
 }

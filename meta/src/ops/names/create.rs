@@ -18,7 +18,7 @@ use types::{
 use crate::{
     error::MetaError,
     ops::{
-        Context, Operation, Reading, add_inode, counting, files::open, new_inode, new_name,
+        Context, Operation, Reading, files::open, naming::Naming, new_inode, new_name,
         resolve, seen_name, shown,
     },
     rules::{
@@ -74,11 +74,12 @@ impl Operation for Create {
         permission::check(ctx.identity(), &directory, Access::WRITE)?;
         let owner = owner_of(ctx, request, &directory);
         let data = new_data(ctx, request, &directory)?;
-        let inode = add_inode(txn, ctx, (*parent, name), owner, data);
+        let inode = new_inode(ctx, owner, data);
         if let Some(session) = request.session {
             open::store_session(txn, ctx, inode.id, session);
         }
-        let NewName { inode, directory } = new_name(txn, ctx, inode, (directory, name)).await?;
+        let NewName { inode, directory } =
+            new_name(txn, ctx, inode, directory, name, Naming::Create).await?;
         Ok(CreateReply {
             inode,
             directory: Some(directory),
@@ -99,17 +100,16 @@ async fn without_name(
     let directory = resolve::directory(txn, ctx.identity(), request.parent, mode).await?;
     permission::check(ctx.identity(), &directory, Access::WRITE)?;
     let data = new_data(ctx, request, &directory)?;
-    let mut inode = Inode {
+    let inode = Inode {
         nlink: 0,
         ..new_inode(ctx, owner_of(ctx, request, &directory), data)
     };
-    store::inode::store(txn, &inode);
-    store::server::counters::count(txn, inode.id, 1);
-    counting::enter(txn, ctx, &mut inode, (&directory, None)).await?;
+    let NewName { inode, directory } =
+        new_name(txn, ctx, inode, directory, b"", Naming::Create).await?;
     open::store_session(txn, ctx, inode.id, session);
     Ok(CreateReply {
         inode,
-        directory: Some(store::merge_content(txn, directory).await?),
+        directory: Some(directory),
     })
 }
 
@@ -162,12 +162,7 @@ async fn existing(
     // The request does not say whether the client will read, so the check is always made.
     open::check_whole(txn, &inode).await?;
     match request.session {
-        Some(session) => {
-            permission::check_mutable(&inode)?;
-            permission::check(ctx.identity(), &inode, Access::WRITE)?;
-            open::check_not_running(txn, ctx, &inode).await?;
-            open::begin_session(txn, ctx, &inode, session).await?;
-        }
+        Some(session) => open::begin_writing(txn, ctx, &inode, session).await?,
         None => permission::check(ctx.identity(), &inode, Access::READ)?,
     }
     Ok(CreateReply {

@@ -3,7 +3,6 @@
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
-    dentry::Dentry,
     inode::FileKind,
     lease::Fact,
     rpc::meta::{Link, LinkRequest, NewName},
@@ -11,13 +10,9 @@ use types::{
 
 use crate::{
     error::MetaError,
-    ops::{Context, Operation, new_name, resolve, seen_name, shown},
-    rules::permission,
+    ops::{Context, Operation, naming::Naming, new_name, resolve, seen_name, shown},
     store,
 };
-
-/// The most names of an inode: the largest number that every stat(2) can show as a signed value.
-pub const NLINK_MAX: u32 = i32::MAX as u32;
 
 #[async_trait]
 impl Operation for Link {
@@ -48,14 +43,12 @@ impl Operation for Link {
             parent,
             name,
         } = request;
-        let mut inode = store::inode::require(txn, *inode, ReadMode::Serializable).await?;
+        let inode = store::inode::require(txn, *inode, ReadMode::Serializable).await?;
         if inode.kind() == FileKind::Directory {
             return Err(MetaError::NotPermitted {
                 reason: "a directory can have only one name",
             });
         }
-        permission::check_mutable(&inode)?;
-        permission::check_unprotected(&inode)?;
         let directory = resolve::free_name(txn, ctx.identity(), *parent, name).await?;
         if inode.tree != directory.tree {
             return Err(MetaError::OtherTree);
@@ -66,19 +59,8 @@ impl Operation for Link {
             let known = ctx.session(txn, inode.id, session).await?;
             known.ok_or(MetaError::NotFound { parent: *parent })?;
         }
-        if inode.nlink >= NLINK_MAX {
-            return Err(MetaError::LinkLimit { inode: inode.id });
-        }
-        inode.nlink += 1;
-        inode.times.changed(ctx.now_ns);
-        let dentry = Dentry {
-            inode: inode.id,
-            kind: inode.kind(),
-        };
-        store::inode::store(txn, &inode);
-        store::dentry::store(txn, *parent, name, &dentry);
-        store::directory_times::raise(txn, *parent, ctx.now_ns);
-        let NewName { inode, directory } = new_name(txn, ctx, inode, (directory, name)).await?;
+        let NewName { inode, directory } =
+            new_name(txn, ctx, inode, directory, name, Naming::Link).await?;
         let inode = shown(txn, inode).await?;
         Ok(NewName { inode, directory })
     }

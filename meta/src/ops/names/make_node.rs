@@ -11,7 +11,7 @@ use types::{
 
 use crate::{
     error::MetaError,
-    ops::{Context, Operation, add_inode, new_name, resolve, seen_name},
+    ops::{Context, Operation, naming::Naming, new_inode, new_name, resolve, seen_name},
     rules::permission,
 };
 
@@ -64,7 +64,7 @@ impl Operation for MakeNode {
         let mode = (*mode, *umask);
         let owner = permission::of_new(who, &directory, FileKind::Special(kind), mode);
         let data = InodeData::Special { kind, device };
-        let made = add_inode(txn, ctx, (*parent, name), owner, data);
-        new_name(txn, ctx, made, (directory, name)).await
+        let made = new_inode(ctx, owner, data);
+        new_name(txn, ctx, made, directory, name, Naming::Create).await
     }
 }

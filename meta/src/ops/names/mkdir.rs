@@ -10,7 +10,7 @@ use types::{
 
 use crate::{
     error::MetaError,
-    ops::{Context, Operation, add_inode, new_name, resolve, seen_name},
+    ops::{Context, Operation, naming::Naming, new_inode, new_name, resolve, seen_name},
     rules::permission,
     store,
 };
@@ -54,9 +54,8 @@ impl Operation for Mkdir {
             parent: *parent,
             layout,
         };
-        let made = add_inode(txn, ctx, (*parent, name), owner, data);
-        store::subdirectories::count(txn, *parent, 1);
-        let mut made = new_name(txn, ctx, made, (directory, name)).await?;
+        let made = new_inode(ctx, owner, data);
+        let mut made = new_name(txn, ctx, made, directory, name, Naming::Create).await?;
         made.inode.nlink = store::subdirectories::LINKS_MIN;
         Ok(made)
     }

@@ -7,7 +7,6 @@
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
-    dentry::Dentry,
     id::{InodeId, ROOT_INODE},
     inode::{FileKind, Inode, InodeData, SpecialKind},
     lease::Fact,
@@ -19,7 +18,9 @@ use super::{publish::creating, rmdir, unlink};
 use crate::{
     error::{MetaError, Need},
     ops::{
-        Context, Operation, counting, resolve,
+        Context, Operation,
+        naming::{self, Naming},
+        resolve,
         resolve::{Found, NameLookup},
         seen_change,
     },
@@ -76,13 +77,7 @@ impl Operation for Rename {
         {
             return Err(MetaError::OtherTree);
         }
-        let is_counted = old.inode.is_counted() || directories.iter().any(Inode::is_counted);
         let held = change(txn, ctx, request, old, new).await?;
-        if let [from, to] = &directories[..]
-            && is_counted
-        {
-            count(txn, ctx, request, (from, to), &inodes).await?;
-        }
         // If both names belong to one file, the old one is still there.
         if request.mode.leaves_whiteout() && inodes.first() != inodes.get(1) {
             make_whiteout(txn, ctx, request).await?;
@@ -119,29 +114,6 @@ async fn make_whiteout(
     Ok(())
 }
 
-/// Counts what has moved for the quota and the cache of its new directory. `inodes` are those that had the old and the new name.
-async fn count(
-    txn: &mut dyn Transaction,
-    ctx: &Context<'_>,
-    request: &RenameRequest,
-    (from, to): (&Inode, &Inode),
-    inodes: &[InodeId],
-) -> Result<(), MetaError> {
-    // An exchange between two quotas would need admissions to both.
-    let is_exchange = request.mode == RenameMode::Exchange;
-    if matches!(inodes, [one, other] if one == other) {
-        // Both names belong to one file, and both stay.
-        return Ok(());
-    }
-    let (old, new) = ((from, &*request.name), (to, &*request.new_name));
-    let moves = [[old, new], [new, old]];
-    for (inode, way) in inodes.iter().zip(moves).take(1 + usize::from(is_exchange)) {
-        let inode = store::inode::require(txn, *inode, ReadMode::Serializable).await?;
-        counting::moved(txn, ctx, (inode, is_exchange), way).await?;
-    }
-    Ok(())
-}
-
 /// Changes the names. Returns the file that is replaced and that the request's `Hold` keeps.
 async fn change(
     txn: &mut dyn Transaction,
@@ -171,7 +143,7 @@ async fn change(
             check_move(who, request, &old)?;
             permission::check(who, &directory, Access::WRITE)?;
             check_circle(txn, request.parent, request.new_parent, &old.inode).await?;
-            put(txn, ctx, request, old);
+            put(txn, ctx, request, old, &directory).await?;
             Ok(None)
         }
     }
@@ -207,16 +179,27 @@ async fn replace(
             unlink::drop_link(txn, ctx, new.inode, name, request.hold.as_ref()).await?
         }
     };
-    put(txn, ctx, request, old);
+    put(txn, ctx, request, old, &new.directory).await?;
     Ok(held)
 }
 
-/// Gives `old` the new name.
-fn put(txn: &mut dyn Transaction, ctx: &Context<'_>, request: &RenameRequest, old: Found) {
+/// Gives `old` the new name, which is in the directory `to`.
+async fn put(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    request: &RenameRequest,
+    old: Found,
+    to: &Inode,
+) -> Result<(), MetaError> {
     store::dentry::clear(txn, request.parent, &request.name);
-    write_name(txn, ctx, request.new_parent, &request.new_name, old);
     store::directory_times::raise(txn, request.parent, ctx.now_ns);
-    store::directory_times::raise(txn, request.new_parent, ctx.now_ns);
+    let naming = Naming::Rename {
+        from: &old.directory,
+        name: &request.name,
+        is_exchange: false,
+    };
+    naming::give_name(txn, ctx, old.inode, to, &request.new_name, naming).await?;
+    Ok(())
 }
 
 async fn exchange(
@@ -233,35 +216,24 @@ async fn exchange(
     check_move(ctx.identity(), request, &new)?;
     check_circle(txn, request.parent, request.new_parent, &old.inode).await?;
     check_circle(txn, request.new_parent, request.parent, &new.inode).await?;
-    write_name(txn, ctx, request.new_parent, &request.new_name, old);
-    write_name(txn, ctx, request.parent, &request.name, new);
-    store::directory_times::raise(txn, request.parent, ctx.now_ns);
-    store::directory_times::raise(txn, request.new_parent, ctx.now_ns);
-    Ok(())
-}
-
-/// Writes a name, and updates the inode that was moved.
-fn write_name(
-    txn: &mut dyn Transaction,
-    ctx: &Context<'_>,
-    directory: InodeId,
-    name: &[u8],
-    found: Found,
-) {
-    let Found {
-        mut inode, dentry, ..
-    } = found;
-    if let InodeData::Directory { parent, .. } = &mut inode.data {
-        if *parent != directory {
-            store::subdirectories::count(txn, *parent, -1);
-            store::subdirectories::count(txn, directory, 1);
-        }
-        *parent = directory;
+    let (old, new) = ((&old, &request.name), (&new, &request.new_name));
+    for ((moved, name), (other, new_name)) in [(old, new), (new, old)] {
+        let naming = Naming::Rename {
+            from: &moved.directory,
+            name,
+            is_exchange: true,
+        };
+        naming::give_name(
+            txn,
+            ctx,
+            moved.inode.clone(),
+            &other.directory,
+            new_name,
+            naming,
+        )
+        .await?;
     }
-    inode.times.changed(ctx.now_ns);
-    store::inode::store(txn, &inode);
-    let Dentry { inode, kind } = dentry;
-    store::dentry::store(txn, directory, name, &Dentry { inode, kind });
+    Ok(())
 }
 
 /// Checks whether `who` may move an inode. A directory that gets a new parent must be writable, because its `..`

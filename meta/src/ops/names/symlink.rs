@@ -10,7 +10,7 @@ use types::{
 
 use crate::{
     error::MetaError,
-    ops::{Context, Operation, add_inode, new_name, resolve, seen_name},
+    ops::{Context, Operation, naming::Naming, new_inode, new_name, resolve, seen_name},
     rules::permission,
 };
 
@@ -50,8 +50,8 @@ impl Operation for Symlink {
         let data = InodeData::Symlink {
             target: target.clone(),
         };
-        let made = add_inode(txn, ctx, (*parent, name), owner, data);
-        new_name(txn, ctx, made, (directory, name)).await
+        let made = new_inode(ctx, owner, data);
+        new_name(txn, ctx, made, directory, name, Naming::Create).await
     }
 }
 

@@ -22,6 +22,7 @@ use crate::{
     ops::{
         Context, counting,
         names::{rename::DEPTH_MAX, rmdir, unlink},
+        naming,
     },
     store,
     store::{
@@ -486,8 +487,7 @@ impl Eviction<'_> {
             inode: whole,
             kind: FileKind::Directory,
         };
-        store::dentry::clear(self.txn, *parent, name);
-        store::dentry::store(self.txn, *parent, &hidden, &dentry);
+        naming::hide(self.txn, *parent, name, &hidden, &dentry);
         store::directory_times::raise(self.txn, *parent, self.ctx.now_ns);
         self.note_emptied((*parent, name)).await?;
         self.mark_incomplete(*parent).await?;

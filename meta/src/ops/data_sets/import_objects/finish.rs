@@ -3,11 +3,14 @@
 use kv::{ReadMode, Transaction};
 use types::{
     data_set::{DataSet, DataSetState},
-    dentry::Dentry,
     inode::FileKind,
 };
 
-use crate::{error::MetaError, ops::Context, store};
+use crate::{
+    error::MetaError,
+    ops::{Context, naming},
+    store,
+};
 
 /// If more than this part of the objects has vanished, no file is removed: the bucket may be damaged or the wrong one.
 const VANISHED_PART: u64 = 10;
@@ -78,13 +81,7 @@ async fn publish(
     let mut directory = store::inode::require(txn, set.directory, mode).await?;
     directory.nlink = 1;
     directory.times.changed(ctx.now_ns);
-    let dentry = Dentry {
-        inode: set.directory,
-        kind: FileKind::Directory,
-    };
-    store::inode::store(txn, &directory);
-    store::dentry::store(txn, set.parent, name, &dentry);
-    store::directory_times::raise(txn, set.parent, ctx.now_ns);
+    naming::give_imported_name(txn, ctx, &directory, set.parent, set.name());
     store::subdirectories::count(txn, set.parent, 1);
     Ok(Ok(()))
 }

@@ -1,0 +1,84 @@
+//! The only way for a request to store another length of a file. So no operation can forget quotas and caches, or that files of data sets
+//! cannot change.
+
+use kv::Transaction;
+use types::{
+    inode::{Inode, InodeData},
+    rpc::meta::LengthReport,
+};
+
+use super::{Context, counting};
+use crate::{
+    error::{MetaError, Need},
+    rules::{
+        length::{self, Verdict},
+        permission,
+    },
+    store,
+};
+
+/// Why the data of a file may have changed. A quota refuses none of them: the data is written already, and a truncate adds none.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Resize {
+    /// A writer has reported it.
+    Report,
+    /// The same at the end of a session. The last one releases the reserved space.
+    Close,
+    /// A truncate. It releases the reserved space too.
+    Truncate,
+}
+
+/// Raises the length of a file to that of a report.
+///
+/// # Errors
+/// TruncateVersionMismatch if the report is from before a truncate; FileTooLarge; InvalidArgument if the inode is no file.
+pub(super) fn take_report(inode: &mut Inode, report: LengthReport) -> Result<(), MetaError> {
+    let InodeData::File {
+        length,
+        truncate_version,
+        truncating,
+        ..
+    } = &mut inode.data
+    else {
+        return Err(MetaError::InvalidArgument {
+            reason: "only files have a length to report",
+        });
+    };
+    if truncating.is_some() {
+        return Err(MetaError::Needs(Need::FinishTruncate(inode.id)));
+    }
+    *length = match length::judge(*length, *truncate_version, report) {
+        Verdict::Length(now) => now,
+        Verdict::Stale => {
+            return Err(MetaError::TruncateVersionMismatch {
+                inode: inode.id,
+                reported: report.truncate_version,
+                current: *truncate_version,
+            });
+        }
+        Verdict::TooLarge => return Err(MetaError::FileTooLarge { length: report.end }),
+    };
+    Ok(())
+}
+
+/// Counts and stores a file whose length or holes may differ from those `before`.
+///
+/// # Errors
+/// OfDataSet; those of caches.
+pub(super) async fn store(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    before: &Inode,
+    inode: &Inode,
+    why: Resize,
+) -> Result<(), MetaError> {
+    // Programs that run from a data set have sessions too.
+    if why != Resize::Close || inode != before {
+        permission::check_mutable(inode)?;
+    }
+    counting::resized(txn, ctx, inode, why).await?;
+    if inode != before {
+        store::inode::store(txn, inode);
+    }
+    Ok(())
+}
