@@ -46,7 +46,7 @@ use crate::{
     core::Core,
     errno,
     groups::GroupCache,
-    kernel::length::Caller,
+    kernel::{cache::PendingWrite, length::Caller},
     metrics,
     options::{Checker, LockScope, MountOptions},
 };
@@ -151,6 +151,7 @@ impl Adapter {
         &self,
         message: &[u8],
         is_patient: bool,
+        pending: Option<PendingWrite>,
         reply: Reply,
         resumed: impl Future<Output = ()> + Send + 'static,
     ) {
@@ -172,6 +173,7 @@ impl Adapter {
                 }
             });
             handled.await;
+            drop(pending);
         };
         drop(self.core.env().spawn("postponed", task));
     }

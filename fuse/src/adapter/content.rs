@@ -106,6 +106,8 @@ impl Adapter {
         {
             return answer(&self.core, reply, written, origin.flatten());
         }
+        let cache = &self.core.cache;
+        let pending = (!is_direct).then(|| cache.postpone_write(inode, offset, data.len()));
         let origin = origin.unwrap_or_else(|| files.origin(header.number));
         let memory = self.runtime.block_on(files.reserve_memory(data.len()));
         // Copied, because the bytes belong to the thread that read the request.
@@ -119,6 +121,7 @@ impl Adapter {
                 }
                 false => files.write(handle, offset, data.freeze(), options).await,
             };
+            drop(pending);
             match written {
                 Ok(written) => {
                     let written = u32::try_from(written).unwrap_or(u32::MAX);

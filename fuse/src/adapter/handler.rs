@@ -41,7 +41,15 @@ impl Handler for Adapter {
                     Operation::Write { arguments, .. }
                         if arguments.write_flags & abi::FUSE_WRITE_CACHE != 0
                 );
-                self.postpone(message, is_end || is_write_back, reply, resumed);
+                let pending = match request.operation {
+                    Operation::Write { arguments, data } if !is_write_back => Some(
+                        self.core
+                            .cache
+                            .postpone_write(inode, arguments.offset, data.len()),
+                    ),
+                    _ => None,
+                };
+                self.postpone(message, is_end || is_write_back, pending, reply, resumed);
             }
             None => self.handle(request, reply),
         }

@@ -35,6 +35,10 @@ impl Core {
     ) -> Result<(Option<RegisteredBuf>, Option<Shortening<'_>>), i32> {
         let (range, received) = (offset..offset.saturating_add(size.into()), self.env().now());
         for attempt in 0..ATTEMPTS_MAX {
+            if self.cache.has_pending_write(file.1, &range) {
+                self.env().sleep(PAUSE).await;
+                continue;
+            }
             let buf = self.read(file, offset, size, flags).await;
             let buf = buf.map_err(|status| errno::of("read", &status))?;
             let content = buf.as_deref().unwrap_or_default();
@@ -51,7 +55,7 @@ impl Core {
             match verdict {
                 Verdict::Answer | Verdict::Shorten => {
                     let shortens = verdict == Verdict::Shorten;
-                    let shortening = shortens.then(|| self.cache.shortening(file.1, thread));
+                    let shortening = shortens.then(|| self.cache.shortening(file.1, &read));
                     self.cache.fills_pages(file.1, (offset, size), content);
                     return Ok((buf, shortening));
                 }

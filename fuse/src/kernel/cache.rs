@@ -1,10 +1,12 @@
 //! Keeps track of what the kernel caches of files, and makes it drop cached data that other clients have changed.
 
 mod lengths;
+mod writes;
 
 use std::{
     collections::{HashMap, hash_map::Entry},
     fmt, io,
+    ops::Range,
     sync::{Arc, OnceLock},
     time::Duration,
 };
@@ -25,9 +27,12 @@ use types::{
 };
 
 use self::lengths::LengthRecord;
-pub(crate) use self::lengths::Shortening;
+pub(crate) use self::{lengths::Shortening, writes::PendingWrite};
 use super::{
-    inodes::InodeTable, length::SETTLING, names::KernelNames, page_images::PageImages,
+    inodes::InodeTable,
+    length::{SETTLING, Use},
+    names::KernelNames,
+    page_images::PageImages,
     refreshes::Refreshes,
 };
 use crate::{flags, kernel_release, top::Top};
@@ -115,6 +120,8 @@ struct OpenFile {
     writers: usize,
     cached_writers: usize,
     record: Option<LengthRecord>,
+    /// See `PendingWrite`.
+    pending: Vec<Range<u64>>,
 }
 
 impl OpenHandles {
@@ -144,8 +151,12 @@ impl OpenHandles {
         Some(state)
     }
 
-    fn has_cached_writer(&self, inode: InodeId) -> bool {
-        (self.files.get(&inode)).is_some_and(|file| file.cached_writers > 0)
+    fn use_of(&self, inode: InodeId) -> Use {
+        match self.files.get(&inode) {
+            Some(file) if file.cached_writers > 0 => Use::Written,
+            Some(_) => Use::Open,
+            None => Use::Closed,
+        }
     }
 
     fn record(&self, inode: InodeId) -> Option<&LengthRecord> {

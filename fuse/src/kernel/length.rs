@@ -18,8 +18,8 @@
 //! The zeros also become data when the file grows: the kernel raises the length first and drops the pages afterwards, while other threads
 //! read them. So an answer with a greater length waits until the mount has done both in the other order (`Growth`).
 //!
-//! A new length in an answer also makes the kernel clear the rest of its page, which may hold a write that is on its way. So while a program
-//! can write through the cache, a greater length always takes the way of `Growth`. A shorter one cannot: see `Cleared`.
+//! While a file is open, a greater length always takes this way. The kernel may ignore the answer, and then reads would end early. It also
+//! clears the rest of the page in which a new length ends, which may hold a write that is on its way. For a shorter length, see `Cleared`.
 //!
 //! This module is pure: it has no clock, lock or I/O.
 
@@ -66,12 +66,23 @@ pub(crate) struct Attributes {
     pub(crate) permissions: [u32; 3],
 }
 
+/// How programs of this host use a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Use {
+    Closed,
+    Open,
+    /// It is open for writing through the page cache.
+    Written,
+}
+
 /// What the next process of the mount has to know.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Summary {
     pub(crate) longest: u64,
     /// The kernel may have ignored the answers that have lowered `longest`.
     pub(crate) may_be_longer: bool,
+    /// The same for those that have raised it.
+    pub(crate) may_be_shorter: bool,
     /// The kernel may clear bytes of a write.
     pub(crate) may_clear: bool,
 }
@@ -180,6 +191,7 @@ impl KernelLength {
     pub(crate) fn summary(&self) -> Summary {
         Summary {
             longest: self.longest,
+            may_be_shorter: self.shortest.is_none_or(|it| it < self.longest),
             may_be_longer: self.longest < self.bound.length,
             may_clear: (self.shrinking.as_ref()).is_some_and(|it| !it.cleared.is_empty()),
         }
@@ -191,6 +203,11 @@ impl KernelLength {
         self.bound.set(match summary.may_be_longer {
             true => u64::MAX,
             false => summary.longest,
+        });
+        self.shortest = Some(if summary.may_be_shorter {
+            0
+        } else {
+            summary.longest
         });
         self.zeros += 1;
         self.shrinking.get_or_insert_default().resumed = Some(now);
@@ -204,15 +221,8 @@ impl KernelLength {
         &mut self.shrinking.get_or_insert_default().cleared
     }
 
-    /// Notes that the kernel is sent attributes. It ignores them too if their request was disturbed. `has_writer` says whether the file is open
-    /// for writing through the page cache.
-    pub(crate) fn sent(
-        &mut self,
-        attributes: Attributes,
-        caller: Caller,
-        has_writer: bool,
-        now: Instant,
-    ) {
+    /// Notes that the kernel is sent attributes. It ignores them too if their request was disturbed.
+    pub(crate) fn sent(&mut self, attributes: Attributes, caller: Caller, used: Use, now: Instant) {
         let is_crossed =
             |it: &Shrinking| it.truncates > 0 || Some(caller.received) < it.truncate_ended;
         if self.shrinking.as_deref().is_some_and(is_crossed) {
@@ -228,7 +238,8 @@ impl KernelLength {
         let cleared = self.shrinking.as_mut().map(|it| &mut it.cleared);
         let may_lower = cleared.is_some_and(|it| it.answer(caller, is_disturbed, now));
         let shortest = self.shortest.get_or_insert(length);
-        let may_raise = *shortest < length && !length.is_multiple_of(page());
+        let (has_writer, may_be_shorter) = (used == Use::Written, *shortest < length);
+        let may_raise = may_be_shorter && !length.is_multiple_of(page());
         if may_lower {
             *shortest = length.min(*shortest);
         }
@@ -238,7 +249,7 @@ impl KernelLength {
         if is_needed {
             // The kernel must not ignore this answer, so it drops the pages by itself.
             (self.dropped, self.growth) = (self.zeros, None);
-        } else if has_writer && may_raise {
+        } else if used != Use::Closed && may_be_shorter {
             let (length, zeros) = (
                 length.max(self.growth.map_or(0, |it| it.length)),
                 self.zeros,

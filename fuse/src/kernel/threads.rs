@@ -7,20 +7,22 @@
 use std::time::Duration;
 
 use common::env::Env;
+use rustix::{io::Errno, process::Pid};
 
 use super::length::STALL_MAX;
 
 /// Far more CPU time than the kernel needs to process an answer.
 const RUN_MIN: Duration = Duration::from_millis(2);
+/// The wait for a thread that cannot be watched: one period of a CPU limit of a cgroup.
+const HIDDEN_WAIT: Duration = Duration::from_millis(100);
 const PAUSE: Duration = Duration::from_millis(1);
 
-/// Waits until a thread has processed the answers that were sent to it, and for at most `STALL_MAX`. The number of a thread is 0 if it is
-/// outside the PID namespace of the mount.
+/// Waits until a thread has processed the answers that were sent to it, and for at most `STALL_MAX`.
 pub(crate) async fn until_it_has_run(env: &Env, thread: u32) {
-    let until = env.now() + STALL_MAX;
-    if thread == 0 {
-        return env.sleep_until(until).await;
+    if is_hidden(thread) {
+        return env.sleep(HIDDEN_WAIT).await;
     }
+    let until = env.now() + STALL_MAX;
     let mut first = None;
     while env.now() < until && is_runnable(thread) {
         if let Some(used) = cpu_time(thread)
@@ -35,6 +37,13 @@ pub(crate) async fn until_it_has_run(env: &Env, thread: u32) {
 /// The file `/proc/<tid>/status`. It is empty if the thread has ended, or cannot be seen.
 pub(crate) fn status(thread: u32) -> String {
     std::fs::read_to_string(format!("/proc/{thread}/status")).unwrap_or_default()
+}
+
+/// The number of a thread is 0 if it is outside the PID namespace of the mount. `hidepid` hides those of other users.
+fn is_hidden(thread: u32) -> bool {
+    let exists = |id| rustix::process::test_kill_process(id) != Err(Errno::SRCH);
+    Pid::from_raw(thread.cast_signed().max(0))
+        .is_none_or(|id| status(thread).is_empty() && exists(id))
 }
 
 fn is_runnable(thread: u32) -> bool {
@@ -58,5 +67,6 @@ mod tests {
         assert!((0..1_000_000).any(|_| has_run()));
         assert!(is_runnable(thread));
         assert!(!is_runnable(u32::MAX));
+        assert_eq!([0, thread, 1 << 30].map(is_hidden), [true, false, false]);
     }
 }

@@ -9,7 +9,7 @@ use types::{id::InodeId, inode::Inode};
 
 use super::{KernelCache, Stale};
 use crate::kernel::{
-    length::{Attributes, Caller, KernelLength, Summary},
+    length::{Attributes, Caller, KernelLength, ShortRead, Summary},
     threads,
 };
 
@@ -50,13 +50,16 @@ impl Drop for Notification<'_> {
 pub(crate) struct Shortening<'a> {
     cache: &'a KernelCache,
     inode: InodeId,
-    thread: u32,
+    /// `None` for read-ahead, which the kernel processes while the mount writes the answer.
+    thread: Option<u32>,
 }
 
 impl Shortening<'_> {
     /// To be called after the answer was sent.
     pub(crate) async fn until_processed(self) {
-        threads::until_it_has_run(&self.cache.env, self.thread).await;
+        if let Some(thread) = self.thread {
+            threads::until_it_has_run(&self.cache.env, thread).await;
+        }
     }
 }
 
@@ -75,11 +78,14 @@ impl LengthRecord {
     const FLAGS: Field<u64> = Field::SECOND;
     const MAY_CLEAR: u64 = 1;
     const MAY_BE_LONGER: u64 = 2;
+    const MAY_BE_SHORTER: u64 = 4;
 
     fn encode(&self, summary: Summary) {
         let may_clear = Self::MAY_CLEAR * u64::from(summary.may_clear);
         let may_be_longer = Self::MAY_BE_LONGER * u64::from(summary.may_be_longer);
-        self.0.set(Self::FLAGS, may_clear | may_be_longer);
+        let may_be_shorter = Self::MAY_BE_SHORTER * u64::from(summary.may_be_shorter);
+        self.0
+            .set(Self::FLAGS, may_clear | may_be_longer | may_be_shorter);
         self.0.set(Self::LONGEST, summary.longest);
     }
 
@@ -88,6 +94,7 @@ impl LengthRecord {
         Summary {
             longest: found.kept.get(Self::LONGEST),
             may_clear: flags & Self::MAY_CLEAR != 0,
+            may_be_shorter: flags & Self::MAY_BE_SHORTER != 0,
             may_be_longer: flags & Self::MAY_BE_LONGER != 0,
         }
     }
@@ -143,9 +150,9 @@ impl KernelCache {
             length: inode.length(),
             permissions: [inode.mode, inode.uid, inode.gid],
         };
-        let has_writer = self.open.lock().has_cached_writer(inode.id);
+        let used = self.open.lock().use_of(inode.id);
         self.with_length(inode.id, |length, now| {
-            length.sent(attributes, caller, has_writer, now);
+            length.sent(attributes, caller, used, now);
             length.growth().map(|_| inode.id)
         })?
     }
@@ -233,7 +240,8 @@ impl KernelCache {
     }
 
     /// To be called for `Verdict::Shorten`.
-    pub(crate) fn shortening(&self, inode: InodeId, thread: u32) -> Shortening<'_> {
+    pub(crate) fn shortening(&self, inode: InodeId, read: &ShortRead) -> Shortening<'_> {
+        let thread = (!read.is_ahead()).then_some(read.thread);
         Shortening {
             cache: self,
             inode,

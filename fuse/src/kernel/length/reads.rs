@@ -21,7 +21,7 @@ pub(crate) struct ShortRead {
 
 impl ShortRead {
     /// Whether it is read-ahead for certain. The kernel reads a page for which a program waits by itself.
-    pub(super) fn is_ahead(&self) -> bool {
+    pub(crate) fn is_ahead(&self) -> bool {
         self.range.end - self.range.start > page()
     }
 }

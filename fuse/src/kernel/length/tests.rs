@@ -7,12 +7,12 @@ use super::{Verdict::*, *};
 impl KernelLength {
     /// An answer at once, while no program writes the file.
     fn quietly(&mut self, length: u64, now: Instant) {
-        self.sent(attributes(length), caller(READER, now), false, now);
+        self.sent(attributes(length), caller(READER, now), Use::Closed, now);
     }
 
     /// The same while one does.
     fn beside_writer(&mut self, length: u64, now: Instant) {
-        self.sent(attributes(length), caller(READER, now), true, now);
+        self.sent(attributes(length), caller(READER, now), Use::Written, now);
     }
 
     /// A notification that passes, and that the kernel gets at once.
@@ -149,7 +149,7 @@ fn a_read_that_may_be_older_than_a_notification_fails() {
     assert_eq!(late(|_, _| {}, 2 * STALL_MAX), Shorten);
     assert_eq!(late(|it, now| it.quietly(50, now), STALL_MAX / 2), Shorten);
     let by_other =
-        |it: &mut KernelLength, now| it.sent(attributes(50), caller(WRITER, now), false, now);
+        |it: &mut KernelLength, now| it.sent(attributes(50), caller(WRITER, now), Use::Closed, now);
     assert_eq!(late(by_other, STALL_MAX / 2), Fail);
 }
 
@@ -257,7 +257,7 @@ fn a_write_with_a_zero_behind_a_shorter_length_is_refused() {
 fn zeros_are_written_if_nothing_can_have_cleared_them() {
     let steps: [fn(&mut KernelLength, Instant); 4] = [
         |length, now| length.quietly(1000, now),
-        |length, now| length.sent(attributes(1000), caller(WRITER, now), true, now),
+        |length, now| length.sent(attributes(1000), caller(WRITER, now), Use::Written, now),
         |length, now| {
             length.truncated(1000, READER, now);
             length.beside_writer(1000, now + SETTLING);
@@ -308,9 +308,22 @@ fn a_file_with_a_writer_never_grows_through_an_answer() {
     // With other permissions it has to.
     let mut other = attributes(full() + 2);
     other.permissions[0] = 0o600;
-    length.sent(other, caller(READER, now), true, now);
+    length.sent(other, caller(READER, now), Use::Written, now);
     assert_eq!(length.growth(), None);
     assert!(length.refuses(full(), &[0; 10], now));
+}
+
+#[test]
+fn an_open_file_gets_a_greater_length_although_the_kernel_may_ignore_the_answer() {
+    let (mut length, now) = settled();
+    for growth in [Some(4 * page()), None] {
+        length.sent(attributes(4 * page()), caller(READER, now), Use::Open, now);
+        assert_eq!(length.growth().map(|it| it.length), growth);
+        length
+            .growth()
+            .into_iter()
+            .for_each(|it| length.grown(it, now));
+    }
 }
 
 #[test]
@@ -345,7 +358,7 @@ fn answers_that_cross_an_own_truncate_change_nothing() {
     length.truncated(50, WRITER, later);
     length.set_truncating(false);
     assert!(!length.begin_to_grow(now));
-    length.sent(attributes(full()), caller(READER, now), true, later);
+    length.sent(attributes(full()), caller(READER, now), Use::Written, later);
     length.beside_writer(50, later);
     assert_eq!((length.growth(), length.summary().longest), (None, 50));
     assert!(!length.refuses(50, &[0], later));

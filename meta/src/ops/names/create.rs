@@ -18,8 +18,8 @@ use types::{
 use crate::{
     error::MetaError,
     ops::{
-        Context, Operation, Reading, files::open, naming::Naming, new_inode, new_name,
-        resolve, seen_name, shown,
+        Context, Operation, Reading, files::open, naming::Naming, new_inode, new_name, resolve,
+        seen_name, shown,
     },
     rules::{
         chain_picker, permission,
