@@ -307,7 +307,7 @@ async fn join(env: &Env, key: &SecretKey, invitation: &Invitation) -> anyhow::Re
         Err(status) => status,
     };
     // An earlier attempt may have joined, and ended before it had written the configuration.
-    match own_entry(env, key, (public, invitation)).await {
+    match own_entry(env, key, public, invitation).await {
         Some(entry) => Ok(entry),
         None => Err(anyhow::Error::msg(refused.message)).context("cannot join the cluster"),
     }
@@ -316,7 +316,8 @@ async fn join(env: &Env, key: &SecretKey, invitation: &Invitation) -> anyhow::Re
 async fn own_entry(
     env: &Env,
     key: &SecretKey,
-    (public, invitation): (PublicKey, &Invitation),
+    public: PublicKey,
+    invitation: &Invitation,
 ) -> Option<Principal> {
     let request = WatchPrincipalsRequest {
         known: RoutingVersion(0),

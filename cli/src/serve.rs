@@ -32,14 +32,14 @@ pub(crate) async fn mgmtd(env: &Env, args: &MgmtdArgs) -> anyhow::Result<()> {
         return Ok(());
     };
     config.bootstrap = args.bootstrap;
-    serve(env, (config, settings)).await
+    serve(env, config, settings).await
 }
 
 /// Runs a metadata server.
 pub(crate) async fn meta(env: &Env, args: &ServeArgs) -> anyhow::Result<()> {
     join::prepare(env, Role::Meta, args).await?;
     match configure::<MetaConfig>(args)? {
-        Some(loaded) => serve(env, loaded).await,
+        Some((config, settings)) => serve(env, config, settings).await,
         None => Ok(()),
     }
 }
@@ -48,7 +48,7 @@ pub(crate) async fn meta(env: &Env, args: &ServeArgs) -> anyhow::Result<()> {
 pub(crate) async fn storage(env: &Env, args: &ServeArgs) -> anyhow::Result<()> {
     join::prepare(env, Role::Storage, args).await?;
     match configure::<StorageConfig>(args)? {
-        Some(loaded) => serve(env, loaded).await,
+        Some((config, settings)) => serve(env, config, settings).await,
         None => Ok(()),
     }
 }
@@ -76,10 +76,10 @@ pub(crate) async fn mover(env: &Env, args: &ServeArgs) -> anyhow::Result<()> {
 }
 
 /// Serves until the process gets a signal to end.
-async fn serve<R: role::Role>(env: &Env, loaded: (R, Settings<R>)) -> anyhow::Result<()> {
-    let (filter, format) = loaded.0.logging();
+async fn serve<R: role::Role>(env: &Env, config: R, settings: Settings<R>) -> anyhow::Result<()> {
+    let (filter, format) = config.logging();
     start_logging(filter, format)?;
-    Ok(role::run(env, loaded).await?)
+    Ok(role::run(env, config, settings).await?)
 }
 
 /// The configuration file of a server.

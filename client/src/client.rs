@@ -151,7 +151,7 @@ impl Client {
             let _watch = routing.start(shutdown.clone());
             first_map(env, &routing, deadline).await?;
             if let Some(file) = options.cluster_file.filter(|_| config.key.0.is_none()) {
-                let watch = KeyWatch::new(env, file, &session, (&endpoint, &mgmtd, &routing));
+                let watch = KeyWatch::new(env, file, &session, &endpoint, &mgmtd, &routing);
                 let _watch = Workers::default().start(env, shutdown.clone(), watch);
             }
             if !options.only_views {

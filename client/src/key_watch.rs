@@ -42,7 +42,9 @@ impl KeyWatch {
         env: &Env,
         file: PathBuf,
         session: &ClientSession,
-        (endpoint, mgmtd, routing): (&Endpoint, &MgmtdClient, &RoutingCache),
+        endpoint: &Endpoint,
+        mgmtd: &MgmtdClient,
+        routing: &RoutingCache,
     ) -> Self {
         Self {
             env: env.clone(),

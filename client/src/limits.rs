@@ -18,13 +18,14 @@ use crate::meta::MetaClient;
 pub async fn set_limits(
     meta: &MetaClient,
     who: &Identity,
-    (kind, mut request): (LimitKind, SetLimitsRequest),
+    kind: LimitKind,
+    mut request: SetLimitsRequest,
     progress: impl FnMut(u64) + Send,
 ) -> Result<(), Status> {
     if set(meta, who, kind, &request).await? {
         return Ok(());
     }
-    recount(meta, who, (kind, request.top), progress).await?;
+    recount(meta, who, kind, request.top, progress).await?;
     if let Some(Limits { is_complete, .. }) = &mut request.limits {
         *is_complete = true;
         set(meta, who, kind, &request).await?;
@@ -47,7 +48,8 @@ async fn set(
 async fn recount(
     meta: &MetaClient,
     who: &Identity,
-    (kind, top): (LimitKind, InodeId),
+    kind: LimitKind,
+    top: InodeId,
     mut progress: impl FnMut(u64) + Send,
 ) -> Result<(), Status> {
     let (mut names, mut left) = (0, vec![(top, Vec::new())]);

@@ -33,6 +33,7 @@ use files::{FileSystem, HandleId, Needs, WriteOptions};
 use fuse_session::{Entry, Header, Limits, Message, Offer, Reply};
 use tokio::runtime::Handle;
 use types::{
+    dentry::Name,
     id::InodeId,
     inode::Inode,
     status::{Status, StatusCode},
@@ -43,7 +44,7 @@ pub(crate) use self::capabilities::{REQUEST_BYTES, checker, unknown};
 use self::deferred::DeferredErrors;
 use crate::{
     attr,
-    core::Core,
+    core::{Core, Descriptor},
     errno,
     groups::GroupCache,
     kernel::{cache::PendingWrite, length::Caller},
@@ -83,9 +84,11 @@ impl Answers {
 /// Answers with an inode under a name. The kernel counts this as a lookup.
 fn reply_entry(
     core: &Core,
-    (inode, since): (&Inode, Since),
-    (directory, name): (InodeId, &[u8]),
-    (answers, caller): (Answers, Caller),
+    inode: &Inode,
+    since: Since,
+    Name { directory, name }: Name<'_>,
+    answers: Answers,
+    caller: Caller,
     send: impl FnOnce(&Entry) -> bool + Send + 'static,
 ) {
     let inodes = &core.cache.inodes;
@@ -100,7 +103,7 @@ fn reply_entry(
         valid: answers.validity(core, inode.id, since),
         named: match answers {
             Answers::Failure => Duration::ZERO,
-            _ => core.name_validity((directory, name), inode, since),
+            _ => core.name_validity(Name::new(directory, name), inode, since),
         },
     };
     let (cache, id) = (core.cache.clone(), inode.id);
@@ -219,14 +222,15 @@ impl Adapter {
         F: Future<Output = ()> + Send + 'static,
     {
         let origin = self.core.files.origin(header.number);
-        self.run_for(origin, (header, needs), operation, work);
+        self.run_for(origin, header, needs, operation, work);
     }
 
     /// The same for an operation that has begun already.
     fn run_for<F, W>(
         &self,
         origin: Option<Arc<Origin>>,
-        (header, needs): (Header, Needs),
+        header: Header,
+        needs: Needs,
         operation: &'static str,
         work: W,
     ) where
@@ -258,7 +262,7 @@ impl Adapter {
     ///
     /// The kernel may wait for this in the middle of any other request, also of one that has a permit. So it needs neither
     /// permit nor memory. The kernel limits how much of it is under way.
-    fn write_back(&self, file: (HandleId, InodeId), offset: u64, data: &[u8], reply: Reply) {
+    fn write_back(&self, file: Descriptor, offset: u64, data: &[u8], reply: Reply) {
         let (core, length) = (self.core.clone(), data.len());
         // Copied, because the bytes belong to the thread that read the request.
         let data = core.files.buffers().copy_from(data);
@@ -327,8 +331,10 @@ impl Adapter {
         &self,
         header: Header,
         operation: &'static str,
-        (directory, name): (InodeId, Vec<u8>),
-        (reply, answers): (Reply, Answers),
+        directory: InodeId,
+        name: Vec<u8>,
+        reply: Reply,
+        answers: Answers,
         work: W,
     ) where
         W: FnOnce(Arc<Core>) -> F + Send + 'static,
@@ -338,8 +344,8 @@ impl Adapter {
         self.run(header, Needs::Metadata, operation, move |core| async move {
             match work(core.clone()).await {
                 Ok((inode, since)) => {
-                    let (found, place) = ((&inode, since), (directory, &*name));
-                    reply_entry(&core, found, place, (answers, caller), move |entry| {
+                    let place = Name::new(directory, &name);
+                    reply_entry(&core, &inode, since, place, answers, caller, move |entry| {
                         reply.entry(entry)
                     });
                 }
@@ -351,7 +357,8 @@ impl Adapter {
     /// Runs an operation that answers only whether it succeeded.
     fn run_empty<F, W>(
         &self,
-        (header, needs): (Header, Needs),
+        header: Header,
+        needs: Needs,
         operation: &'static str,
         reply: Reply,
         work: W,

@@ -23,6 +23,7 @@ use handover::Word as _;
 use ring_server::{LeftRings, RingServer, Users};
 use types::{
     acl::Acls,
+    dentry::Name,
     id::{InodeId, LockOwner},
     inode::{FileKind, Inode},
     limit::LimitedDirectory,
@@ -47,6 +48,13 @@ use crate::{
 
 /// File capabilities (capabilities(7)).
 const CAPABILITY: &[u8] = b"security.capability";
+
+/// An open file or directory, as a request of the kernel names it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Descriptor {
+    pub(crate) handle: HandleId,
+    pub(crate) inode: InodeId,
+}
 
 /// See the module documentation.
 #[derive(Debug)]
@@ -214,14 +222,14 @@ impl Core {
     /// How long the kernel may use a name of an inode that is known since then.
     pub(crate) fn name_validity(
         &self,
-        (directory, name): (InodeId, &[u8]),
+        Name { directory, name }: Name<'_>,
         inode: &Inode,
         since: Since,
     ) -> Duration {
         match inode.kind() {
             _ if self.checker == Checker::Mount => Duration::ZERO,
             FileKind::Directory if self.files.leases().are_granted() => {
-                self.cache.names.allow((directory, name), inode.id)
+                self.cache.names.allow(Name::new(directory, name), inode.id)
             }
             _ => self.listed_name_validity(inode.id, since),
         }
@@ -317,7 +325,7 @@ impl Core {
     /// See `FileSystem::read`. `flags` are those of the open file.
     pub(crate) async fn read(
         &self,
-        (handle, inode): (HandleId, InodeId),
+        Descriptor { handle, inode }: Descriptor,
         offset: u64,
         length: u32,
         flags: i32,
@@ -354,7 +362,7 @@ impl Core {
     /// See `FileSystem::readdir`.
     pub(crate) async fn readdir(
         &self,
-        (handle, inode): (HandleId, InodeId),
+        Descriptor { handle, inode }: Descriptor,
         number: u64,
         content: ListContent,
     ) -> Result<Listing, Status> {
@@ -389,7 +397,7 @@ impl Core {
     /// `InodeTable::name_validity`).
     pub(crate) async fn lock(
         &self,
-        (handle, inode): (HandleId, InodeId),
+        Descriptor { handle, inode }: Descriptor,
         owner: LockOwner,
         lock: FileLock,
         is_interrupted: Option<&(dyn Fn() -> bool + Send + Sync)>,
@@ -468,11 +476,12 @@ impl Core {
         &self,
         identity: &Identity,
         inode: InodeId,
-        (name, value): (&[u8], &[u8]),
+        name: &[u8],
+        value: &[u8],
         flags: i32,
     ) -> Result<(), Status> {
-        let (attribute, mode) = ((name, value), flags::xattr(flags)?);
-        let set = self.files.set_xattr(identity, inode, attribute, mode);
+        let ((name, value), mode) = ((name, value), flags::xattr(flags)?);
+        let set = self.files.set_xattr(identity, inode, name, value, mode);
         set.await?;
         self.sync_if(Synchronous::Everything).await
     }

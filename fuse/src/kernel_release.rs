@@ -2,6 +2,10 @@
 
 use std::sync::LazyLock;
 
+/// The first two numbers of a version of Linux.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Release(pub(crate) u32, pub(crate) u32);
+
 static RUNNING: LazyLock<Option<(u32, u32)>> = LazyLock::new(|| {
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease");
     parse(&release.unwrap_or_default())
@@ -14,8 +18,8 @@ fn parse(release: &str) -> Option<(u32, u32)> {
 }
 
 /// Whether the kernel is older than this version. An unknown one counts as old.
-pub(crate) fn is_before(version: (u32, u32)) -> bool {
-    *RUNNING < Some(version)
+pub(crate) fn is_before(Release(major, minor): Release) -> bool {
+    *RUNNING < Some((major, minor))
 }
 
 #[cfg(test)]

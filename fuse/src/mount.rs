@@ -138,7 +138,7 @@ impl Mount {
                 capabilities: capabilities.load(Ordering::Relaxed),
             };
             handover.keep(Kind::Mount, &kept).leave();
-            Ok(Self::started(core, session, (point, device), ended))
+            Ok(Self::started(core, session, point, device, ended))
         })
     }
 
@@ -186,15 +186,21 @@ impl Mount {
                 }
             })
             .await;
-            let place = (point.to_owned(), Some(device));
-            Ok(Self::started(core, session, place, ended))
+            Ok(Self::started(
+                core,
+                session,
+                point.to_owned(),
+                Some(device),
+                ended,
+            ))
         })
     }
 
     fn started(
         core: Arc<Core>,
         session: Arc<Session>,
-        (point, device): (PathBuf, Option<String>),
+        point: PathBuf,
+        device: Option<String>,
         ended: Ended,
     ) -> Self {
         core.files.start_reports();

@@ -64,6 +64,13 @@ const POLL_WAIT: Duration = Duration::from_millis(600);
 // The client sends its next poll when this one is answered, and that one waits as long.
 const _: () = assert!(exceeds(TERM, &[POLL_WAIT, POLL_WAIT]));
 
+/// A file, and the session with which a client has opened it for writing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Opened {
+    pub(crate) inode: InodeId,
+    pub(crate) session: SessionId,
+}
+
 /// See the module documentation.
 #[derive(Debug)]
 pub struct LeaseServer {
@@ -208,15 +215,23 @@ impl LeaseServer {
     /// Takes the files that a client has open, from a `Poll`. To be called before `poll`.
     pub(crate) fn note_open_files(
         &self,
-        client: (ClientId, Option<&Arc<Grant>>),
+        client: ClientId,
+        grant: Option<&Arc<Grant>>,
         request: &PollRequest,
     ) {
-        if request.open.is_empty() || !self.table.lock().confirms(client.0, request) {
+        if request.open.is_empty() || !self.table.lock().confirms(client, request) {
             return;
         }
         for (inode, session) in &request.open {
             match session {
-                Some(session) => self.readers.answer(client, (*inode, *session)),
+                Some(session) => self.readers.answer(
+                    client,
+                    grant,
+                    Opened {
+                        inode: *inode,
+                        session: *session,
+                    },
+                ),
                 None => self.table.lock().go_on(request.term, *inode),
             }
         }
@@ -227,12 +242,10 @@ impl LeaseServer {
         let now = self.env.now();
         let until = now + TERM + MARGIN;
         let new_term = 1 + (self.env.random_u64() >> 1);
-        let begun = self.table.lock().poll(
-            client,
-            &request,
-            (now, until),
-            (new_term, self.env.wall().0),
-        );
+        let begun =
+            self.table
+                .lock()
+                .poll(client, &request, now, until, new_term, self.env.wall().0);
         let is_new = begun.reply.term != request.term;
         if request.confirmed > 0 || request.ends || is_new {
             self.confirmed.notify_waiters();

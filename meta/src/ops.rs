@@ -28,6 +28,7 @@ use std::sync::{
 use async_trait::async_trait;
 use kv::Transaction;
 use types::{
+    dentry::Name,
     extension::Extensions,
     id::{InodeId, SessionId},
     inode::{Inode, InodeData, InodeFlags, Times},
@@ -46,7 +47,7 @@ use self::naming::Naming;
 pub use crate::leases::Reading;
 use crate::{
     error::MetaError,
-    leases::OpenElsewhere,
+    leases::{OpenElsewhere, Opened},
     limiters::GrowthPermit,
     rules::{chain_picker::ChainPicker, permission::Ownership},
     store,
@@ -98,10 +99,7 @@ pub trait Operation: uses::Using {
     }
 
     /// The file that the caller can write from now on, and its session.
-    fn written(
-        _request: &Self::Request,
-        _response: &Self::Response,
-    ) -> Option<(InodeId, SessionId)> {
+    fn written(_request: &Self::Request, _response: &Self::Response) -> Option<Opened> {
         None
     }
 
@@ -148,7 +146,7 @@ pub async fn attempt<M: Operation>(
         return Ok(response);
     }
     if let Some(grant) = &ctx.caller.grant {
-        let may_list = uses::check(txn, (grant, ctx.identity()), M::uses(request)).await?;
+        let may_list = uses::check(txn, grant, ctx.identity(), M::uses(request)).await?;
         ctx.hides_names.store(!may_list, Ordering::Relaxed);
     }
     let response = M::run(txn, ctx, request).await?;
@@ -290,10 +288,13 @@ fn seen_name(parent: InodeId, name: &[u8], inodes: &[&Inode]) -> Vec<Fact> {
 }
 
 /// What the response to a change of names says: what these names lead to now, and the attributes of their directories.
-fn seen_change(names: &[(InodeId, &[u8])], changed: &ChangedNames) -> Vec<Fact> {
-    let names = names
-        .iter()
-        .map(|(parent, name)| Fact::Name(*parent, name.to_vec()));
+fn seen_change(names: &[Name<'_>], changed: &ChangedNames) -> Vec<Fact> {
+    let names = names.iter().map(
+        |Name {
+             directory: parent,
+             name,
+         }| Fact::Name(*parent, name.to_vec()),
+    );
     let directories = changed.directories.iter();
     names
         .chain(directories.map(|inode| Fact::Inode(inode.id)))

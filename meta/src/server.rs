@@ -112,7 +112,7 @@ impl Role for MetaConfig {
             let protection =
                 KeyStore::new(&self.key, &self.data).protection(Afterwards::Encrypted)?;
             let endpoint = role::fast_endpoint(&env, Some(protection));
-            match start(&self, &env, (endpoint, store.kv()), &shutdown).await {
+            match start(&self, &env, endpoint, store.kv(), &shutdown).await {
                 Ok(starting) => Ok(starting.run(async move {
                     store.close().await;
                     drop(data);
@@ -138,7 +138,7 @@ pub fn serve_on(
     shutdown: Shutdown,
 ) -> BoxFuture<'static, Result<Running, ServeError>> {
     Box::pin(async move {
-        let starting = start(&config, &env, (endpoint, kv), &shutdown).await?;
+        let starting = start(&config, &env, endpoint, kv, &shutdown).await?;
         Ok(starting.run(std::future::ready(())))
     })
 }
@@ -146,7 +146,8 @@ pub fn serve_on(
 async fn start(
     config: &MetaConfig,
     env: &Env,
-    (endpoint, kv): (Endpoint, Arc<dyn Kv>),
+    endpoint: Endpoint,
+    kv: Arc<dyn Kv>,
     shutdown: &Shutdown,
 ) -> Result<Starting, ServeError> {
     let checked = bootstrap::owner(env, &*kv).await;
@@ -157,7 +158,7 @@ async fn start(
     let keys = KeyStore::new(&config.key, &config.data);
     let mgmtd = MgmtdClient::new(env, endpoint.clone(), keys.managers(&config.mgmtd)?, id);
     let routing = RoutingCache::new(env, mgmtd.clone());
-    let namespace = namespace(config, env, &endpoint, kv.clone(), (&mgmtd, &routing, id));
+    let namespace = namespace(config, env, &endpoint, kv.clone(), &mgmtd, &routing, id);
     let is_shared = config.kv == KvKind::Fdb && config.leases;
     let serving = is_shared.then(|| namespace.leases.share());
     let leased = match is_shared {
@@ -169,8 +170,14 @@ async fn start(
     if !config.leases {
         namespace.refuse_leases(!leased.is_empty()).await;
     }
-    let store = (kv.clone(), config.store_location());
-    let settling = Settling::new(env, store, &mgmtd, &routing, &readiness);
+    let settling = Settling::new(
+        env,
+        kv.clone(),
+        config.store_location(),
+        &mgmtd,
+        &routing,
+        &readiness,
+    );
     let settled = settling.settled();
     let serves = match &serving {
         Some(serving) => Settled::serves(serving.clone(), shutdown.signal()),
@@ -184,16 +191,16 @@ async fn start(
         pages: &[],
     };
     let routes = Arc::new(serves.guard(service::router(&namespace)));
-    let state = (&readiness, shutdown);
-    let mut starting = Starting::listen(env, &endpoint, addresses, routes, state).await?;
+    let mut starting =
+        Starting::listen(env, &endpoint, addresses, routes, &readiness, shutdown).await?;
     starting.limit_tasks(TASK_LIMIT);
     starting.start(settling);
     starting.add(routing.start(shutdown.signal()));
     starting.add(follow_principals(env, &endpoint, &mgmtd, shutdown.signal()));
     starting.add(keys.keep(env, &endpoint, &mgmtd, shutdown.signal()));
     let (disk, measured) = (DataDisk::default(), Measured::default());
-    let identity = (NodeId(config.node_id), NodeKind::Meta);
-    starting.report(reports(identity, &mgmtd, measured.clone()));
+    let (node, kind) = (NodeId(config.node_id), NodeKind::Meta);
+    starting.report(reports(node, kind, &mgmtd, measured.clone()));
     let heartbeats = Presence {
         env: env.clone(),
         mgmtd,
@@ -202,7 +209,7 @@ async fn start(
         disk: disk.clone(),
     };
     starting.start(disk.watch(env, config.data.clone()));
-    let heartbeats = starting.heartbeats(identity, Vec::new(), heartbeats);
+    let heartbeats = starting.heartbeats(node, kind, Vec::new(), heartbeats);
     let mut right_store = settled.clone();
     starting.spawn("heartbeat", async move {
         if right_store.wait().await {
@@ -217,12 +224,12 @@ async fn start(
         None => starting.start(settled.then(LeaseForgetter::new(&namespace, leased))),
     }
     starting.start(settled.then(StoreCheck::new(env, kv, readiness, measured)));
-    start_workers(config, &namespace, &mut starting, (&settled, &serves));
+    start_workers(config, &namespace, &mut starting, &settled, &serves);
     Ok(starting)
 }
 
-fn reports(identity: (NodeId, NodeKind), mgmtd: &MgmtdClient, measured: Measured) -> Reports {
-    Reports::through(identity, mgmtd.clone()).measuring(move || measured.lock().clone())
+fn reports(node: NodeId, kind: NodeKind, mgmtd: &MgmtdClient, measured: Measured) -> Reports {
+    Reports::through(node, kind, mgmtd.clone()).measuring(move || measured.lock().clone())
 }
 
 /// Starts the workers of the namespace. Most of them wait until this server serves.
@@ -230,7 +237,8 @@ fn start_workers(
     config: &MetaConfig,
     namespace: &Arc<Namespace>,
     starting: &mut Starting,
-    (settled, serves): (&Settled, &Settled),
+    settled: &Settled,
+    serves: &Settled,
 ) {
     let (leases, mut end) = (namespace.leases.clone(), starting.shutdown().signal());
     starting.spawn("end-polls", async move {
@@ -260,7 +268,9 @@ fn namespace(
     env: &Env,
     endpoint: &Endpoint,
     kv: Arc<dyn Kv>,
-    (mgmtd, routing, id): (&MgmtdClient, &RoutingCache, ClientId),
+    mgmtd: &MgmtdClient,
+    routing: &RoutingCache,
+    id: ClientId,
 ) -> Arc<Namespace> {
     let options = StorageOptions {
         operation_limit: CHUNKS_LIMIT,

@@ -173,7 +173,7 @@ impl Namespace {
             ..author_of(caller, deadline)
         };
         let kv = self.kv.on_behalf_of(Some(author), &ctx.open_elsewhere);
-        let leased = NewWriteLease::new(self, caller.client, (fresh, M::session(request)));
+        let leased = NewWriteLease::new(self, caller.client, fresh, M::session(request));
         loop {
             let result = {
                 let ctx = &ctx;
@@ -340,7 +340,7 @@ impl Namespace {
         session: SessionId,
     ) -> Result<(), MetaError> {
         let mut ctx = self.context(caller, InodeId(0));
-        self.end_in(&mut ctx, deadline, (inode, session)).await?;
+        self.end_in(&mut ctx, deadline, inode, session).await?;
         self.end_closed(&ctx, deadline).await;
         Ok(())
     }
@@ -350,7 +350,8 @@ impl Namespace {
         &self,
         ctx: &mut Context<'_>,
         deadline: Instant,
-        (inode, session): (InodeId, SessionId),
+        inode: InodeId,
+        session: SessionId,
     ) -> Result<(), MetaError> {
         let kv = self.kv.on_behalf_of(None, &ctx.open_elsewhere);
         loop {
@@ -386,8 +387,7 @@ impl Namespace {
                     extensions: Extensions::NONE,
                 };
                 let mut ctx = self.context(&caller, InodeId(0));
-                if let Err(error) =
-                    Box::pin(self.end_in(&mut ctx, deadline, (inode, session))).await
+                if let Err(error) = Box::pin(self.end_in(&mut ctx, deadline, inode, session)).await
                 {
                     tracing::warn!(%error, %inode, "a removed file is kept until its client ends");
                 }
@@ -465,7 +465,7 @@ impl Namespace {
                 ctx.admissions.push(Arc::new(admission));
             }
             Need::Locks { inode, client } => {
-                let are_stored = self.ask_for_locks((inode, client), deadline).await?;
+                let are_stored = self.ask_for_locks(inode, client, deadline).await?;
                 ctx.locks_are_kept = !are_stored;
             }
         }

@@ -108,8 +108,15 @@ async fn restore_backup(
     progress: &Progress,
 ) -> Result<Restored, BackupError> {
     let (env, map) = (Env::real(), world.cluster.routing());
-    let chains = (&*world.chunks as &dyn Chunks, &*map);
-    restore::restore(&env, chains, backup, data, progress).await
+    restore::restore(
+        &env,
+        &*world.chunks as &dyn Chunks,
+        &*map,
+        backup,
+        data,
+        progress,
+    )
+    .await
 }
 
 /// A namespace with some files, and a directory for backups.

@@ -261,7 +261,8 @@ impl Parts {
             endpoint,
             addresses,
             Arc::new(routes),
-            (&state, &self.shutdown),
+            &state,
+            &self.shutdown,
         )
         .await?;
         members.entry(own).or_insert_with(|| starting.address());
@@ -287,7 +288,7 @@ impl Parts {
             grant: None,
             extensions: Extensions::NONE,
         };
-        let reports = Reports::new((own, NodeKind::Mgmtd), move |report, deadline| {
+        let reports = Reports::new(own, NodeKind::Mgmtd, move |report, deadline| {
             let ((manager, member, endpoint), caller) = (parts.clone(), caller.clone());
             Box::pin(async move {
                 let leader = member.leader().filter(|leader| *leader != own);
@@ -358,8 +359,7 @@ impl Parts {
             let following = access.follow(self.shutdown.signal());
             starting.add([env.spawn("mgmtd-access", following)]);
         }
-        let identity = (member.id(), NodeKind::Mgmtd);
-        let heartbeats = starting.heartbeats(identity, Vec::new(), heartbeats);
+        let heartbeats = starting.heartbeats(member.id(), NodeKind::Mgmtd, Vec::new(), heartbeats);
         starting.spawn("mgmtd-heartbeat", heartbeats);
         let leading = leadership::keep(env.clone(), member.clone(), leadership.clone(), signal());
         starting.spawn("mgmtd-leadership", leading);

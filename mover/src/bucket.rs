@@ -238,7 +238,8 @@ impl Bucket {
         &self,
         set: InodeId,
         prefix: &str,
-        (after, token): (&str, Option<&str>),
+        after: &str,
+        token: Option<&str>,
     ) -> Result<Listed, Failure> {
         let _permit = self.pace.begin(0).await;
         self.uses.count(set, |uses| uses.lists += 1);

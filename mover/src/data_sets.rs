@@ -123,8 +123,10 @@ impl DataSets {
             return;
         }
         let env = &self.duty.client.env;
-        let now = (env.now(), env.wall().0 / 1_000_000_000);
-        if let Some(chosen) = self.space.choose(sets, now) {
+        if let Some(chosen) = self
+            .space
+            .choose(sets, env.now(), env.wall().0 / 1_000_000_000)
+        {
             tracing::info!(
                 path = chosen.path,
                 "the disks are nearly full, so chunks of this data set are removed"
@@ -183,7 +185,7 @@ impl DataSets {
 
     /// Lists a page of the bucket, and compares it with the files.
     async fn list(&self, set: &DataSet) -> Result<DataSet, Status> {
-        let (objects, more) = self.objects(set, ("", &set.listing.up_to)).await?;
+        let (objects, more) = self.objects(set, "", &set.listing.up_to).await?;
         let (mut left, mut set) = (&objects[..], set.clone());
         loop {
             let mut now = &left[..left.len().min(COMPARED_MAX)];
@@ -215,7 +217,8 @@ impl DataSets {
     async fn objects(
         &self,
         set: &DataSet,
-        (part, after): (&str, &str),
+        part: &str,
+        after: &str,
     ) -> Result<(Vec<ListedObject>, bool), Status> {
         let (bucket, prefix) = self.files.locate(&set.source)?;
         let whole_prefix = format!("{prefix}{part}");
@@ -225,8 +228,9 @@ impl DataSets {
         };
         let mut token = None;
         loop {
-            let position = (&*from, token.as_deref());
-            let listed = bucket.list(set.directory, &whole_prefix, position).await?;
+            let listed = bucket
+                .list(set.directory, &whole_prefix, &*from, token.as_deref())
+                .await?;
             if let Some(last) = listed.objects.last() {
                 from.clone_from(&last.key);
             }
@@ -333,7 +337,7 @@ impl DataSets {
         page: ListObjectsReply,
     ) -> Result<Option<Work>, Status> {
         let (mut files, mut next) = (page.files, page.next);
-        let (objects, more) = self.objects(set, (&work.below, &work.up_to)).await?;
+        let (objects, more) = self.objects(set, &work.below, &work.up_to).await?;
         if let Some(last) = objects.last().filter(|_| more)
             && files.last().is_some_and(|(key, _)| *key > last.key)
         {

@@ -81,7 +81,9 @@ pub(crate) fn router(fetches: &Arc<Fetches>) -> Router {
 impl Fetches {
     pub(crate) fn new(
         client: &Client,
-        (files, space, uses): (&Arc<Files>, &Arc<Space>, &Arc<Uses>),
+        files: &Arc<Files>,
+        space: &Arc<Space>,
+        uses: &Arc<Uses>,
         memory_bytes: u64,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -119,7 +121,7 @@ impl Fetches {
         }
         if self.chain_with_space(&file, request.index).is_none() {
             return self
-                .pass_through(&file, request, (range, deadline), incoming)
+                .pass_through(&file, request, range, deadline, incoming)
                 .await;
         }
         let under_way = self.begin(&file, chunk, whole);
@@ -168,7 +170,8 @@ impl Fetches {
         &self,
         file: &SourceFile,
         request: FetchRequest,
-        (range, deadline): (Range<u64>, Instant),
+        range: Range<u64>,
+        deadline: Instant,
         incoming: &Incoming,
     ) -> Result<FetchReply, Status> {
         if range.is_empty() {

@@ -69,6 +69,6 @@ async fn run() -> anyhow::Result<()> {
     let (filter, format) = config.logging();
     logging::init(filter, format)
         .with_context(|| format!("log: `{filter}` is not a log filter"))?;
-    role::run(&Env::real(), (config, settings)).await?;
+    role::run(&Env::real(), config, settings).await?;
     Ok(())
 }

@@ -147,8 +147,7 @@ async fn start(
     let (uses, space) = (Arc::<Uses>::default(), Arc::<Space>::default());
     let buckets = serve_directories(config, env, shutdown).await?;
     let files = Arc::new(Files::new(client, &buckets, &uses));
-    let shared = (&files, &space, &uses);
-    let fetches = Fetches::new(client, shared, config.memory_bytes);
+    let fetches = Fetches::new(client, &files, &space, &uses, config.memory_bytes);
     let addresses = Addresses {
         listen: &config.listen,
         advertise: &config.advertise,
@@ -156,8 +155,15 @@ async fn start(
         pages: &[],
     };
     let routes = Arc::new(fetch::router(&fetches));
-    let state = (&readiness, shutdown);
-    let mut starting = Starting::listen(env, &client.endpoint, addresses, routes, state).await?;
+    let mut starting = Starting::listen(
+        env,
+        &client.endpoint,
+        addresses,
+        routes,
+        &readiness,
+        shutdown,
+    )
+    .await?;
     starting.limit_tasks(TASK_LIMIT);
     let (endpoint, mgmtd) = (&client.endpoint, &client.mgmtd);
     starting.add(follow_principals(env, endpoint, mgmtd, shutdown.signal()));
@@ -171,9 +177,9 @@ async fn start(
         readiness,
         disk: DataDisk::default(),
     };
-    let heartbeats = starting.heartbeats((node, NodeKind::Mover), Vec::new(), presence);
+    let heartbeats = starting.heartbeats(node, NodeKind::Mover, Vec::new(), presence);
     starting.spawn("heartbeat", heartbeats);
-    starting.report(Reports::through((node, NodeKind::Mover), mgmtd.clone()));
+    starting.report(Reports::through(node, NodeKind::Mover, mgmtd.clone()));
     starting.start(Reporter {
         uses: uses.clone(),
         meta: client.meta.clone(),

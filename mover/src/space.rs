@@ -155,7 +155,8 @@ impl Space {
     pub(crate) fn choose<'a>(
         &self,
         sets: &'a [(DataSet, DataSetUse)],
-        (now, now_s): (Instant, u64),
+        now: Instant,
+        now_s: u64,
     ) -> Option<&'a DataSet> {
         let mut state = self.0.lock();
         // One that has made room can be chosen again, also when it has grown since.
@@ -335,7 +336,7 @@ mod tests {
             set(4, false, now_s),
         ];
         let chosen = |space: &Space, sets, now| {
-            let chosen = space.choose(sets, (now, now_s));
+            let chosen = space.choose(sets, now, now_s);
             chosen.map(|set: &DataSet| set.directory.0)
         };
         assert_eq!(chosen(&space(&[84]), &sets, now), None);

@@ -224,7 +224,7 @@ impl Uploads {
                 .map(|(directory, files)| {
                     let blocked = blocked.get(&directory).cloned();
                     async move {
-                        let uploaded = self.upload_directory(target, files, (known, blocked), end);
+                        let uploaded = self.upload_directory(target, files, known, blocked, end);
                         (directory, uploaded.await)
                     }
                 });
@@ -305,7 +305,8 @@ impl Uploads {
         &self,
         target: &Target<'_>,
         mut files: Vec<(String, Inode)>,
-        (known, blocked): (&Known, Option<Blocked>),
+        known: &Known,
+        blocked: Option<Blocked>,
         end: Instant,
     ) -> Directory {
         // Not by the time of the last change of attributes: `chmod -R` changes it in the order of the names.
@@ -331,9 +332,7 @@ impl Uploads {
             }
             let uploaded = known.get(&key).cloned().unwrap_or_default();
             let is_conflict = before.is_some();
-            let sent = self
-                .send(target, (&key, &inode), uploaded, is_conflict)
-                .await;
+            let sent = self.send(target, &key, &inode, uploaded, is_conflict).await;
             let why = match sent {
                 Ok(Sent::Done(file)) => {
                     let noted = vec![(key.clone(), file.clone())];

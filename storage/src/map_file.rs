@@ -121,9 +121,11 @@ impl MapFile {
 /// Makes the targets wait for the file from now on. The returned task writes each new map and list into it, until shutdown.
 pub(crate) fn keep(
     env: Env,
-    (file, dir): (MapFile, PathBuf),
+    file: MapFile,
+    dir: PathBuf,
     mut maps: watch::Receiver<Arc<RoutingInfo>>,
-    (mut keys, mut lists): (PrincipalList, watch::Receiver<Arc<PrincipalList>>),
+    mut keys: PrincipalList,
+    mut lists: watch::Receiver<Arc<PrincipalList>>,
     mut end: ShutdownSignal,
 ) -> impl Future<Output = ()> + Send {
     file.0.send_replace(Written::UpTo(RoutingVersion(0)));

@@ -126,7 +126,7 @@ impl Role for StorageConfig {
             if data.is_none() && (has_disk || membership.is_new()) {
                 data = lock_data(&config.data)?;
             }
-            let disks = disk::open::open(&env, &config, &buffers, (&membership, found)).await;
+            let disks = disk::open::open(&env, &config, &buffers, &membership, found).await;
             diskless.set_disks(&config, disks);
             diskless.watch(&config);
             diskless.store_maps(&config, keys);
@@ -213,8 +213,8 @@ impl Diskless {
             pages: &[],
         };
         let routes = Arc::new(service::router(&node));
-        let state = (&node.readiness, shutdown);
-        let mut starting = Starting::listen(env, &endpoint, addresses, routes, state).await?;
+        let mut starting =
+            Starting::listen(env, &endpoint, addresses, routes, &node.readiness, shutdown).await?;
         starting.add(routing.start(shutdown.signal()));
         starting.add(follow_principals(env, &endpoint, &mgmtd, shutdown.signal()));
         starting.add(keys.keep(env, &endpoint, &mgmtd, shutdown.signal()));
@@ -265,7 +265,7 @@ impl Diskless {
         let (own, measured, end) = (node.clone(), links.clone(), starting.shutdown().signal());
         starting.spawn("links", async move { measured.measure(&own, end).await });
         let (own, last) = (node.clone(), Mutex::new(node.env.now()));
-        let reports = Reports::through((node.id, NodeKind::Storage), self.mgmtd.clone());
+        let reports = Reports::through(node.id, NodeKind::Storage, self.mgmtd.clone());
         let reports = reports.measuring(move || {
             let now = own.env.now();
             let elapsed = now.saturating_duration_since(std::mem::replace(&mut *last.lock(), now));
@@ -308,7 +308,7 @@ impl Diskless {
         );
         let (node, dir) = (&self.node, config.data.clone());
         let (file, maps) = (node.map_file.clone(), node.routing.subscribe());
-        let storing = map_file::keep(node.env.clone(), (file, dir), maps, (keys, lists), end);
+        let storing = map_file::keep(node.env.clone(), file, dir, maps, keys, lists, end);
         self.starting.spawn("map-file", storing);
     }
 
@@ -326,8 +326,7 @@ impl Diskless {
             newest: RoutingVersion(0),
             closed: BTreeSet::new(),
         };
-        let identity = (node.id, NodeKind::Storage);
-        let heartbeats = starting.heartbeats(identity, config.tags, heartbeats);
+        let heartbeats = starting.heartbeats(node.id, NodeKind::Storage, config.tags, heartbeats);
         starting.spawn("heartbeat", heartbeats);
         let leaving = node.clone();
         let running = starting.run(async move {

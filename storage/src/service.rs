@@ -95,8 +95,14 @@ fn neighbour_routes(node: &Arc<Node>) -> Router {
         .on::<ForwardUpdate, _, _>(move |request, incoming| {
             let node = forwards.clone();
             async move {
-                let chain = (request.chain, request.chain_version);
-                neighbours::check(&node, &incoming, chain, Sender::Predecessor).await?;
+                neighbours::check(
+                    &node,
+                    &incoming,
+                    request.chain,
+                    request.chain_version,
+                    Sender::Predecessor,
+                )
+                .await?;
                 let payload = pull(&incoming, request.payload).await?;
                 serve_forwarded::forward(&node, request, payload, incoming.deadline).await
             }
@@ -104,32 +110,56 @@ fn neighbour_routes(node: &Arc<Node>) -> Router {
         .on::<ConfirmVersions, _, _>(move |request, incoming| {
             let node = versions.clone();
             async move {
-                let chain = (request.chain, request.chain_version);
-                neighbours::check(&node, &incoming, chain, Sender::Member).await?;
+                neighbours::check(
+                    &node,
+                    &incoming,
+                    request.chain,
+                    request.chain_version,
+                    Sender::Member,
+                )
+                .await?;
                 confirm::answer(&node, request, incoming.deadline).await
             }
         })
         .on::<ListChunks, _, _>(move |request, incoming| {
             let node = lists.clone();
             async move {
-                let chain = (request.chain, request.chain_version);
-                neighbours::check(&node, &incoming, chain, Sender::Predecessor).await?;
+                neighbours::check(
+                    &node,
+                    &incoming,
+                    request.chain,
+                    request.chain_version,
+                    Sender::Predecessor,
+                )
+                .await?;
                 resync::list_chunks(&node, &request, incoming.deadline).await
             }
         })
         .on::<AdoptChannels, _, _>(move |request, incoming| {
             let node = channels.clone();
             async move {
-                let chain = (request.chain, request.chain_version);
-                neighbours::check(&node, &incoming, chain, Sender::Predecessor).await?;
+                neighbours::check(
+                    &node,
+                    &incoming,
+                    request.chain,
+                    request.chain_version,
+                    Sender::Predecessor,
+                )
+                .await?;
                 resync::adopt_channels(&node, &request, incoming.deadline).await
             }
         })
         .on::<FinishSync, _, _>(move |request, incoming| {
             let node = ends.clone();
             async move {
-                let chain = (request.chain, request.chain_version);
-                neighbours::check(&node, &incoming, chain, Sender::Predecessor).await?;
+                neighbours::check(
+                    &node,
+                    &incoming,
+                    request.chain,
+                    request.chain_version,
+                    Sender::Predecessor,
+                )
+                .await?;
                 resync::finish_sync(&node, &request, incoming.deadline).await
             }
         })
@@ -181,8 +211,14 @@ async fn read_chunks(
         if !node.env.makes_mistake("skip-capability") {
             incoming.check_capability(item.capability.as_ref(), item.chunk.inode, Right::Read)?;
         }
-        let chain = (item.chain, item.chain_version);
-        neighbours::check(node, incoming, chain, Sender::Member).await?;
+        neighbours::check(
+            node,
+            incoming,
+            item.chain,
+            item.chain_version,
+            Sender::Member,
+        )
+        .await?;
         serve_read::read(node, mode, &item, incoming).await
     };
     let longest = request.reads.iter().map(|item| item.length).max();

@@ -154,7 +154,7 @@ async fn invite(cluster: &Cluster, args: &AccessInviteArgs, json: bool) -> anyho
         role: args.role,
         node: args.node.map(NodeId),
         invited: true,
-        grant: grant::of(cluster, args.role, (&args.grant, None)).await?,
+        grant: grant::of(cluster, args.role, &args.grant, None).await?,
     };
     let entry = cluster.ask::<AddPrincipal>(&request).await?;
     let managers = addresses(cluster).await?;
@@ -210,7 +210,7 @@ async fn create(cluster: &Cluster, args: &AccessCreateArgs, json: bool) -> anyho
             args.file.display()
         );
     }
-    let grant = grant::of(cluster, args.role, (&args.grant, None)).await?;
+    let grant = grant::of(cluster, args.role, &args.grant, None).await?;
     let key = SecretKey::generate()?;
     let config = ClusterConfig {
         mgmtd: addresses(cluster).await?,
@@ -256,7 +256,7 @@ async fn change(cluster: &Cluster, args: &AccessChangeArgs, json: bool) -> anyho
     let name = &args.name;
     let before = listed(cluster).await?.grants.remove(name);
     let tree = before.and_then(|grant| grant.tree);
-    let grant = grant::of(cluster, Role::Client, (&args.grant, tree)).await?;
+    let grant = grant::of(cluster, Role::Client, &args.grant, tree).await?;
     let done = format!(
         "the grant of `{name}` is now: {}",
         grant::describe(grant.as_ref())
@@ -265,10 +265,8 @@ async fn change(cluster: &Cluster, args: &AccessChangeArgs, json: bool) -> anyho
     let changed = cluster.change::<SetGrant>(&request, CONFIRM_LIMIT).await?;
     report(
         changed,
-        (
-            &format!("the grant of `{name}` was changed"),
-            "use the old one",
-        ),
+        &format!("the grant of `{name}` was changed"),
+        "use the old one",
         &done,
         json,
     )
@@ -286,7 +284,8 @@ async fn remove(cluster: &Cluster, name: &String, json: bool) -> anyhow::Result<
     };
     report(
         removed,
-        (&format!("`{name}` was removed"), "accept its key"),
+        &format!("`{name}` was removed"),
+        "accept its key",
         &done,
         json,
     )
@@ -295,7 +294,8 @@ async fn remove(cluster: &Cluster, name: &String, json: bool) -> anyhow::Result<
 /// Prints `done` if all servers have confirmed a change. Otherwise the error says what has `happened`, and what the others `still` do.
 fn report(
     reply: RemovePrincipalReply,
-    (happened, still): (&str, &str),
+    happened: &str,
+    still: &str,
     done: &str,
     json: bool,
 ) -> anyhow::Result<()> {

@@ -100,7 +100,7 @@ async fn restore_backup(
     let progress = Progress::default();
     let map = client.routing.current();
     let chains = (&client.storage as &dyn Chunks, &*map);
-    let work = restore::restore(env, chains, &args.dir, &args.to, &progress);
+    let work = restore::restore(env, chains.0, chains.1, &args.dir, &args.to, &progress);
     let restored = with_progress(env, &progress, work).await;
     client.end_session().await;
     end.trigger();

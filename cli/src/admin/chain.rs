@@ -239,7 +239,7 @@ pub(super) async fn rotate(
         .ask::<RotateChain>(&RotateChainRequest { chain })
         .await?;
     if let Some(target) = reply.target {
-        wait_for_step(cluster, (chain, target), reply.version).await?;
+        wait_for_step(cluster, chain, target, reply.version).await?;
     }
     if json {
         let target = reply.target;
@@ -257,7 +257,8 @@ pub(super) async fn rotate(
 
 async fn wait_for_step(
     cluster: &Cluster,
-    (chain, target): (ChainId, TargetId),
+    chain: ChainId,
+    target: TargetId,
     from: ChainVersion,
 ) -> anyhow::Result<()> {
     let deadline = cluster.now() + STEP_LIMIT;

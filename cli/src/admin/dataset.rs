@@ -143,7 +143,7 @@ pub(super) async fn run(
             path,
             dry_run,
             force,
-        } => refresh(&client, path, (*dry_run, *force), json).await,
+        } => refresh(&client, path, *dry_run, *force, json).await,
         DatasetVerb::Remove { path } => remove(&client, path, json).await,
         DatasetVerb::Upload { path, target, .. } => {
             uploads::bind(&client, path, target.as_deref(), json).await
@@ -524,7 +524,8 @@ async fn measure(client: &Client, set: &DataSet, below: &str) -> anyhow::Result<
 async fn refresh(
     client: &Client,
     path: &str,
-    (dry_run, force): (bool, bool),
+    dry_run: bool,
+    force: bool,
     json: bool,
 ) -> anyhow::Result<()> {
     require_mover(client)?;

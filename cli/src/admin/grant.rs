@@ -14,7 +14,8 @@ use crate::{args::GrantArgs, cluster::Cluster, error::Usage};
 pub(super) async fn of(
     cluster: &Cluster,
     role: Role,
-    (args, tree_before): (&GrantArgs, Option<Tree>),
+    args: &GrantArgs,
+    tree_before: Option<Tree>,
 ) -> anyhow::Result<Option<Grant>> {
     if role != Role::Client {
         if *args != GrantArgs::default() {

@@ -97,10 +97,7 @@ pub(crate) async fn run(env: &Env, args: &AccessBenchArgs) -> anyhow::Result<()>
         let scratch = Scratch::new(env, &args.dir);
         let scratch = scratch.with_context(|| format!("cannot write in {}", args.dir.display()))?;
         let dir = scratch.path().join("cluster");
-        anyhow::Ok((
-            Servers::plan_with(env, &dir, (1, 1), is_protected)?,
-            scratch,
-        ))
+        anyhow::Ok((Servers::plan_with(env, &dir, 1, 1, is_protected)?, scratch))
     };
     let ((open, outer), (protected, inner)) = (plan(false)?, plan(true)?);
     let figures = on_servers(env, outer, open, async |open| {
@@ -177,8 +174,7 @@ async fn measure(
             });
         }
         for load in [(SMALL_BYTES, SMALL_DEPTH), (LARGE_BYTES, LARGE_DEPTH)] {
-            figures
-                .extend(compare(env, &operator, &subjects, (transport, load), args.rounds).await?);
+            figures.extend(compare(env, &operator, &subjects, transport, load, args.rounds).await?);
         }
     }
     end.trigger();
@@ -262,7 +258,8 @@ async fn compare(
     env: &Env,
     operator: &Cluster,
     subjects: &[Subject],
-    (transport, load): (Transport, (u32, u32)),
+    transport: Transport,
+    load: (u32, u32),
     rounds: u32,
 ) -> anyhow::Result<Vec<Figure>> {
     let (bytes, count) = (load.0, subjects.len());
@@ -283,8 +280,8 @@ async fn compare(
             operator
                 .change::<SetEncryption>(&encryption, PREPARE_LIMIT)
                 .await?;
-            subject.read(env, load, WARM_UP).await?;
-            results[index].push(subject.read(env, load, READ_TIME).await?);
+            subject.read(env, load.0, load.1, WARM_UP).await?;
+            results[index].push(subject.read(env, load.0, load.1, READ_TIME).await?);
         }
     }
     let middle = |values: Vec<f64>| median(&values).unwrap_or_default();
@@ -309,7 +306,8 @@ impl Subject {
     async fn read(
         &self,
         env: &Env,
-        (bytes, depth): (u32, u32),
+        bytes: u32,
+        depth: u32,
         limit: Duration,
     ) -> anyhow::Result<(f64, f64)> {
         let used = || {

@@ -55,7 +55,7 @@ pub(crate) fn write_missing(paths: &Paths, state: &State) -> anyhow::Result<()> 
                 _ => paths.data(&service.name),
             };
             let fdb = state.fdb.as_ref();
-            let text = text(service, &data, (&managers, &keys), fdb);
+            let text = text(service, &data, &managers, &keys, fdb);
             private::create_file(&service.config)
                 .and_then(|mut file| file.write_all(text.as_bytes()))
                 .with_context(|| format!("cannot write {}", service.config.display()))?;
@@ -82,7 +82,8 @@ fn managers(state: &State, keys: &Keys) -> anyhow::Result<Vec<(u32, String)>> {
 fn text(
     service: &Service,
     data: &Path,
-    (managers, keys): (&[(u32, String)], &Keys),
+    managers: &[(u32, String)],
+    keys: &Keys,
     fdb: Option<&FdbLocation>,
 ) -> String {
     let word = service.kind.word();
@@ -172,7 +173,8 @@ mod tests {
         text(
             &service,
             Path::new("/d"),
-            (&[(201, "127.0.0.1:7003".to_owned())], &Keys::default()),
+            &[(201, "127.0.0.1:7003".to_owned())],
+            &Keys::default(),
             Some(&FdbLocation {
                 cluster_file: "/f".into(),
                 prefix: "p/".to_owned(),

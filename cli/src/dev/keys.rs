@@ -42,7 +42,7 @@ impl Keys {
             false => None,
         };
         let admin = admin.map_or_else(SecretKey::generate, Ok)?;
-        keys.allow(&admin, "admin", ("admin", None))?;
+        keys.allow(&admin, "admin", "admin", None)?;
         keys.admin = Some(admin);
         for service in &state.services {
             if service.kind == ServiceKind::Mount {
@@ -55,7 +55,7 @@ impl Keys {
             }
             let key = role::read_or_make_key(&file)?;
             if service.kind != ServiceKind::Mgmtd {
-                keys.allow(&key, &service.name, (service.kind.word(), service.node))?;
+                keys.allow(&key, &service.name, service.kind.word(), service.node)?;
             }
             keys.servers.insert(service.name.clone(), key);
         }
@@ -66,7 +66,8 @@ impl Keys {
         &mut self,
         key: &SecretKey,
         name: &str,
-        (role, node): (&str, Option<u32>),
+        role: &str,
+        node: Option<u32>,
     ) -> anyhow::Result<()> {
         let mut entry = Table::new();
         entry.insert("name".to_owned(), name.into());

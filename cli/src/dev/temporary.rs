@@ -36,7 +36,7 @@ impl Servers {
     /// # Errors
     /// When the directory cannot be used.
     pub(crate) fn plan(env: &Env, dir: &Path, storage: u32, meta: u32) -> anyhow::Result<Self> {
-        Self::plan_with(env, dir, (storage, meta), true)
+        Self::plan_with(env, dir, storage, meta, true)
     }
 
     /// Like `plan`, but the cluster can be an open one.
@@ -46,7 +46,8 @@ impl Servers {
     pub(crate) fn plan_with(
         env: &Env,
         dir: &Path,
-        (storage, meta): (u32, u32),
+        storage: u32,
+        meta: u32,
         protected: bool,
     ) -> anyhow::Result<Self> {
         let paths = Paths::create(dir)?;

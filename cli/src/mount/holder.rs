@@ -118,7 +118,7 @@ pub(super) async fn run(env: &Env, args: &MountArgs, cluster: &Path) -> anyhow::
     let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
     loop {
         let mut command = holder.program.command();
-        serving_args(&mut command, args, (&holder.point, cluster));
+        serving_args(&mut command, args, &holder.point, cluster);
         if holder.is_mounted() {
             command.stdout(Stdio::null());
         }
@@ -335,7 +335,7 @@ fn not_mounted(end: &End) -> anyhow::Result<()> {
 }
 
 /// The arguments of a serving process.
-fn serving_args(command: &mut Command, args: &MountArgs, (point, cluster): (&Path, &Path)) {
+fn serving_args(command: &mut Command, args: &MountArgs, point: &Path, cluster: &Path) {
     command
         .args(["--end-with", &std::process::id().to_string()])
         .args(["mount", "--serve"])

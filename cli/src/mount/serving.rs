@@ -63,7 +63,7 @@ pub(crate) async fn run(
     let handover = take_over(&holder, &mut left, devices.is_none())?;
     let other = holder.try_clone().context("use the socket to the holder")?;
     handover.attach(other, left);
-    let client = connect(env, args, cluster, (&handover, &shutdown)).await?;
+    let client = connect(env, args, cluster, &handover, &shutdown).await?;
     if let Some((number, memory)) = handover.buffers() {
         let kept = holder.keep(&format!("{BUFFERS}{number}"), &[memory.as_fd()]);
         kept.context("leave the buffers to the next process")?;
@@ -85,7 +85,7 @@ pub(crate) async fn run(
     readiness.ready("mount");
     tracing::info!(point = %point.display(), "mounted");
     let forgets = async {
-        forget_buffers(&mount, (&handover, &holder), &earlier).await;
+        forget_buffers(&mount, &handover, &holder, &earlier).await;
         std::future::pending().await
     };
     let unwritten = tokio::select! {
@@ -105,7 +105,8 @@ async fn connect(
     env: &Env,
     args: &MountArgs,
     cluster: &Path,
-    (handover, shutdown): (&Handover, &Shutdown),
+    handover: &Handover,
+    shutdown: &Shutdown,
 ) -> anyhow::Result<Client> {
     let process = std::process::id();
     let options = ClientOptions {
@@ -172,11 +173,7 @@ async fn until_end(
 }
 
 /// Closes the buffers of previous processes when they are not needed any more, also in the holder.
-async fn forget_buffers(
-    mount: &Mount,
-    (handover, holder): (&Handover, &Channel),
-    earlier: &[String],
-) {
+async fn forget_buffers(mount: &Mount, handover: &Handover, holder: &Channel, earlier: &[String]) {
     mount.resumed().await;
     handover.forget_buffers();
     for name in earlier.iter().filter(|name| name.starts_with(BUFFERS)) {

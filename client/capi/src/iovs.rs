@@ -22,7 +22,8 @@ use crate::{
 unsafe fn create(
     iov: *mut Iov,
     mount_point: *const c_char,
-    (block_size, numa): (usize, c_int),
+    block_size: usize,
+    numa: c_int,
     make: impl FnOnce(&Session) -> Result<Memory, Errno>,
 ) -> c_int {
     call::status(|| {
@@ -64,7 +65,7 @@ unsafe extern "C" fn hf3fs_iovcreate(
 ) -> c_int {
     let make = |session: &Session| session.allocate(size, u32::try_from(numa).ok());
     // SAFETY: the caller guarantees it.
-    unsafe { create(iov, hf3fs_mount_point, (block_size, numa), make) }
+    unsafe { create(iov, hf3fs_mount_point, block_size, numa, make) }
 }
 
 /// Maps memory of another process.
@@ -84,7 +85,7 @@ unsafe extern "C" fn hf3fs_iovopen(
     let id = unsafe { id.as_ref() };
     let make = |session: &Session| session.open(*id.ok_or(Errno::INVAL)?, size);
     // SAFETY: the caller guarantees it.
-    unsafe { create(iov, hf3fs_mount_point, (block_size, numa), make) }
+    unsafe { create(iov, hf3fs_mount_point, block_size, numa, make) }
 }
 
 /// Describes memory that the program has mapped and registered itself.

@@ -9,7 +9,7 @@ use client::ClientOptions;
 use common::env::Env;
 use discovery::ClusterConfig;
 use files::{Access, CreateOptions, FileSystem, ListContent, NewMode, WriteOptions};
-use types::{rpc::meta::RenameMode, user::Identity};
+use types::{dentry::Name, rpc::meta::RenameMode, user::Identity};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
@@ -47,8 +47,8 @@ async fn use_files(files: &FileSystem) -> Result<(), Box<dyn Error>> {
     files.close(file);
 
     let (from, to) = (
-        (files.top(), &b"draft"[..]),
-        (files.top(), &b"hello.txt"[..]),
+        Name::new(files.top(), b"draft"),
+        Name::new(files.top(), b"hello.txt"),
     );
     files.rename(&user, from, to, RenameMode::Replace).await?;
 

@@ -20,10 +20,10 @@ use std::{
 use client::{MetaLeases, Reply, Since};
 use common::sync::Mutex;
 use handover::Handover;
-use types::{id::InodeId, inode::Inode, lease::Fact};
+use types::{dentry::Name, id::InodeId, inode::Inode, lease::Fact};
 
+pub use self::names::NameCache;
 pub(crate) use self::names::{LISTED_MAX, Names};
-pub use self::names::{Name, NameCache};
 use self::{
     inode::{Attributes, InodeState},
     record::SharedState,
@@ -222,7 +222,7 @@ impl Cache {
     }
 
     /// The same for a request that changes a name, and with it the directory.
-    pub(crate) fn change_name(self: &Arc<Self>, (directory, name): Name<'_>) -> Change {
+    pub(crate) fn change_name(self: &Arc<Self>, Name { directory, name }: Name<'_>) -> Change {
         let mut change = self.change(directory);
         change.name = Some(name.to_vec());
         change
@@ -247,7 +247,7 @@ impl Change {
     /// The reply says what the name leads to now.
     pub(crate) fn leads_to(&mut self, inode: Option<InodeId>, since: Since) {
         if let Some(name) = self.name.take() {
-            (self.cache.names).changed_to((self.inode, &name), inode, since);
+            (self.cache.names).changed_to(Name::new(self.inode, &name), inode, since);
         }
     }
 
@@ -266,7 +266,7 @@ impl Change {
 impl Drop for Change {
     fn drop(&mut self) {
         if let Some(name) = &self.name {
-            self.cache.names.changed((self.inode, name));
+            self.cache.names.changed(Name::new(self.inode, name));
         }
         if !self.is_done {
             self.cache.invalidate(self.inode);

@@ -151,10 +151,10 @@ impl Context {
     /// Whether a program has just closed a descriptor of a file, and its handle is still open.
     pub(crate) fn awaits_release(&self, file: &OpenFile) -> bool {
         let flushed = *file.flushed.lock();
-        flushed.is_some_and(|flushed| self.may_be_released(flushed))
+        flushed.is_some_and(|(handle, at)| self.may_be_released(handle, at))
     }
 
-    fn may_be_released(&self, (handle, at): (u64, Instant)) -> bool {
+    fn may_be_released(&self, handle: u64, at: Instant) -> bool {
         self.env().now() < at + RELEASE_LIMIT && self.handles.file(HandleId(handle)).is_ok()
     }
 
@@ -162,7 +162,7 @@ impl Context {
     pub(crate) async fn until_released(&self, inode: InodeId) {
         let file = self.files.get(inode);
         let flushed = file.and_then(|file| *file.flushed.lock());
-        while flushed.is_some_and(|flushed| self.may_be_released(flushed)) {
+        while flushed.is_some_and(|(handle, at)| self.may_be_released(handle, at)) {
             self.env().sleep(RELEASE_CHECK).await;
         }
     }

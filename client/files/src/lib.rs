@@ -74,7 +74,7 @@ use handover::Handover;
 use types::{grant::Grant, id::InodeId, status::Status, timeouts::SEND_LIMIT};
 
 pub use self::{
-    cache::{Cache, Name, NameCache, inode::ContentStamp},
+    cache::{Cache, NameCache, inode::ContentStamp},
     errno::errno,
     locks::{OnConflict, WHOLE_FILE},
     ops::{

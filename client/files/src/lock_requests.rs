@@ -88,7 +88,7 @@ impl LockRequests {
             .ask_owner::<SetLock>(identity, inode, &request)
             .await?;
         if let LockChange::Unlock(first, last) = change {
-            self.ctx.lock_table.released((inode, owner), (first, last));
+            self.ctx.lock_table.released((inode, owner), first, last);
         }
         Ok(())
     }

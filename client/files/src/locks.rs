@@ -178,7 +178,8 @@ impl Locks {
     /// Waits until another owner may have released a lock that conflicts with this one.
     pub(crate) async fn await_lock(
         &self,
-        (id, handle): (HandleId, &FileHandle),
+        id: HandleId,
+        handle: &FileHandle,
         (inode, owner): Holder,
         lock: &FileLock,
         on_conflict: OnConflict<'_>,

@@ -133,20 +133,22 @@ impl Quotas {
     /// `QuotaExceeded`. Nothing was written then.
     pub(crate) async fn reserve(
         &self,
-        (handle, write): (&FileHandle, &WriteGuard<'_>),
+        handle: &FileHandle,
+        write: &WriteGuard<'_>,
         extent: Extent,
     ) -> Result<(), Status> {
         if self.take_reserved(handle, extent).is_ok() {
             return Ok(());
         }
         // In a box, because ordinary writes should not carry its memory.
-        let reserved = Box::pin(self.reserve_more((handle, write.session), extent));
+        let reserved = Box::pin(self.reserve_more(handle, write.session, extent));
         reserved.await.map_err(Status::refused)
     }
 
     async fn reserve_more(
         &self,
-        (handle, session): (&FileHandle, SessionId),
+        handle: &FileHandle,
+        session: SessionId,
         extent: Extent,
     ) -> Result<(), Status> {
         let (file, mut has_given_back) = (&handle.file, false);

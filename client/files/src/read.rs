@@ -99,7 +99,7 @@ impl Reads {
         }
         let mut read = self.attempt(&handle, offset, length, freshness).await?;
         if read.is_suspect {
-            read = Box::pin(self.read_again(&handle, (offset, length), read)).await?;
+            read = Box::pin(self.read_again(&handle, offset, length, read)).await?;
         }
         Ok((read.buf, read.found))
     }
@@ -109,7 +109,8 @@ impl Reads {
     async fn read_again(
         &self,
         handle: &FileHandle,
-        (offset, length): (u64, u32),
+        offset: u64,
+        length: u32,
         mut read: Attempt,
     ) -> Result<Attempt, Status> {
         let (file, mut before) = (&handle.file, None);

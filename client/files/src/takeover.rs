@@ -136,7 +136,7 @@ impl Takeover {
     ) -> Vec<Resumed> {
         self.ctx.client.meta.origins().resume(repeated);
         let (mut resumed, mut left) = (Vec::new(), BTreeMap::new());
-        self.resume_files((repeated, duplicates), &mut resumed, &mut left);
+        self.resume_files(repeated, duplicates, &mut resumed, &mut left);
         self.resume_directories(&mut resumed);
         self.resume_sessions();
         let is_open = |handle| self.ctx.handles.file(handle).is_ok();
@@ -179,7 +179,8 @@ impl Takeover {
 
     fn resume_files(
         &self,
-        (repeated, duplicates): (&BTreeSet<u64>, &[(HandleId, HandleId)]),
+        repeated: &BTreeSet<u64>,
+        duplicates: &[(HandleId, HandleId)],
         resumed: &mut Vec<Resumed>,
         left: &mut BTreeMap<InodeId, Left>,
     ) {

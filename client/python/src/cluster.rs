@@ -35,9 +35,16 @@ const DIRECTORY_AGE_MAX: std::time::Duration = std::time::Duration::from_secs(1)
 /// would free and allocate buffers all the time, and spend more time on page faults than on their data (protocol TR12).
 const FREE_BUFFER_BYTES: usize = 256 << 20;
 
+/// A process that was forked has the connections of its parent too.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct ConnectionId {
+    process: u32,
+    number: u64,
+}
+
 /// The connections that were not ended yet, by process and number. Those of other processes are copies that a fork has
 /// made.
-static CONNECTED: Mutex<BTreeMap<(u32, u64), FileSystem>> = Mutex::new(BTreeMap::new());
+static CONNECTED: Mutex<BTreeMap<ConnectionId, FileSystem>> = Mutex::new(BTreeMap::new());
 static LAST_NUMBER: AtomicU64 = AtomicU64::new(0);
 
 /// See the module documentation.
@@ -58,7 +65,7 @@ pub(crate) struct Connection {
     pub(crate) files: Local<FileSystem>,
     /// Permissions are checked for this user: that of the process when the operation began.
     pub(crate) user: Identity,
-    key: (u32, u64),
+    key: ConnectionId,
 }
 
 impl Cluster {
@@ -121,7 +128,10 @@ impl Cluster {
         let files = files.map_err(|status| os_error(&status))?;
         files.remember_directories(DIRECTORY_AGE_MAX);
         let number = LAST_NUMBER.fetch_add(1, Ordering::Relaxed);
-        let key = (std::process::id(), number);
+        let key = ConnectionId {
+            process: std::process::id(),
+            number,
+        };
         CONNECTED.lock().insert(key, files.clone());
         Ok(Connection {
             threads,
@@ -184,7 +194,7 @@ impl Connection {
 }
 
 /// Ends a connection, unless that has happened before.
-async fn end(key: (u32, u64)) {
+async fn end(key: ConnectionId) {
     let files = CONNECTED.lock().get(&key).cloned();
     if let Some(files) = files {
         files.disconnect().await;
@@ -197,7 +207,7 @@ async fn end(key: (u32, u64)) {
 pub(crate) fn end_connections(py: Python<'_>) -> PyResult<()> {
     let process = std::process::id();
     let keys: Vec<_> = CONNECTED.lock().keys().copied().collect();
-    let here = keys.into_iter().filter(|(owner, _)| *owner == process);
+    let here = keys.into_iter().filter(|id| id.process == process);
     threads(py)?.wait(py, join_all(here.map(end)))?;
     Ok(())
 }

@@ -59,7 +59,8 @@ impl File {
         py: Python<'_>,
         cluster: &Arc<Cluster>,
         path: &[u8],
-        (flags, mode): (OFlags, u32),
+        flags: OFlags,
+        mode: u32,
     ) -> PyResult<Result<Self, Status>> {
         let connection = cluster.connection(py)?;
         let opened = connection.run(py, open_path(&connection, path, flags, mode))?;

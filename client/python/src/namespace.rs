@@ -8,6 +8,7 @@ use files::{LastName, ListContent, NewMode};
 use pyo3::{exceptions::PyValueError, prelude::*};
 use rustix::fs::OFlags;
 use types::{
+    dentry::Name,
     inode::{FileKind, Inode},
     limit::Limits,
     rpc::meta::{RenameMode, SetLimitsRequest},
@@ -188,7 +189,7 @@ impl Namespace {
     /// Opens a file, as `os.open` does. `mode` has the permission bits of a new file.
     fn open(&self, py: Python<'_>, path: &[u8], flags: i32, mode: u32) -> PyResult<File> {
         let flags = OFlags::from_bits_retain(flags.cast_unsigned());
-        let file = File::open(py, &self.cluster, path, (flags, mode))?;
+        let file = File::open(py, &self.cluster, path, flags, mode)?;
         file.map_err(|status| path_error(&status, path))
     }
 
@@ -233,8 +234,8 @@ async fn rename(
     let Connection { files, user, .. } = connection;
     let from = connection.locate(old, LastName::NotLookedUp).await?;
     let to = connection.locate(new, LastName::NotLookedUp).await?;
-    let from = (from.directory, &from.name[..]);
-    let to = (to.directory, &to.name[..]);
+    let from = Name::new(from.directory, &from.name[..]);
+    let to = Name::new(to.directory, &to.name[..]);
     let renamed = files.rename(user, from, to, mode).await;
     renamed.map(drop)
 }

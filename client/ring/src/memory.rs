@@ -55,7 +55,7 @@ impl Memory {
         getrandom(&mut id, GetRandomFlags::empty())?;
         let bytes = size as u64;
         let (answer, [file, _]) = connection.ask(&Command::MakeMemory { id, size: bytes })?;
-        let memory = Self::map(connection, (id, answer.number), file, size)?;
+        let memory = Self::map(connection, id, answer.number, file, size)?;
         if let Some(mapping) = &memory.mapping {
             if let Some(node) = node {
                 mapping.prefer_node(node);
@@ -72,13 +72,14 @@ impl Memory {
         size: usize,
     ) -> Result<Self, Errno> {
         let (number, file) = open_in(connection, id, size)?;
-        Self::map(connection, (id, number), file, size)
+        Self::map(connection, id, number, file, size)
     }
 
     /// Maps memory that has this number in a session.
     fn map(
         connection: &Arc<Connection>,
-        (id, number): (MemoryId, u32),
+        id: MemoryId,
+        number: u32,
         file: Option<OwnedFd>,
         size: usize,
     ) -> Result<Self, Errno> {

@@ -125,7 +125,7 @@ impl StorageClient {
                 .map(|chain| async move {
                     let page = shared.chunks_on(chain, inode, first, deadline).await?;
                     shared
-                        .without_strays((chain, columns), inode, page, deadline)
+                        .without_strays(chain, columns, inode, page, deadline)
                         .await
                 })
                 .buffer_unordered(PARTS_MAX)
@@ -289,7 +289,7 @@ impl StorageClient {
             };
             let deadline = self.deadline();
             self.shared
-                .ask_head::<ListFiles>((chain, None), request, is_good, deadline)
+                .ask_head::<ListFiles>(chain, None, request, is_good, deadline)
                 .await
         })
     }
@@ -317,7 +317,7 @@ impl StorageClient {
             };
             let deadline = self.deadline();
             self.shared
-                .ask_head::<MeasureFiles>((chain, None), request, is_good, deadline)
+                .ask_head::<MeasureFiles>(chain, None, request, is_good, deadline)
                 .await
         })
     }
@@ -382,7 +382,7 @@ impl Shared {
         loop {
             let shown = self.capability(inode, Right::Query, deadline).await?;
             let map = self.routing.current();
-            let asked = self.last_chunk_once(chain, (inode, shown), &map, &mut tried, &retries);
+            let asked = self.last_chunk_once(chain, inode, shown, &map, &mut tried, &retries);
             let result = asked
                 .await
                 .inspect_err(|status| self.failed_with(shown, inode, status));
@@ -396,7 +396,8 @@ impl Shared {
     async fn last_chunk_once(
         &self,
         chain: ChainId,
-        (inode, capability): (InodeId, Option<Capability>),
+        inode: InodeId,
+        capability: Option<Capability>,
         map: &Arc<RoutingInfo>,
         tried: &mut Vec<types::id::TargetId>,
         retries: &Retries<'_>,
@@ -463,7 +464,8 @@ impl Shared {
     /// such chunks. A truncate would cut them on the other chain, and find them again and again.
     async fn without_strays(
         self: &Arc<Self>,
-        (chain, columns): (ChainId, &[ChainId]),
+        chain: ChainId,
+        columns: &[ChainId],
         inode: InodeId,
         mut page: QueryChunksReply,
         deadline: Instant,
@@ -513,14 +515,15 @@ impl Shared {
             capability,
         };
         let is_good = |page: &QueryChunksReply| makes_sense(page, from_index);
-        self.ask_head::<QueryChunks>((chain, Some(inode)), request, is_good, deadline)
+        self.ask_head::<QueryChunks>(chain, Some(inode), request, is_good, deadline)
             .await
     }
 
     /// Asks the head of a chain until its answer is valid. A request about one `file` shows its capability.
     async fn ask_head<M: Rpc>(
         &self,
-        (chain, file): (ChainId, Option<InodeId>),
+        chain: ChainId,
+        file: Option<InodeId>,
         request: impl Fn(&Chain, Option<Capability>) -> M::Request,
         is_good: impl Fn(&M::Response) -> bool,
         deadline: Instant,

@@ -403,7 +403,7 @@ impl Shared {
             }
             let result = match &chain {
                 Ok(chain) => {
-                    self.update_once(&map, *chain, job, (tag, shown), deadline)
+                    self.update_once(&map, *chain, job, tag, shown, deadline)
                         .await
                 }
                 Err(status) => Err(NotDone::NotRun(status.clone())),

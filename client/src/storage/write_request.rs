@@ -152,7 +152,8 @@ impl Shared {
         map: &RoutingInfo,
         chain: ChainId,
         job: &Job<'_>,
-        (tag, capability): (UpdateTag, Option<Capability>),
+        tag: UpdateTag,
+        capability: Option<Capability>,
         deadline: Instant,
     ) -> Result<UpdateDone, NotDone> {
         let route = || {

@@ -204,7 +204,7 @@ impl Entries {
     ///
     /// Returns false if there is no space left.
     pub fn add(&mut self, name: &[u8], inode: u64, mode: u32, next: u64) -> bool {
-        self.push(&[], name, (inode, mode, next))
+        self.push(&[], name, inode, mode, next)
     }
 
     /// Adds a name, given with its inode and the mode of that. If there is an `entry`, the kernel counts a lookup of the
@@ -213,16 +213,18 @@ impl Entries {
     /// Returns false if there is no space left.
     pub fn add_with_attributes(
         &mut self,
-        (name, inode, mode): (&[u8], u64, u32),
+        name: &[u8],
+        inode: u64,
+        mode: u32,
         entry: Option<&Entry>,
         next: u64,
     ) -> bool {
         // The kernel ignores an entry without an inode.
         let entry = entry.map_or_else(Default::default, abi::fuse_entry_out::from);
-        self.push(entry.as_bytes(), name, (inode, mode, next))
+        self.push(entry.as_bytes(), name, inode, mode, next)
     }
 
-    fn push(&mut self, before: &[u8], name: &[u8], (inode, mode, next): (u64, u32, u64)) -> bool {
+    fn push(&mut self, before: &[u8], name: &[u8], inode: u64, mode: u32, next: u64) -> bool {
         let head = abi::fuse_dirent {
             ino: inode,
             off: next,

@@ -9,7 +9,7 @@ use types::id::{InodeId, LockOwner};
 
 use super::{Adapter, replies};
 use crate::{
-    core::Core,
+    core::{Core, Descriptor},
     errno,
     file_flags::Command,
     flags,
@@ -33,7 +33,10 @@ impl Adapter {
     }
 
     pub(super) fn read(&self, header: Header, arguments: &abi::fuse_read_in, reply: Reply) {
-        let file = (HandleId(arguments.fh), self.inode(header.inode));
+        let file = Descriptor {
+            handle: HandleId(arguments.fh),
+            inode: self.inode(header.inode),
+        };
         let (offset, size) = (arguments.offset, arguments.size);
         let flags = arguments.flags.cast_signed();
         // Only reads that go past the page cache have an owner (fuse_direct_io in Linux).
@@ -45,7 +48,7 @@ impl Adapter {
             let memory = core.files.reserve_read(user, bytes).await;
             let read = match fills_pages {
                 true => {
-                    let read = core.read_pages(file, (offset, size), flags, header.thread);
+                    let read = core.read_pages(file, offset, size, flags, header.thread);
                     read.await
                 }
                 false => {
@@ -77,7 +80,7 @@ impl Adapter {
         let (files, offset) = (&self.core.files, arguments.offset);
         let (handle, inode) = (HandleId(arguments.fh), self.inode(header.inode));
         if arguments.write_flags & abi::FUSE_WRITE_CACHE != 0 {
-            return self.write_back((handle, inode), offset, data, reply);
+            return self.write_back(Descriptor { handle, inode }, offset, data, reply);
         }
         let flags = arguments.flags.cast_signed();
         let is_direct = self.core.cache.is_direct(handle);
@@ -131,7 +134,7 @@ impl Adapter {
             }
             drop(memory);
         };
-        self.run_for(origin, (header, Needs::Storage), "write", work);
+        self.run_for(origin, header, Needs::Storage, "write", work);
     }
 
     /// Whether the kernel may have replaced bytes of a write through its cache with zeros.
@@ -156,7 +159,7 @@ impl Adapter {
 
     pub(super) fn flush(&self, header: Header, handle: HandleId, owner: LockOwner, reply: Reply) {
         let work = move |core: Arc<Core>| async move { core.files.flush(handle, owner).await };
-        self.run_empty((header, Needs::Storage), "flush", reply, work);
+        self.run_empty(header, Needs::Storage, "flush", reply, work);
     }
 
     pub(super) fn release(&self, handle: HandleId, reply: Reply) {
@@ -172,13 +175,13 @@ impl Adapter {
                 false => core.files.sync(handle).await,
             }
         };
-        self.run_empty((header, Needs::Storage), "fsync", reply, work);
+        self.run_empty(header, Needs::Storage, "fsync", reply, work);
     }
 
     /// The kernel has written back mapped pages before it sends this.
     pub(super) fn syncfs(&self, header: Header, reply: Reply) {
         let work = move |core: Arc<Core>| async move { core.files.sync_all().await };
-        self.run_empty((header, Needs::Storage), "syncfs", reply, work);
+        self.run_empty(header, Needs::Storage, "syncfs", reply, work);
     }
 
     pub(super) fn fallocate(
@@ -205,7 +208,7 @@ impl Adapter {
                 .with_length(inode, |it, now| it.written(end, false, now));
             Ok(())
         };
-        self.run_empty((header, Needs::Storage), "fallocate", reply, work);
+        self.run_empty(header, Needs::Storage, "fallocate", reply, work);
     }
 
     pub(super) fn lseek(&self, header: Header, arguments: &abi::fuse_lseek_in, reply: Reply) {

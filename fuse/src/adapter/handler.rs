@@ -8,7 +8,11 @@ use rustix::io::Errno;
 use types::{id::LockOwner, inode::Inode};
 
 use super::{Adapter, interrupts, replies};
-use crate::{attr, core::Core, errno};
+use crate::{
+    attr,
+    core::{Core, Descriptor},
+    errno,
+};
 
 impl Handler for Adapter {
     fn request(&self, request: Request<'_>, message: &[u8], reply: Reply) {
@@ -89,9 +93,9 @@ impl Adapter {
                 mode,
                 umask,
                 device,
-            } => self.mknod(header, name, (mode, umask), device, reply),
+            } => self.mknod(header, name, mode, umask, device, reply),
             Operation::MkDir { name, mode, umask } => {
-                self.mkdir(header, name, (mode, umask), reply);
+                self.mkdir(header, name, mode, umask, reply);
             }
             Operation::Unlink { name } => self.unlink(header, name, reply),
             Operation::RmDir { name } => self.rmdir(header, name, reply),
@@ -100,7 +104,7 @@ impl Adapter {
                 new_directory,
                 new_name,
                 flags,
-            } => self.rename(header, name, (new_directory, new_name), flags, reply),
+            } => self.rename(header, name, new_directory, new_name, flags, reply),
             Operation::Link { inode, name } => self.link(header, inode, name, reply),
             Operation::Open { flags } => self.open(header, flags, reply),
             Operation::Read(read) => self.read(header, &read, reply),
@@ -111,7 +115,7 @@ impl Adapter {
                 self.fsync(header, HandleId(handle), only_data, reply);
             }
             Operation::SetXattr { name, value, flags } => {
-                self.setxattr(header, (name, value), flags, reply);
+                self.setxattr(header, name, value, flags, reply);
             }
             Operation::GetXattr { name, size } => self.getxattr(header, name, size, reply),
             Operation::ListXattr { size } => self.listxattr(header, size, reply),
@@ -132,9 +136,9 @@ impl Adapter {
                 flags,
                 mode,
                 umask,
-            } => self.create(header, name, (mode, umask), flags, reply),
+            } => self.create(header, name, mode, umask, flags, reply),
             Operation::TmpFile { flags, mode, umask } => {
-                self.create(header, b"", (mode, umask), flags, reply);
+                self.create(header, b"", mode, umask, flags, reply);
             }
             Operation::Ioctl { arguments, data } => self.ioctl(header, &arguments, data, reply),
             Operation::FAllocate(range) => self.fallocate(header, &range, reply),
@@ -167,7 +171,7 @@ impl Adapter {
     fn access(&self, header: Header, mask: u32, reply: Reply) {
         let (identity, inode) = (self.identity(header), self.inode(header.inode));
         let work = move |core: Arc<Core>| async move { core.access(&identity, inode, mask).await };
-        self.run_empty((header, Needs::Metadata), "access", reply, work);
+        self.run_empty(header, Needs::Metadata, "access", reply, work);
     }
 
     fn setattr(&self, header: Header, arguments: &abi::fuse_setattr_in, reply: Reply) {
@@ -220,14 +224,14 @@ impl Adapter {
         self.run(header, Needs::Metadata, "statfs", work);
     }
 
-    fn setxattr(&self, header: Header, (name, value): (&[u8], &[u8]), flags: i32, reply: Reply) {
+    fn setxattr(&self, header: Header, name: &[u8], value: &[u8], flags: i32, reply: Reply) {
         let (identity, inode) = (self.identity(header), self.inode(header.inode));
         let (name, value) = (name.to_vec(), value.to_vec());
         let work = move |core: Arc<Core>| async move {
-            let attribute = (&*name, &*value);
-            core.set_xattr(&identity, inode, attribute, flags).await
+            core.set_xattr(&identity, inode, &*name, &*value, flags)
+                .await
         };
-        self.run_empty((header, Needs::Metadata), "setxattr", reply, work);
+        self.run_empty(header, Needs::Metadata, "setxattr", reply, work);
     }
 
     fn getxattr(&self, header: Header, name: &[u8], size: u32, reply: Reply) {
@@ -256,7 +260,7 @@ impl Adapter {
         let name = name.to_vec();
         let work =
             move |core: Arc<Core>| async move { core.remove_xattr(&identity, inode, &name).await };
-        self.run_empty((header, Needs::Metadata), "removexattr", reply, work);
+        self.run_empty(header, Needs::Metadata, "removexattr", reply, work);
     }
 
     fn getlk(&self, header: Header, arguments: &abi::fuse_lk_in, reply: Reply) {
@@ -273,16 +277,19 @@ impl Adapter {
     }
 
     fn setlk(&self, header: Header, arguments: &abi::fuse_lk_in, waits: bool, reply: Reply) {
-        let file = (HandleId(arguments.fh), self.inode(header.inode));
+        let file = Descriptor {
+            handle: HandleId(arguments.fh),
+            inode: self.inode(header.inode),
+        };
         let (owner, range) = (LockOwner(arguments.owner), attr::lock_range(arguments));
         let files = &self.core.files;
         match attr::lock(range) {
-            Some(lock) => match files.try_lock(file.0, owner, lock) {
+            Some(lock) => match files.try_lock(file.handle, owner, lock) {
                 Some(Ok(())) => return reply.ok(),
                 Some(Err(status)) if !waits => return reply.error(errno::of("setlk", &status)),
                 _ => {}
             },
-            None if files.try_unlock(file.0, owner, (range.start, range.end)) => {
+            None if files.try_unlock(file.handle, owner, range.start, range.end) => {
                 return reply.ok();
             }
             None => {}
@@ -295,8 +302,9 @@ impl Adapter {
                 Some(lock) if waits => core.lock(file, owner, lock, Some(&is_interrupted)).await,
                 Some(lock) => core.lock(file, owner, lock, None).await,
                 None => {
-                    let range = (range.start, range.end);
-                    core.files.unlock(file.0, owner, range).await
+                    core.files
+                        .unlock(file.handle, owner, range.start, range.end)
+                        .await
                 }
             };
             match done {

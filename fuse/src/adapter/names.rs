@@ -5,17 +5,17 @@ use std::sync::Arc;
 use files::{HandleId, ListContent, Needs, NewMode};
 use fuse_session::{Entry, Header, Reply, abi};
 use rustix::io::Errno;
-use types::user::Identity;
+use types::{dentry::Name, user::Identity};
 
 use super::{Adapter, Answers, replies, reply_entry};
 use crate::{
-    core::{Core, FailedLookup, access},
+    core::{Core, Descriptor, FailedLookup, access},
     errno, flags,
     options::Checker,
 };
 
 /// The mode of a new inode, from the mode and the umask of its program.
-fn new_mode((mode, umask): (u32, u32)) -> NewMode {
+fn new_mode(mode: u32, umask: u32) -> NewMode {
     NewMode { mode, umask }
 }
 
@@ -32,9 +32,17 @@ impl Adapter {
         {
             Some(Some((inode, since))) => {
                 self.deferred.found(header, inode.id);
-                let (found, place) = ((&inode, since), (parent, name));
+                let place = Name::new(parent, name);
                 let send = move |entry: &Entry| reply.entry(entry);
-                return reply_entry(&self.core, found, place, (Answers::Question, caller), send);
+                return reply_entry(
+                    &self.core,
+                    &inode,
+                    since,
+                    place,
+                    Answers::Question,
+                    caller,
+                    send,
+                );
             }
             Some(None) => return reply.error(Errno::NOENT.raw_os_error()),
             None => {}
@@ -42,11 +50,11 @@ impl Adapter {
         let (identity, parent, name) = self.named(header, name);
         let deferred = self.deferred.clone();
         let work = move |core: Arc<Core>| async move {
-            let place = (parent, &*name);
+            let place = Name::new(parent, &name);
             let found = match earlier {
                 Some(status) => Err(status),
                 None if is_repeated => {
-                    Box::pin(core.lookup_and_keep((&identity, thread), place)).await
+                    Box::pin(core.lookup_and_keep(&identity, thread, place)).await
                 }
                 None => core.lookup(&identity, place).await,
             };
@@ -67,13 +75,9 @@ impl Adapter {
                     (last, Answers::Failure)
                 }
             };
-            reply_entry(
-                &core,
-                (&inode, since),
-                place,
-                (answers, caller),
-                move |it| reply.entry(it),
-            );
+            reply_entry(&core, &inode, since, place, answers, caller, move |it| {
+                reply.entry(it)
+            });
         };
         self.run(header, Needs::Metadata, "lookup", work);
     }
@@ -93,92 +97,121 @@ impl Adapter {
         &self,
         header: Header,
         name: &[u8],
-        mode: (u32, u32),
+        mode: u32,
+        umask: u32,
         device: u32,
         reply: Reply,
     ) {
         let (identity, parent, name) = self.named(header, name);
-        let (entry, mode) = ((parent, name.clone()), new_mode(mode));
+        let (entry, mode) = (name.clone(), new_mode(mode, umask));
         let work = move |core: Arc<Core>| async move {
-            let created = core.make_node(&identity, (parent, &name), mode, device);
+            let created = core.make_node(&identity, Name::new(parent, &name), mode, device);
             created.await
         };
-        self.run_entry(header, "mknod", entry, (reply, Answers::Question), work);
+        self.run_entry(
+            header,
+            "mknod",
+            parent,
+            entry,
+            reply,
+            Answers::Question,
+            work,
+        );
     }
 
-    pub(super) fn mkdir(&self, header: Header, name: &[u8], mode: (u32, u32), reply: Reply) {
+    pub(super) fn mkdir(&self, header: Header, name: &[u8], mode: u32, umask: u32, reply: Reply) {
         let (identity, parent, name) = self.named(header, name);
-        let (entry, mode) = ((parent, name.clone()), new_mode(mode));
+        let (entry, mode) = (name.clone(), new_mode(mode, umask));
         let work = move |core: Arc<Core>| async move {
-            core.mkdir(&identity, (parent, &name), mode).await
+            core.mkdir(&identity, Name::new(parent, &name), mode).await
         };
-        self.run_entry(header, "mkdir", entry, (reply, Answers::Question), work);
+        self.run_entry(
+            header,
+            "mkdir",
+            parent,
+            entry,
+            reply,
+            Answers::Question,
+            work,
+        );
     }
 
     pub(super) fn unlink(&self, header: Header, name: &[u8], reply: Reply) {
         let (identity, parent, name) = self.named(header, name);
-        let work =
-            move |core: Arc<Core>| async move { core.unlink(&identity, (parent, &name)).await };
-        self.run_empty((header, Needs::Metadata), "unlink", reply, work);
+        let work = move |core: Arc<Core>| async move {
+            core.unlink(&identity, Name::new(parent, &name)).await
+        };
+        self.run_empty(header, Needs::Metadata, "unlink", reply, work);
     }
 
     pub(super) fn rmdir(&self, header: Header, name: &[u8], reply: Reply) {
         let (identity, parent, name) = self.named(header, name);
-        let work =
-            move |core: Arc<Core>| async move { core.rmdir(&identity, (parent, &name)).await };
-        self.run_empty((header, Needs::Metadata), "rmdir", reply, work);
+        let work = move |core: Arc<Core>| async move {
+            core.rmdir(&identity, Name::new(parent, &name)).await
+        };
+        self.run_empty(header, Needs::Metadata, "rmdir", reply, work);
     }
 
     pub(super) fn symlink(&self, header: Header, name: &[u8], target: &[u8], reply: Reply) {
         let (identity, parent, name) = self.named(header, name);
-        let (entry, target) = ((parent, name.clone()), target.to_vec());
+        let (entry, target) = (name.clone(), target.to_vec());
         let work = move |core: Arc<Core>| async move {
-            let program = (&identity, header.thread);
-            core.symlink(program, (parent, &name), &target).await
+            core.symlink(&identity, header.thread, Name::new(parent, &name), &target)
+                .await
         };
-        self.run_entry(header, "symlink", entry, (reply, Answers::Question), work);
+        self.run_entry(
+            header,
+            "symlink",
+            parent,
+            entry,
+            reply,
+            Answers::Question,
+            work,
+        );
     }
 
     pub(super) fn rename(
         &self,
         header: Header,
         name: &[u8],
-        (new_parent, new_name): (u64, &[u8]),
+        new_parent: u64,
+        new_name: &[u8],
         flags: u32,
         reply: Reply,
     ) {
         let (identity, parent, name) = self.named(header, name);
         let (new_parent, new_name) = (self.inode(new_parent), new_name.to_vec());
         let work = move |core: Arc<Core>| async move {
-            let (from, to) = ((parent, &*name), (new_parent, &*new_name));
+            let (from, to) = (Name::new(parent, &name), Name::new(new_parent, &new_name));
             let mode = flags::rename(flags)?;
             core.rename(&identity, from, to, mode).await
         };
-        self.run_empty((header, Needs::Metadata), "rename", reply, work);
+        self.run_empty(header, Needs::Metadata, "rename", reply, work);
     }
 
     pub(super) fn link(&self, header: Header, inode: u64, name: &[u8], reply: Reply) {
         let (identity, parent, name) = self.named(header, name);
-        let entry = (parent, name.clone());
+        let entry = name.clone();
         let work = move |core: Arc<Core>| async move {
-            let linked = core.link(&identity, core.top.inode(inode), (parent, &name));
+            let linked = core.link(&identity, core.top.inode(inode), Name::new(parent, &name));
             linked.await
         };
-        self.run_entry(header, "link", entry, (reply, Answers::Change), work);
+        self.run_entry(header, "link", parent, entry, reply, Answers::Change, work);
     }
 
     pub(super) fn create(
         &self,
         header: Header,
         name: &[u8],
-        mode: (u32, u32),
+        mode: u32,
+        umask: u32,
         flags: i32,
         reply: Reply,
     ) {
         let (identity, parent, name) = self.named(header, name);
-        let (mode, caller) = (new_mode(mode), self.caller(header));
+        let (mode, caller) = (new_mode(mode, umask), self.caller(header));
         let work = move |core: Arc<Core>| async move {
-            let created = core.create(&identity, (parent, &name), mode, flags);
+            let created = core.create(&identity, Name::new(parent, &name), mode, flags);
             let (created, flags, since) = match created.await {
                 Ok(created) => created,
                 Err(status) => {
@@ -189,15 +222,23 @@ impl Adapter {
                 true => Answers::Creation,
                 false => Answers::Change,
             };
-            let (found, place) = ((&created.inode, since), (parent, &*name));
+            let place = Name::new(parent, &name);
             let (owner, handle) = (core.clone(), created.handle);
-            reply_entry(&core, found, place, (answers, caller), move |entry| {
-                let is_sent = reply.created(entry, handle.0, flags);
-                if !is_sent {
-                    owner.close(handle);
-                }
-                is_sent
-            });
+            reply_entry(
+                &core,
+                &created.inode,
+                since,
+                place,
+                answers,
+                caller,
+                move |entry| {
+                    let is_sent = reply.created(entry, handle.0, flags);
+                    if !is_sent {
+                        owner.close(handle);
+                    }
+                    is_sent
+                },
+            );
         };
         self.run(header, Needs::Metadata, "create", work);
     }
@@ -223,7 +264,10 @@ impl Adapter {
     }
 
     pub(super) fn readdir(&self, header: Header, arguments: &abi::fuse_read_in, reply: Reply) {
-        let directory = (HandleId(arguments.fh), self.inode(header.inode));
+        let directory = Descriptor {
+            handle: HandleId(arguments.fh),
+            inode: self.inode(header.inode),
+        };
         let (offset, size) = (arguments.offset, arguments.size);
         let work = move |core: Arc<Core>| async move {
             let listed = core.readdir(directory, offset, ListContent::Names);
@@ -233,12 +277,15 @@ impl Adapter {
     }
 
     pub(super) fn readdirplus(&self, header: Header, arguments: &abi::fuse_read_in, reply: Reply) {
-        let directory = (HandleId(arguments.fh), self.inode(header.inode));
+        let directory = Descriptor {
+            handle: HandleId(arguments.fh),
+            inode: self.inode(header.inode),
+        };
         let (offset, size, caller) = (arguments.offset, arguments.size, self.caller(header));
         let work = move |core: Arc<Core>| async move {
             let listed = core.readdir(directory, offset, ListContent::Attributes);
             let listed = listed.await;
-            replies::attributes((&core, directory.1), listed, caller, (size, reply));
+            replies::attributes(&core, directory.inode, listed, caller, size, reply);
         };
         self.run(header, Needs::Metadata, "readdirplus", work);
     }
@@ -252,6 +299,6 @@ impl Adapter {
         let (identity, inode) = (self.identity(header), self.inode(header.inode));
         let work =
             move |core: Arc<Core>| async move { core.files.sync_dir(&identity, inode).await };
-        self.run_empty((header, Needs::Metadata), "fsyncdir", reply, work);
+        self.run_empty(header, Needs::Metadata, "fsyncdir", reply, work);
     }
 }

@@ -89,10 +89,12 @@ pub(super) fn names(listed: Result<Listing, Status>, size: u32, reply: Reply) {
 
 /// The same with the attributes of each inode.
 pub(super) fn attributes(
-    (core, directory): (&Core, InodeId),
+    core: &Core,
+    directory: InodeId,
     listed: Result<Listing, Status>,
     caller: Caller,
-    (size, reply): (u32, Reply),
+    size: u32,
+    reply: Reply,
 ) {
     let listing = match listed {
         Ok(listing) => listing,
@@ -111,8 +113,13 @@ pub(super) fn attributes(
             }
         });
         let mode = attr::file_type(entry.kind);
-        let name = (&*entry.name, entry.inode.0, mode);
-        if !entries.add_with_attributes(name, about.as_ref(), entry.next) {
+        if !entries.add_with_attributes(
+            &*entry.name,
+            entry.inode.0,
+            mode,
+            about.as_ref(),
+            entry.next,
+        ) {
             break;
         }
         // The kernel counts every entry except `.` and `..` as a lookup.

@@ -5,17 +5,17 @@
 
 use client::Since;
 use types::{
-    id::InodeId,
+    dentry::Name,
     inode::{FileKind, Inode},
     status::{Status, StatusCode},
     user::Identity,
 };
 
 use super::Core;
-use crate::{kernel_release, options::Checker};
+use crate::{kernel_release, kernel_release::Release, options::Checker};
 
 /// The oldest version of Linux that is known to keep a name after an error.
-const KEEPS_NAMES: (u32, u32) = (7, 3);
+const KEEPS_NAMES: Release = Release(7, 3);
 
 /// The answer to a lookup that has failed.
 #[derive(Debug)]
@@ -47,7 +47,10 @@ impl Core {
     /// Chooses the answer to a lookup that has failed with this status.
     pub(crate) async fn failed_lookup(
         &self,
-        (parent, name): (InodeId, &[u8]),
+        Name {
+            directory: parent,
+            name,
+        }: Name<'_>,
         status: &Status,
     ) -> FailedLookup {
         // If only the mount checks permissions, a program could keep the inode with O_PATH, and use it after the deferred error.
@@ -58,7 +61,7 @@ impl Core {
         {
             return FailedLookup::Error;
         }
-        match self.kernel_has((parent, name), status).await {
+        match self.kernel_has(Name::new(parent, name), status).await {
             Has::No => FailedLookup::Error,
             Has::With(found) => match found.0.kind() {
                 // The kernel would follow a link without another request. Nothing depends on its name.
@@ -71,7 +74,14 @@ impl Core {
         }
     }
 
-    async fn kernel_has(&self, (parent, name): (InodeId, &[u8]), status: &Status) -> Has {
+    async fn kernel_has(
+        &self,
+        Name {
+            directory: parent,
+            name,
+        }: Name<'_>,
+        status: &Status,
+    ) -> Has {
         let inodes = &self.cache.inodes;
         if status.code == StatusCode::AccessDenied {
             match self

@@ -6,6 +6,7 @@ use client::{Reply, Since};
 use files::{Created, HandleId, NewMode, PageCache as _};
 use ring_server::Program;
 use types::{
+    dentry::Name,
     id::InodeId,
     inode::{Inode, InodeData, InodeFlags},
     rpc::meta::{AttrChange, ChangedNames, NewName, RenameMode},
@@ -46,7 +47,10 @@ impl Core {
     pub(crate) async fn create(
         &self,
         identity: &Identity,
-        (parent, name): (InodeId, &[u8]),
+        Name {
+            directory: parent,
+            name,
+        }: Name<'_>,
         mode: NewMode,
         flags: i32,
     ) -> Result<(Created, u32, Since), Status> {
@@ -73,15 +77,17 @@ impl Core {
     pub(crate) async fn make_node(
         &self,
         identity: &Identity,
-        (parent, name): (InodeId, &[u8]),
+        Name {
+            directory: parent,
+            name,
+        }: Name<'_>,
         mode: NewMode,
         device: u32,
     ) -> Result<(Inode, Since), Status> {
         let files = &self.files;
         match flags::special_kind(mode.mode)? {
             Some(kind) => {
-                let node = (kind, device);
-                let created = files.create_special(identity, parent, name, mode, node);
+                let created = files.create_special(identity, parent, name, mode, kind, device);
                 self.add_name(identity, parent, created).await
             }
             None => {
@@ -95,7 +101,10 @@ impl Core {
     pub(crate) async fn mkdir(
         &self,
         identity: &Identity,
-        (parent, name): (InodeId, &[u8]),
+        Name {
+            directory: parent,
+            name,
+        }: Name<'_>,
         mode: NewMode,
     ) -> Result<(Inode, Since), Status> {
         let created = self.files.mkdir(identity, parent, name, mode);
@@ -106,17 +115,20 @@ impl Core {
     pub(crate) async fn lookup(
         &self,
         identity: &Identity,
-        (parent, name): (InodeId, &[u8]),
+        Name {
+            directory: parent,
+            name,
+        }: Name<'_>,
     ) -> Result<(Inode, Since), Status> {
         if self.checker == Checker::Kernel || matches!(name, b"." | b"..") {
-            return self.ask_for_name(identity, (parent, name)).await;
+            return self.ask_for_name(identity, Name::new(parent, name)).await;
         }
         self.access(identity, parent, EXECUTE).await?;
         let found = match self.known_name(parent, name) {
             Some(known) => {
                 known.ok_or_else(|| Status::new(StatusCode::NotFound, "no such name"))?
             }
-            None => self.ask_for_name(identity, (parent, name)).await?,
+            None => self.ask_for_name(identity, Name::new(parent, name)).await?,
         };
         self.check_found(identity, &found.0)?;
         Ok(found)
@@ -125,7 +137,10 @@ impl Core {
     async fn ask_for_name(
         &self,
         identity: &Identity,
-        (parent, name): (InodeId, &[u8]),
+        Name {
+            directory: parent,
+            name,
+        }: Name<'_>,
     ) -> Result<(Inode, Since), Status> {
         if let Some(found) = self.find_virtual(parent, name) {
             return found.map(|inode| (inode, self.files.leases().asks()));
@@ -163,8 +178,12 @@ impl Core {
     /// See `FileSystem::symlink`. `thread` is the thread that makes the link.
     pub(crate) async fn symlink(
         &self,
-        (identity, thread): (&Identity, u32),
-        (parent, name): (InodeId, &[u8]),
+        identity: &Identity,
+        thread: u32,
+        Name {
+            directory: parent,
+            name,
+        }: Name<'_>,
         target: &[u8],
     ) -> Result<(Inode, Since), Status> {
         let program = Program {
@@ -172,7 +191,7 @@ impl Core {
             group: identity.gid,
             thread,
         };
-        let linked = self.link_memory(program, (parent, name), target);
+        let linked = self.link_memory(program, Name::new(parent, name), target);
         if let Some(linked) = linked.await {
             return linked.map(|inode| (inode, self.files.leases().asks()));
         }
@@ -185,7 +204,10 @@ impl Core {
         &self,
         identity: &Identity,
         inode: InodeId,
-        (parent, name): (InodeId, &[u8]),
+        Name {
+            directory: parent,
+            name,
+        }: Name<'_>,
     ) -> Result<(Inode, Since), Status> {
         self.check_link(identity, inode).await?;
         let made = self.files.link(identity, inode, parent, name);
@@ -196,34 +218,43 @@ impl Core {
     pub(crate) async fn unlink(
         &self,
         identity: &Identity,
-        (parent, name): (InodeId, &[u8]),
+        Name {
+            directory: parent,
+            name,
+        }: Name<'_>,
     ) -> Result<(), Status> {
-        if let Some(removed) = self.unlink_memory(identity.uid, (parent, name)) {
+        if let Some(removed) = self.unlink_memory(identity.uid, Name::new(parent, name)) {
             return removed;
         }
         let removed = self.files.unlink(identity, parent, name);
-        self.remove_name((parent, name), removed).await
+        self.remove_name(Name::new(parent, name), removed).await
     }
 
     /// See `FileSystem::rmdir`.
     pub(crate) async fn rmdir(
         &self,
         identity: &Identity,
-        (parent, name): (InodeId, &[u8]),
+        Name {
+            directory: parent,
+            name,
+        }: Name<'_>,
     ) -> Result<(), Status> {
         let removed = self.files.rmdir(identity, parent, name);
-        self.remove_name((parent, name), removed).await
+        self.remove_name(Name::new(parent, name), removed).await
     }
 
     /// Runs an operation that removes a name.
     async fn remove_name(
         &self,
-        (parent, name): (InodeId, &[u8]),
+        Name {
+            directory: parent,
+            name,
+        }: Name<'_>,
         operation: impl Future<Output = Result<ChangedNames, Status>>,
     ) -> Result<(), Status> {
         let removed = operation.await?;
         for inode in &removed.inodes {
-            self.cache.inodes.unnamed(*inode, (parent, name));
+            self.cache.inodes.unnamed(*inode, Name::new(parent, name));
         }
         self.sync_if(Synchronous::Names).await
     }
@@ -232,20 +263,22 @@ impl Core {
     pub(crate) async fn rename(
         &self,
         identity: &Identity,
-        from: (InodeId, &[u8]),
-        to: (InodeId, &[u8]),
+        from: Name<'_>,
+        to: Name<'_>,
         mode: RenameMode,
     ) -> Result<(), Status> {
-        if [from, to]
-            .iter()
-            .any(|(parent, name)| self.rings_of(*parent, name).is_some())
-        {
+        if [from, to].iter().any(
+            |Name {
+                 directory: parent,
+                 name,
+             }| self.rings_of(*parent, name).is_some(),
+        ) {
             return Err(read_only());
         }
         let inodes = &self.cache.inodes;
         let changed = self.files.rename(identity, from, to, mode);
-        let changed = self.in_directory(identity, from.0, changed);
-        let changed = self.in_directory(identity, to.0, changed).await;
+        let changed = self.in_directory(identity, from.directory, changed);
+        let changed = self.in_directory(identity, to.directory, changed).await;
         let changed = changed?;
         // Before the answer, with which the kernel moves the names.
         self.cache.names.moved(from, to);

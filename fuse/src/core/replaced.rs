@@ -8,6 +8,7 @@ use std::{collections::BTreeMap, time::Duration};
 use client::Since;
 use common::{env::Instant, sync::Mutex};
 use types::{
+    dentry::Name,
     id::InodeId,
     inode::Inode,
     status::{Status, StatusCode},
@@ -62,8 +63,9 @@ impl Core {
     /// Does the same as `lookup`, and keeps a file for a moment.
     pub(crate) async fn lookup_and_keep(
         &self,
-        (identity, thread): (&Identity, u32),
-        name: (InodeId, &[u8]),
+        identity: &Identity,
+        thread: u32,
+        name: Name<'_>,
     ) -> Result<(Inode, Since), Status> {
         // The time limit of the operation ends this.
         loop {

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use common::buf::RegisteredBuf;
-use files::HandleId;
 use types::{id::InodeId, user::Identity};
 
 use super::Core;
 use crate::{
+    core::Descriptor,
     errno,
     kernel::{
         cache::Shortening,
@@ -28,14 +28,15 @@ impl Core {
     /// asking for the length.
     pub(crate) async fn read_pages(
         &self,
-        file: (HandleId, InodeId),
-        (offset, size): (u64, u32),
+        file: Descriptor,
+        offset: u64,
+        size: u32,
         flags: i32,
         thread: u32,
     ) -> Result<(Option<RegisteredBuf>, Option<Shortening<'_>>), i32> {
         let (range, received) = (offset..offset.saturating_add(size.into()), self.env().now());
         for attempt in 0..ATTEMPTS_MAX {
-            if self.cache.has_pending_write(file.1, &range) {
+            if self.cache.has_pending_write(file.inode, &range) {
                 self.env().sleep(PAUSE).await;
                 continue;
             }
@@ -49,29 +50,29 @@ impl Core {
                 received,
             };
             let verdict = match read.end < range.end {
-                true => self.judge(file.1, &read),
+                true => self.judge(file.inode, &read),
                 false => Verdict::Answer,
             };
             match verdict {
                 Verdict::Answer | Verdict::Shorten => {
                     let shortens = verdict == Verdict::Shorten;
-                    let shortening = shortens.then(|| self.cache.shortening(file.1, &read));
-                    self.cache.fills_pages(file.1, (offset, size), content);
+                    let shortening = shortens.then(|| self.cache.shortening(file.inode, &read));
+                    self.cache.fills_pages(file.inode, offset, size, content);
                     return Ok((buf, shortening));
                 }
                 Verdict::Wait | Verdict::Notify if attempt == 0 => {}
                 Verdict::WaitFor(other) => {
                     let since = self.env().now();
                     threads::until_it_has_run(self.env(), other).await;
-                    (self.cache).with_length(file.1, |length, _| length.end_wait(since));
+                    (self.cache).with_length(file.inode, |length, _| length.end_wait(since));
                 }
                 Verdict::Notify => {
-                    self.cache.cancel_answers(file.1).await;
-                    self.refresh_length(file.1).await?;
+                    self.cache.cancel_answers(file.inode).await;
+                    self.refresh_length(file.inode).await?;
                 }
                 Verdict::Wait => {
                     self.env().sleep(PAUSE).await;
-                    self.refresh_length(file.1).await?;
+                    self.refresh_length(file.inode).await?;
                 }
                 Verdict::Fail => break,
             }

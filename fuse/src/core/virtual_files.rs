@@ -10,6 +10,7 @@ use files::{DirEntry, Listing};
 use ring_server::{Link, Program, RingServer};
 use types::{
     acl::Acls,
+    dentry::Name,
     extension::Extensions,
     id::InodeId,
     inode::{FileKind, Inode, InodeData, InodeFlags, Times},
@@ -141,7 +142,10 @@ impl Core {
     pub(super) async fn link_memory(
         &self,
         owner: Program,
-        (parent, name): (InodeId, &[u8]),
+        Name {
+            directory: parent,
+            name,
+        }: Name<'_>,
         target: &[u8],
     ) -> Option<Result<Inode, Status>> {
         let rings = self.rings_of(parent, name)?;
@@ -156,7 +160,10 @@ impl Core {
     pub(super) fn unlink_memory(
         &self,
         user: u32,
-        (parent, name): (InodeId, &[u8]),
+        Name {
+            directory: parent,
+            name,
+        }: Name<'_>,
     ) -> Option<Result<(), Status>> {
         let rings = self.rings_of(parent, name)?;
         Some(match parent {

@@ -3,11 +3,11 @@
 use std::ops::Range;
 
 use common::buf::RegisteredBuf;
-use files::HandleId;
 use futures::{StreamExt as _, stream};
-use types::{id::InodeId, status::Status};
+use types::status::Status;
 
 use super::Core;
+use crate::core::Descriptor;
 
 /// With more changed parts in one request, the bytes between them are sent too. They are read again immediately before,
 /// so that they are as new as those of other clients. **What another client writes there at the same moment can be lost.**
@@ -23,7 +23,7 @@ impl Core {
     /// does the file layer.
     pub(crate) async fn write_back(
         &self,
-        (handle, inode): (HandleId, InodeId),
+        Descriptor { handle, inode }: Descriptor,
         offset: u64,
         data: RegisteredBuf,
     ) -> Result<(), Status> {
@@ -40,7 +40,8 @@ impl Core {
                 written
             }
             many if many.len() > PARTS_MAX => {
-                self.fill_gaps((handle, inode), offset, &data, many).await
+                self.fill_gaps(Descriptor { handle, inode }, offset, &data, many)
+                    .await
             }
             _ => {
                 let data = &data;
@@ -65,7 +66,7 @@ impl Core {
     /// use the buffer, from which the old content would be sent later.
     async fn fill_gaps(
         &self,
-        (handle, inode): (HandleId, InodeId),
+        Descriptor { handle, inode }: Descriptor,
         offset: u64,
         data: &[u8],
         parts: &[Range<usize>],

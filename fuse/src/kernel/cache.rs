@@ -35,7 +35,7 @@ use super::{
     page_images::PageImages,
     refreshes::Refreshes,
 };
-use crate::{flags, kernel_release, top::Top};
+use crate::{flags, kernel_release, kernel_release::Release, top::Top};
 
 /// Threads that wait for the kernel on behalf of one user: a small part of those that the runtime has for such work.
 const WAITING_MAX: usize = 32;
@@ -69,7 +69,7 @@ pub(crate) trait Listener: Send + Sync {
 }
 
 /// The first version of Linux whose notifications wait for pages that are being written back.
-const WAITS_FOR_WRITE_BACK: (u32, u32) = (6, 16);
+const WAITS_FOR_WRITE_BACK: Release = Release(6, 16);
 
 /// The kernel of a mount.
 pub(crate) struct Kernel {
@@ -429,7 +429,8 @@ impl KernelCache {
     pub(crate) fn fills_pages(
         self: &Arc<Self>,
         inode: InodeId,
-        (offset, length): (u64, u32),
+        offset: u64,
+        length: u32,
         content: &[u8],
     ) {
         let length = usize::try_from(length).unwrap_or(usize::MAX);

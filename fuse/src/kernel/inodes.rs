@@ -17,6 +17,7 @@ use client::Since;
 use common::{env::Instant, sync::Mutex};
 use files::{Cache, ContentStamp};
 use types::{
+    dentry::Name,
     id::InodeId,
     inode::{FileKind, Inode},
 };
@@ -197,18 +198,19 @@ impl InodeTable {
     }
 
     /// Notes that a name was changed, if it is that of this inode.
-    pub(crate) fn renamed(&self, inode: InodeId, from: (InodeId, &[u8]), to: (InodeId, &[u8])) {
+    pub(crate) fn renamed(&self, inode: InodeId, from: Name<'_>, to: Name<'_>) {
         let mut table = self.inodes.lock();
         let name = table.get_mut(&inode).and_then(|inode| inode.name.as_mut());
-        if let Some(name) = name.filter(|(directory, name)| (*directory, &**name) == from) {
-            *name = (to.0, to.1.into());
+        if let Some(name) = name.filter(|(directory, name)| Name::new(*directory, name) == from) {
+            *name = (to.directory, to.name.into());
         }
     }
 
     /// Notes that a name of an inode was removed.
-    pub(crate) fn unnamed(&self, inode: InodeId, removed: (InodeId, &[u8])) {
+    pub(crate) fn unnamed(&self, inode: InodeId, removed: Name<'_>) {
         if let Some(remembered) = self.inodes.lock().get_mut(&inode) {
-            let is_removed = |name: &mut (InodeId, Box<[u8]>)| (name.0, &*name.1) == removed;
+            let is_removed =
+                |name: &mut (InodeId, Box<[u8]>)| Name::new(name.0, &name.1) == removed;
             remembered.name.take_if(is_removed);
         }
     }
@@ -468,9 +470,17 @@ mod tests {
         assert_eq!(table.path(FILE), None);
         table.named(FILE, directory, b"new");
         table.named(directory, ROOT_INODE, b"models");
-        table.renamed(FILE, (ROOT_INODE, b"new"), (ROOT_INODE, b"wrong"));
+        table.renamed(
+            FILE,
+            Name::new(ROOT_INODE, b"new"),
+            Name::new(ROOT_INODE, b"wrong"),
+        );
         assert_eq!(table.path(FILE), Some(String::from("models/new")));
-        table.renamed(FILE, (directory, b"new"), (directory, b"last"));
+        table.renamed(
+            FILE,
+            Name::new(directory, b"new"),
+            Name::new(directory, b"last"),
+        );
         assert_eq!(table.path(FILE), Some(String::from("models/last")));
         // Two directories that were moved into each other while this was noted.
         table.named(directory, directory, b"circle");

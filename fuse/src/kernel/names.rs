@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use common::{env::Instant, sync::Mutex};
 use files::Cache;
-use types::{id::InodeId, lease::Fact};
+use types::{dentry::Name, id::InodeId, lease::Fact};
 
 /// How long the kernel may use the name of a directory without asking. A change of the name by another client waits for this time, because
 /// the kernel cannot be told: it would wait until no program changes the parent directory.
@@ -37,7 +37,7 @@ impl KernelNames {
     }
 
     /// How long the kernel may use the name of a directory without asking. Most names in a path are names of directories, which rarely change.
-    pub(crate) fn allow(&self, (directory, name): (InodeId, &[u8]), inode: InodeId) -> Duration {
+    pub(crate) fn allow(&self, Name { directory, name }: Name<'_>, inode: InodeId) -> Duration {
         if !self.cache.leases().are_granted() {
             return Duration::ZERO;
         }
@@ -59,10 +59,12 @@ impl KernelNames {
 
     /// Notes that a program of this host has renamed something. If it is a directory that the kernel uses without asking, the kernel uses the
     /// new name for as long as the old one.
-    pub(crate) fn moved(&self, from: (InodeId, &[u8]), to: (InodeId, &[u8])) {
+    pub(crate) fn moved(&self, from: Name<'_>, to: Name<'_>) {
         let mut allowed = self.allowed.lock();
-        if let Some(until) = allowed.get(&(from.0, from.1.into())).copied() {
-            let new = allowed.entry((to.0, to.1.into())).or_insert(until);
+        if let Some(until) = allowed.get(&(from.directory, from.name.into())).copied() {
+            let new = allowed
+                .entry((to.directory, to.name.into()))
+                .or_insert(until);
             *new = until.max(*new);
         }
     }
@@ -105,7 +107,7 @@ mod tests {
         let leases = MetaLeases::granted(&env);
         let cache = Cache::new(&leases);
         let names = KernelNames::new(&cache);
-        let (inode, place) = (InodeId(6), (DIRECTORY, b"a".as_slice()));
+        let (inode, place) = (InodeId(6), Name::new(DIRECTORY, b"a"));
         let [name, other] = [b"a", b"b"].map(|name| [Fact::Name(DIRECTORY, name.to_vec())]);
         // The previous process may have sent it.
         assert!(names.used_until(&name).is_some());
@@ -125,9 +127,9 @@ mod tests {
         // After a change, the server is asked again.
         leases.changed(&name[0]);
         assert_eq!(names.allow(place, inode), Duration::ZERO);
-        names.moved((DIRECTORY, b"file"), (DIRECTORY, b"b"));
+        names.moved(Name::new(DIRECTORY, b"file"), Name::new(DIRECTORY, b"b"));
         assert_eq!(names.used_until(&other), None);
-        names.moved(place, (DIRECTORY, b"b"));
+        names.moved(place, Name::new(DIRECTORY, b"b"));
         assert_eq!(names.used_until(&other), until);
     }
 }

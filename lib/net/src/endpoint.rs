@@ -373,8 +373,14 @@ impl Endpoint {
                 return Err(ServeError::NoTransport { address });
             };
             let Inner { env, config, .. } = &*self.0;
-            let served = (accept, self.protection().cloned());
-            return network.listen(env, config, without_key(name), served, shutdown);
+            return network.listen(
+                env,
+                config,
+                without_key(name),
+                accept,
+                self.protection().cloned(),
+                shutdown,
+            );
         }
         let context = Context {
             env: self.0.env.clone(),

@@ -40,11 +40,12 @@ impl fmt::Debug for Reports {
 impl Reports {
     /// Reports that `send` brings to the leader before a deadline.
     pub fn new(
-        identity: (NodeId, NodeKind),
+        node: NodeId,
+        kind: NodeKind,
         send: impl Fn(ServerReport, Instant) -> Reply + Send + Sync + 'static,
     ) -> Self {
         Self {
-            identity,
+            identity: (node, kind),
             send: Box::new(send),
             measure: Box::new(Measurements::default),
             apply: Box::new(drop),
@@ -52,8 +53,8 @@ impl Reports {
     }
 
     /// Reports of a server that is no manager.
-    pub fn through(identity: (NodeId, NodeKind), mgmtd: MgmtdClient) -> Self {
-        Self::new(identity, move |report, deadline| {
+    pub fn through(node: NodeId, kind: NodeKind, mgmtd: MgmtdClient) -> Self {
+        Self::new(node, kind, move |report, deadline| {
             let mgmtd = mgmtd.clone();
             Box::pin(async move {
                 mgmtd

@@ -35,7 +35,7 @@ pub enum RunError {
 ///
 /// # Errors
 /// See `RunError`.
-pub async fn run<R: Role>(env: &Env, (config, settings): (R, Settings<R>)) -> Result<(), RunError> {
+pub async fn run<R: Role>(env: &Env, config: R, settings: Settings<R>) -> Result<(), RunError> {
     let shutdown = Shutdown::new();
     let starting = config.serve(env.clone(), shutdown.clone());
     let mut running = starting.await.map_err(|error| RunError::Start {
@@ -100,8 +100,8 @@ mod tests {
             pages: &[],
         };
         let (endpoint, routes) = (tcp_endpoint(&env, None), Arc::new(net::Router::new()));
-        let state = (&Readiness::default(), &shutdown);
-        let starting = Starting::listen(&env, &endpoint, addresses, routes, state);
+        let readiness = Readiness::default();
+        let starting = Starting::listen(&env, &endpoint, addresses, routes, &readiness, &shutdown);
         let running = starting.await.unwrap().run(std::future::pending());
         shutdown.trigger();
         tokio::time::pause();

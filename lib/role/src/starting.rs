@@ -110,7 +110,8 @@ impl Starting {
         endpoint: &Endpoint,
         addresses: Addresses<'_>,
         handler: Arc<dyn Handler>,
-        (readiness, shutdown): (&Readiness, &Shutdown),
+        readiness: &Readiness,
+        shutdown: &Shutdown,
     ) -> Result<Self, StartError> {
         let workers = Workers::default();
         let admin = serve_admin(env, addresses, readiness, &workers, shutdown.signal());
@@ -218,7 +219,8 @@ impl Starting {
     /// Sends the heartbeats of this node; for `spawn`.
     pub fn heartbeats<R: Reporter>(
         &self,
-        (node, kind): (NodeId, NodeKind),
+        node: NodeId,
+        kind: NodeKind,
         tags: Vec<String>,
         reporter: R,
     ) -> impl Future<Output = ()> + Send + use<R> {

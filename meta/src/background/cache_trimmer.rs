@@ -97,7 +97,7 @@ impl CacheTrimmer {
         let (mut result, mut unfinished) = (Ok(()), std::mem::take(&mut self.unfinished));
         for (id, limits) in caches {
             let search = unfinished.remove(&id).unwrap_or_default();
-            match self.trim_one((id, &limits), space.as_ref(), search).await {
+            match self.trim_one(id, &limits, space.as_ref(), search).await {
                 Ok(search) => self.unfinished.extend(search.map(|search| (id, search))),
                 Err(error) => result = result.and(Err(error)),
             }
@@ -136,7 +136,8 @@ impl CacheTrimmer {
     /// `space` is given in the thorough rounds. Returns the search if the time was too short for it.
     async fn trim_one(
         &self,
-        (id, limits): (LimitId, &Limits),
+        id: LimitId,
+        limits: &Limits,
         space: Option<&SpaceReply>,
         mut search: Search,
     ) -> Result<Option<Search>, MetaError> {
@@ -168,7 +169,7 @@ impl CacheTrimmer {
                 return Ok(None);
             }
             let deadline = env.now() + TRANSACTION_TIME;
-            let evicted = namespace.evict(id, (kept, &mut from_ns), &mut search, deadline);
+            let evicted = namespace.evict(id, kept, &mut from_ns, &mut search, deadline);
             if !evicted.await?.has_progress {
                 return Ok(None);
             }

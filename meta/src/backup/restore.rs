@@ -54,7 +54,8 @@ pub struct Restored {
 /// See `BackupError`.
 pub fn restore<'a>(
     env: &'a Env,
-    (chunks, map): (&'a dyn Chunks, &'a RoutingInfo),
+    chunks: &'a dyn Chunks,
+    map: &'a RoutingInfo,
     backup: &'a Path,
     data: &'a Path,
     progress: &'a Progress,

@@ -18,7 +18,10 @@ use types::{
     inode::Inode,
 };
 
-use crate::rules::{grant, grant::Use};
+use crate::{
+    leases::Opened,
+    rules::{grant, grant::Use},
+};
 
 /// A client that has a file open, and the session that keeps the content for it.
 pub(crate) type Reader = (ClientId, SessionId);
@@ -51,8 +54,9 @@ impl Readers {
     /// Takes the answer of a client that has a file open.
     pub(super) fn answer(
         &self,
-        (client, grant): (ClientId, Option<&Arc<Grant>>),
-        (inode, session): (InodeId, SessionId),
+        client: ClientId,
+        grant: Option<&Arc<Grant>>,
+        Opened { inode, session }: Opened,
     ) {
         if let Some(asked) = self.0.lock().get_mut(&inode) {
             asked.readers.insert(client, session);
@@ -214,17 +218,35 @@ mod tests {
         operation.asks(FILE);
         for client in 2..5 {
             all.answer(
-                (ClientId(client), Some(&without_root)),
-                (FILE, SessionId(9)),
+                ClientId(client),
+                Some(&without_root),
+                Opened {
+                    inode: FILE,
+                    session: SessionId(9),
+                },
             );
             assert!(!operation.take_answers());
         }
-        all.answer((READER.0, None), (FILE, READER.1));
+        all.answer(
+            READER.0,
+            None,
+            Opened {
+                inode: FILE,
+                session: READER.1,
+            },
+        );
         assert!(operation.take_answers());
         assert_eq!(operation.allowed_readers(&private), [READER]);
         // Neither can an allowed one with ever new ids.
         let again = (10..20).filter(|client| {
-            all.answer((ClientId(*client), None), (FILE, SessionId(9)));
+            all.answer(
+                ClientId(*client),
+                None,
+                Opened {
+                    inode: FILE,
+                    session: SessionId(9),
+                },
+            );
             operation.take_answers()
         });
         assert_eq!(again.count(), 0);
@@ -235,9 +257,30 @@ mod tests {
         let all = Arc::new(Readers::default());
         let operations = [OpenElsewhere::new(&all), OpenElsewhere::new(&all)];
         operations.iter().for_each(|operation| operation.asks(FILE));
-        all.answer((READER.0, None), (FILE, SessionId(8)));
-        all.answer((READER.0, None), (FILE, READER.1));
-        all.answer((READER.0, None), (InodeId(6), READER.1));
+        all.answer(
+            READER.0,
+            None,
+            Opened {
+                inode: FILE,
+                session: SessionId(8),
+            },
+        );
+        all.answer(
+            READER.0,
+            None,
+            Opened {
+                inode: FILE,
+                session: READER.1,
+            },
+        );
+        all.answer(
+            READER.0,
+            None,
+            Opened {
+                inode: InodeId(6),
+                session: READER.1,
+            },
+        );
         for operation in &operations {
             assert!(operation.take_answers() && !operation.take_answers());
             assert_eq!(operation.readers(FILE), [READER]);
@@ -257,14 +300,28 @@ mod tests {
         let all = Arc::new(Readers::default());
         let removal = OpenElsewhere::new(&all);
         removal.asks(FILE);
-        all.answer((READER.0, None), (FILE, READER.1));
+        all.answer(
+            READER.0,
+            None,
+            Opened {
+                inode: FILE,
+                session: READER.1,
+            },
+        );
         assert!(removal.take_answers());
         all.ends(FILE, READER.1);
         // The operation that ends the session which the removal has stored.
         let end = OpenElsewhere::new(&all);
         end.asks(FILE);
         assert!(!end.take_answers());
-        all.answer((READER.0, None), (FILE, SessionId(8)));
+        all.answer(
+            READER.0,
+            None,
+            Opened {
+                inode: FILE,
+                session: SessionId(8),
+            },
+        );
         assert!(end.take_answers() && !removal.take_answers());
         assert_eq!(end.readers(FILE), [(READER.0, SessionId(8))]);
         assert_eq!(removal.ended(), [(FILE, READER)]);

@@ -13,6 +13,7 @@ use types::{
 };
 
 use super::LeaseServer;
+use crate::leases::Opened;
 
 /// How long a request waits for a write lease. Then it goes on without attributes, or its client sends it again.
 pub(super) const RECALL_LIMIT: Duration = Duration::from_secs(5);
@@ -95,12 +96,7 @@ impl LeaseServer {
 
     /// Gives a client the write lease of a file that it opens with this session. See `Table::grant_write_lease`. Unless the file is new, the caller checks
     /// afterwards that no other client has it open for writing.
-    pub(crate) fn grant_write_lease(
-        &self,
-        client: ClientId,
-        opened: (InodeId, SessionId),
-        is_new: bool,
-    ) -> bool {
+    pub(crate) fn grant_write_lease(&self, client: ClientId, opened: Opened, is_new: bool) -> bool {
         let now = self.env.now();
         self.table
             .lock()
@@ -108,21 +104,17 @@ impl LeaseServer {
     }
 
     /// The same for a client that has old data of the file, whatever others know of it.
-    pub(crate) fn regrant_write_lease(
-        &self,
-        client: ClientId,
-        opened: (InodeId, SessionId),
-    ) -> bool {
+    pub(crate) fn regrant_write_lease(&self, client: ClientId, opened: Opened) -> bool {
         self.table.lock().writers.assume(client, opened)
     }
 
     /// Whether a client has got a write lease with this session.
-    pub(crate) fn has_write_lease(&self, client: ClientId, opened: (InodeId, SessionId)) -> bool {
+    pub(crate) fn has_write_lease(&self, client: ClientId, opened: Opened) -> bool {
         self.table.lock().writers.has(client, opened)
     }
 
     /// Ends what a client has got with this session.
-    pub(crate) fn take_back(&self, client: ClientId, opened: (InodeId, SessionId)) {
+    pub(crate) fn take_back(&self, client: ClientId, opened: Opened) {
         self.table.lock().writers.end(client, opened);
         self.confirmed.notify_waiters();
     }

@@ -52,7 +52,7 @@ impl Default for Recent {
 }
 
 impl Recent {
-    fn slot(&mut self, (part, fact): (Part, &Fact)) -> &mut Slot {
+    fn slot(&mut self, part: Part, fact: &Fact) -> &mut Slot {
         // Without a random seed, so that a simulated run can be repeated.
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one((part, fact));
         let index = usize::try_from(hash % SLOTS as u64).unwrap_or_default();
@@ -65,8 +65,8 @@ impl Recent {
 
     pub(super) fn begin(&mut self, author: Option<ClientId>, facts: &[Fact]) {
         for fact in facts {
-            for place in [(Part::Itself, fact), (Part::Any, &fact.lease())] {
-                self.slot(place).under_way.push(author);
+            for (part, key) in [(Part::Itself, fact), (Part::Any, &fact.lease())] {
+                self.slot(part, key).under_way.push(author);
             }
         }
     }
@@ -76,8 +76,8 @@ impl Recent {
         self.ended += 1;
         let number = self.ended;
         for fact in facts {
-            for place in [(Part::Itself, fact), (Part::Any, &fact.lease())] {
-                self.slot(place).end(author, number);
+            for (part, key) in [(Part::Itself, fact), (Part::Any, &fact.lease())] {
+                self.slot(part, key).end(author, number);
             }
         }
     }
@@ -86,10 +86,10 @@ impl Recent {
     pub(super) fn may_lack(&mut self, client: ClientId, ticket: Ticket, fact: &Fact) -> bool {
         let lease = fact.lease();
         match *fact == lease {
-            true => self.slot((Part::Any, &lease)).may_lack(client, ticket),
+            true => self.slot(Part::Any, &lease).may_lack(client, ticket),
             false => {
                 let mut places = [(Part::Itself, fact), (Part::Itself, &lease)].into_iter();
-                places.any(|place| self.slot(place).may_lack(client, ticket))
+                places.any(|(part, fact)| self.slot(part, fact).may_lack(client, ticket))
             }
         }
     }

@@ -24,6 +24,7 @@ use super::{
     store::Author,
     writers::{TermId, Writers},
 };
+use crate::leases::Opened;
 
 /// After so many notices about single facts of a lease, the next one ends the whole lease. Otherwise clients that each
 /// create one file in a directory would all be told of each other's files.
@@ -163,8 +164,10 @@ impl Table {
         &mut self,
         client: ClientId,
         request: &PollRequest,
-        (now, until): (Instant, Instant),
-        (new, now_ns): (TermId, u64),
+        now: Instant,
+        until: Instant,
+        new: TermId,
+        now_ns: u64,
     ) -> Begun {
         let heard = self.hears(now);
         if request.ends {
@@ -426,7 +429,7 @@ impl Table {
     pub(super) fn grant_write_lease(
         &mut self,
         client: ClientId,
-        (inode, session): (InodeId, SessionId),
+        Opened { inode, session }: Opened,
         is_new: bool,
         now: Instant,
     ) -> bool {
@@ -449,7 +452,7 @@ impl Table {
         }
         let is_granted = self
             .writers
-            .grant_write_lease(client, (inode, session), now);
+            .grant_write_lease(client, Opened { inode, session }, now);
         if is_granted && !is_new {
             // Others may be reading the file now. They must not keep the answer.
             self.recent.begin(Some(client), &facts);
@@ -511,7 +514,13 @@ impl Table {
     pub(super) fn assume_earlier(&mut self, client: ClientId, inode: InodeId, fresh: SessionId) {
         if let Some(assumed) = self.earlier.assumed(client)
             && !assumed.contains(&inode)
-            && self.writers.assume(client, (inode, fresh))
+            && self.writers.assume(
+                client,
+                Opened {
+                    inode,
+                    session: fresh,
+                },
+            )
         {
             assumed.insert(inode);
         }

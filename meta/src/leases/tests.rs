@@ -9,6 +9,7 @@ use futures::FutureExt as _;
 use types::{id::InodeId, lease::CUT_OFF};
 
 use super::*;
+use crate::leases::Opened;
 
 const READER: ClientId = ClientId(1);
 const WRITER: ClientId = ClientId(2);
@@ -221,7 +222,14 @@ async fn a_write_lease_ends_what_others_are_reading() {
     );
     let (file, session) = (InodeId(300), SessionId(1));
     let reading = leases.ticket();
-    assert!(leases.grant_write_lease(WRITER, (file, session), false));
+    assert!(leases.grant_write_lease(
+        WRITER,
+        Opened {
+            inode: file,
+            session
+        },
+        false
+    ));
     assert!(!leases.grant(READER, reading, &[Fact::Inode(file)]));
     assert!(leases.grant(WRITER, reading, &[Fact::Inode(file)]));
 }
@@ -271,7 +279,7 @@ async fn a_lease_goes_on_while_the_client_has_one_of_its_files_open() {
             open: Vec::from_iter(is_open.then_some((file, None))),
             ..PollRequest::default()
         };
-        leases.note_open_files((READER, None), &request);
+        leases.note_open_files(READER, None, &request);
         assert!(leases.poll(READER, request).now_or_never().is_none());
         assert_eq!(
             [notify(&neighbour), notify(&Fact::File(file))],

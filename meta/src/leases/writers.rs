@@ -12,6 +12,8 @@ use std::{
 use common::env::Instant;
 use types::id::{ClientId, InodeId, SessionId};
 
+use crate::leases::Opened;
+
 /// The number of a term.
 pub(super) type TermId = u64;
 
@@ -96,25 +98,21 @@ impl Writers {
     pub(super) fn grant_write_lease(
         &mut self,
         client: ClientId,
-        opened: (InodeId, SessionId),
+        opened: Opened,
         now: Instant,
     ) -> bool {
-        let contended = self.contended.get(&opened.0);
+        let contended = self.contended.get(&opened.inode);
         let is_contended = contended.is_some_and(|since| *since + CONTENDED > now);
         let is_ending =
             |writer: &Writer| writer.recalled.is_some() || writer.sessions.len() >= OPENS_MAX;
         let is_refused = self.files.len() >= WRITERS_MAX
             || is_contended
-            || self.files.get(&opened.0).is_some_and(is_ending);
+            || self.files.get(&opened.inode).is_some_and(is_ending);
         !is_refused && self.assume(client, opened)
     }
 
     /// Notes a lease that protects data which the client has already. Returns false if another client has the lease or is opening the file.
-    pub(super) fn assume(
-        &mut self,
-        client: ClientId,
-        (inode, session): (InodeId, SessionId),
-    ) -> bool {
+    pub(super) fn assume(&mut self, client: ClientId, Opened { inode, session }: Opened) -> bool {
         let mut opening = self.opening.get(&inode).into_iter().flatten();
         let writer = match self.files.entry(inode) {
             Entry::Occupied(found) => found.into_mut(),
@@ -135,14 +133,14 @@ impl Writers {
     }
 
     /// Whether a client has got the lease with this session.
-    pub(super) fn has(&self, client: ClientId, (inode, session): (InodeId, SessionId)) -> bool {
+    pub(super) fn has(&self, client: ClientId, Opened { inode, session }: Opened) -> bool {
         let writer = self.files.get(&inode);
         let writer = writer.filter(|writer| writer.client == client);
         writer.is_some_and(|writer| writer.sessions.iter().any(|(id, _)| *id == session))
     }
 
     /// Takes a session out of a lease. The lease ends with the last one.
-    pub(super) fn end(&mut self, client: ClientId, (inode, session): (InodeId, SessionId)) {
+    pub(super) fn end(&mut self, client: ClientId, Opened { inode, session }: Opened) {
         let writer = self.files.get_mut(&inode);
         let Some(writer) = writer.filter(|writer| writer.client == client) else {
             return;
@@ -235,8 +233,11 @@ mod tests {
     const ONE: ClientId = ClientId(1);
     const OTHER: ClientId = ClientId(2);
 
-    fn opened(session: u128) -> (InodeId, SessionId) {
-        (FILE, SessionId(session))
+    fn opened(session: u128) -> Opened {
+        Opened {
+            inode: FILE,
+            session: SessionId(session),
+        }
     }
 
     #[test]

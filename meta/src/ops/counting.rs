@@ -3,6 +3,7 @@
 
 use kv::Transaction;
 use types::{
+    dentry::Name,
     id::InodeId,
     inode::{FileKind, Inode},
     limit::{Amount, LimitId, LimitKind},
@@ -23,9 +24,6 @@ use crate::{
 const UNCHECKED_SHARE: u64 = 1000;
 /// The most names of one inode that a cache remembers. They are part of one record.
 const NAMES_MAX: usize = 64;
-
-/// A directory and a name in it.
-type Location<'a> = (InodeId, &'a [u8]);
 
 /// Returns how much the operation may add, which is at least what it needs.
 pub(super) async fn grow(
@@ -57,7 +55,8 @@ pub(super) async fn grow(
 async fn grow_by(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
-    (id, needed): (Option<LimitId>, Amount),
+    id: Option<LimitId>,
+    needed: Amount,
     directory: Option<InodeId>,
 ) -> Result<(), MetaError> {
     if let Some(id) = id {
@@ -77,7 +76,8 @@ async fn admit(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
     kind: LimitKind,
-    (old, new): (&Member, &Member),
+    old: &Member,
+    new: &Member,
 ) -> Result<(), MetaError> {
     let id = new.tops.get(kind);
     let needed = match old.tops.get(kind) == id {
@@ -85,7 +85,7 @@ async fn admit(
         false => new.amount(kind),
     };
     let directory = new.names.first().map(|(directory, _)| *directory);
-    grow_by(txn, ctx, (id, needed), directory).await
+    grow_by(txn, ctx, id, needed, directory).await
 }
 
 /// Makes sure that the quota of a directory allows what the operation is about to add.
@@ -96,7 +96,7 @@ pub(super) async fn check_quota(
     needed: Amount,
 ) -> Result<(), MetaError> {
     let tops = limit::member(txn, directory).await?.tops;
-    grow_by(txn, ctx, (tops.get(LimitKind::Quota), needed), None).await
+    grow_by(txn, ctx, tops.get(LimitKind::Quota), needed, None).await
 }
 
 /// Makes an inode the last one that its cache removes.
@@ -155,8 +155,9 @@ async fn count_cached(
 pub(super) async fn add_cached_name(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
-    (inode, member): (&Inode, &mut Member),
-    (directory, name): Location<'_>,
+    inode: &Inode,
+    member: &mut Member,
+    Name { directory, name }: Name<'_>,
 ) -> Result<(), MetaError> {
     let name = (directory, name.to_vec());
     let is_new = !member.names.contains(&name) && member.names.len() < NAMES_MAX;
@@ -172,9 +173,9 @@ pub(super) async fn add_cached_name(
 }
 
 /// Forgets a name that an inode had in its cache. With the last one, it stops counting for the cache.
-pub(super) fn forget_cached_name(member: &mut Member, inode: &Inode, name: Location<'_>) {
+pub(super) fn forget_cached_name(member: &mut Member, inode: &Inode, name: Name<'_>) {
     let count = member.names.len();
-    member.names.retain(|it| (it.0, &*it.1) != name);
+    member.names.retain(|it| Name::new(it.0, &it.1) != name);
     if count > 0 && member.names.is_empty() {
         set_top(member, inode, LimitKind::Cache, None);
     }
@@ -184,7 +185,8 @@ pub(super) fn forget_cached_name(member: &mut Member, inode: &Inode, name: Locat
 pub(super) async fn save(
     txn: &mut dyn Transaction,
     inode: &mut Inode,
-    (old, new): (&Member, &Member),
+    old: &Member,
+    new: &Member,
 ) -> Result<(), MetaError> {
     if old.is_counted() || new.is_counted() {
         limit::replace(txn, inode.id, old, new);
@@ -204,7 +206,8 @@ pub(super) async fn enter(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
     inode: &mut Inode,
-    (directory, name): (&Inode, Option<&[u8]>),
+    directory: &Inode,
+    name: Option<&[u8]>,
 ) -> Result<(), MetaError> {
     let mut tops = limit::member(txn, directory).await?.tops;
     let old = limit::member(txn, inode).await?;
@@ -223,16 +226,17 @@ pub(super) async fn enter(
         new.is_unnamed = name.is_none();
         new.names.clear();
         if let Some(name) = name {
-            add_cached_name(txn, ctx, (inode, &mut new), (directory.id, name)).await?;
+            add_cached_name(txn, ctx, inode, &mut new, Name::new(directory.id, name)).await?;
             if let Some(top) = tops.cache.filter(|_| inode.kind() == FileKind::Directory) {
-                new.is_incomplete = name_directory(txn, ctx, top, (directory.id, name)).await?;
+                new.is_incomplete =
+                    name_directory(txn, ctx, top, Name::new(directory.id, name)).await?;
             }
         }
     }
     for kind in LimitKind::ALL {
-        admit(txn, ctx, kind, (&old, &new)).await?;
+        admit(txn, ctx, kind, &old, &new).await?;
     }
-    save(txn, inode, (&old, &new)).await
+    save(txn, inode, &old, &new).await
 }
 
 /// Notes that a directory gets a name in a cache. Returns whether the cache has lately removed one with the same path.
@@ -240,7 +244,7 @@ async fn name_directory(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
     top: InodeId,
-    name: Location<'_>,
+    name: Name<'_>,
 ) -> Result<bool, MetaError> {
     let path = limit::CachedPath::load(txn, top, name).await?;
     // This ends a check of the whole directory, which could miss the new path.
@@ -288,7 +292,7 @@ async fn completeness(txn: &mut dyn Transaction, top: InodeId) -> Result<Option<
 pub(super) async fn unlinked(
     txn: &mut dyn Transaction,
     inode: &mut Inode,
-    name: Location<'_>,
+    name: Name<'_>,
 ) -> Result<(), MetaError> {
     let old = limit::member(txn, inode).await?;
     if !old.is_counted() {
@@ -298,11 +302,11 @@ pub(super) async fn unlinked(
     if inode.nlink == 0 {
         (new.is_unnamed, new.names_outside) = (true, 0);
         new.names.clear();
-        return save(txn, inode, (&old, &new)).await;
+        return save(txn, inode, &old, &new).await;
     }
     forget_cached_name(&mut new, inode, name);
     if let Some(top) = old.tops.quota.filter(|_| old.names_outside > 0) {
-        if limit::load_member(txn, name.0).await?.tops.quota != Some(top) {
+        if limit::load_member(txn, name.directory).await?.tops.quota != Some(top) {
             new.names_outside -= 1;
         } else if old.names_outside >= inode.nlink {
             match completeness(txn, top).await? {
@@ -312,21 +316,22 @@ pub(super) async fn unlinked(
             }
         }
     }
-    save(txn, inode, (&old, &new)).await
+    save(txn, inode, &old, &new).await
 }
 
 /// Counts an inode that was renamed from one name to another. If it `stays`, it must not count for other limits than before.
 pub(super) async fn moved(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
-    (inode, stays): (&mut Inode, bool),
+    inode: &mut Inode,
+    stays: bool,
     [(from, old_name), (to, name)]: [(&Inode, &[u8]); 2],
 ) -> Result<(), MetaError> {
     let is_directory = inode.kind() == FileKind::Directory;
     let left = limit::member(txn, from).await?.tops;
     let tops = limit::member(txn, to).await?.tops;
     if !is_directory && inode.nlink == 1 && (!stays || left == tops) {
-        return enter(txn, ctx, inode, (to, Some(name))).await;
+        return enter(txn, ctx, inode, to, Some(name)).await;
     }
     let leaves_cache = !is_directory && !stays && left.quota == tops.quota && tops.cache.is_none();
     if left != tops && !leaves_cache {
@@ -342,20 +347,20 @@ pub(super) async fn moved(
     let mut new = old.clone();
     if let Some(top) = tops.cache.filter(|_| tops.cache == old.tops.cache) {
         new.names.retain(|it| (it.0, &*it.1) != (from.id, old_name));
-        add_cached_name(txn, ctx, (inode, &mut new), (to.id, name)).await?;
+        add_cached_name(txn, ctx, inode, &mut new, Name::new(to.id, name)).await?;
         if is_directory {
             // Programs fill a directory and then rename it, so that others find all of its content or none.
             if old.is_incomplete {
                 return Err(MetaError::Incomplete { inode: inode.id });
             }
-            name_directory(txn, ctx, top, (to.id, name)).await?;
+            name_directory(txn, ctx, top, Name::new(to.id, name)).await?;
             new.removal = Removal::InTurn;
             touch(txn, ctx, &mut new).await?;
         }
     } else if !is_directory {
-        forget_cached_name(&mut new, inode, (from.id, old_name));
+        forget_cached_name(&mut new, inode, Name::new(from.id, old_name));
     }
-    save(txn, inode, (&old, &new)).await
+    save(txn, inode, &old, &new).await
 }
 
 /// Keeps a directory of a cache when it is emptied. `penstock.kv` knows its directory by the inode.
@@ -394,7 +399,7 @@ pub(super) async fn resized(
     // The end of the session of a removed file must not wait, because a cache that removes files can cause it.
     if why == Resize::Close && inode.nlink > 0 {
         count_cached(txn, inode, &mut new).await?;
-        admit(txn, ctx, LimitKind::Cache, (&old, &new)).await?;
+        admit(txn, ctx, LimitKind::Cache, &old, &new).await?;
     }
     if new.cached != old.cached {
         touch(txn, ctx, &mut new).await?;

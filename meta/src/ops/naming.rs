@@ -66,7 +66,7 @@ pub(super) async fn give_name(
     match naming {
         Naming::Create | Naming::Link => {
             let name = Some(name).filter(|name| !name.is_empty());
-            counting::enter(txn, ctx, &mut inode, (directory, name)).await?;
+            counting::enter(txn, ctx, &mut inode, directory, name).await?;
         }
         Naming::Rename {
             from,
@@ -75,7 +75,7 @@ pub(super) async fn give_name(
         } => {
             if [&inode, from, directory].into_iter().any(Inode::is_counted) {
                 let way = [(from, old), (directory, name)];
-                counting::moved(txn, ctx, (&mut inode, is_exchange), way).await?;
+                counting::moved(txn, ctx, &mut inode, is_exchange, way).await?;
             }
         }
     }

@@ -28,7 +28,8 @@ pub trait Using: Rpc {
 /// Checks a request of a client with this grant. Returns whether the client may list all directories that the request names.
 pub(super) async fn check(
     txn: &mut dyn Transaction,
-    (grant, who): (&Grant, &Identity),
+    grant: &Grant,
+    who: &Identity,
     uses: Option<Uses>,
 ) -> Result<bool, MetaError> {
     let uses = uses.filter(|uses| uses.is_for_client || *who != Identity::of_client());

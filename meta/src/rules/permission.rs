@@ -144,12 +144,7 @@ pub struct Ownership {
 /// Owner and permissions of what `who` creates in `parent`, from the requested mode and the umask. A default ACL of the
 /// directory replaces the umask. In a setgid directory new inodes get the directory's group, and subdirectories also
 /// its setgid bit.
-pub fn of_new(
-    who: &Identity,
-    parent: &Inode,
-    kind: FileKind,
-    (mode, umask): (u32, u32),
-) -> Ownership {
+pub fn of_new(who: &Identity, parent: &Inode, kind: FileKind, mode: u32, umask: u32) -> Ownership {
     let mut acls = Acls::default();
     let mut mode = mode & MODE_MASK;
     match &parent.acls.default {
@@ -443,7 +438,7 @@ mod tests {
             })),
         });
         parent.acls.default = Some(default.clone());
-        let make = |kind| of_new(&who(3, 9, &[]), &parent, kind, (0o1666, 0o077));
+        let make = |kind| of_new(&who(3, 9, &[]), &parent, kind, 0o1666, 0o077);
         let file = make(FileKind::File);
         assert_eq!((file.mode, &file.acls.access), (0o1660, &default.extended));
         assert_eq!(file.acls.default, None);
@@ -500,18 +495,13 @@ mod tests {
     #[test]
     fn new_files_get_the_group_of_a_setgid_directory() {
         let parent = inode(FileKind::Directory, 1, 7, 0o2777);
-        let file = of_new(&who(3, 9, &[]), &parent, FileKind::File, (0o100_644, 0));
+        let file = of_new(&who(3, 9, &[]), &parent, FileKind::File, 0o100_644, 0);
         assert_eq!((file.uid, file.gid, file.mode), (3, 7, 0o644));
-        let directory = of_new(
-            &who(3, 9, &[]),
-            &parent,
-            FileKind::Directory,
-            (0o777, 0o022),
-        );
+        let directory = of_new(&who(3, 9, &[]), &parent, FileKind::Directory, 0o777, 0o022);
         assert_eq!((directory.gid, directory.mode), (7, 0o2755));
-        let runs_as_group = of_new(&who(3, 9, &[]), &parent, FileKind::File, (0o2755, 0));
+        let runs_as_group = of_new(&who(3, 9, &[]), &parent, FileKind::File, 0o2755, 0);
         assert_eq!(runs_as_group.mode, 0o755);
-        let member = of_new(&who(3, 9, &[7]), &parent, FileKind::File, (0o2755, 0));
+        let member = of_new(&who(3, 9, &[7]), &parent, FileKind::File, 0o2755, 0);
         assert_eq!(member.mode, 0o2755);
     }
 

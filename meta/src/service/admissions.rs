@@ -68,7 +68,7 @@ impl Namespace {
             if id.kind == LimitKind::Cache && under_way.bytes <= most / UNDER_WAY_SHARE {
                 let coming = under_way.plus(growth.needed).bytes;
                 let kept = (most - most / SLACK_SHARE).saturating_sub(coming);
-                let evicted = self.evict(id, (kept, &mut from_ns), &mut search, deadline);
+                let evicted = self.evict(id, kept, &mut from_ns, &mut search, deadline);
                 let evicted = evicted.await?;
                 // Files may also have gone through an attempt whose result was unknown, or through other requests.
                 let has_changed = evicted.has_progress || evicted.found_bytes < used.bytes;
@@ -107,9 +107,13 @@ impl Namespace {
                 let files = limit::held(txn, top, after, ASKED_MAX).await?;
                 let mut holders = BTreeSet::new();
                 for inode in &files {
-                    let others = (ClientId(0), false);
-                    let sessions =
-                        store::session::elsewhere(txn, *inode, others, ReadMode::Snapshot);
+                    let sessions = store::session::elsewhere(
+                        txn,
+                        *inode,
+                        ClientId(0),
+                        false,
+                        ReadMode::Snapshot,
+                    );
                     holders.extend(sessions.await?.iter().map(|it| (it.client, *inode)));
                 }
                 Ok::<_, MetaError>((files.last().copied(), holders))
@@ -124,7 +128,8 @@ impl Namespace {
     pub(crate) async fn evict(
         &self,
         id: LimitId,
-        (kept_bytes, from_ns): (u64, &mut u64),
+        kept_bytes: u64,
+        from_ns: &mut u64,
         search: &mut Search,
         deadline: Instant,
     ) -> Result<Evicted, MetaError> {
@@ -135,11 +140,18 @@ impl Namespace {
             grant: None,
             extensions: Extensions::NONE,
         };
-        let (ctx, wanted) = (&self.context(&caller, InodeId(0)), (kept_bytes, *from_ns));
+        let (ctx, oldest_ns) = (&self.context(&caller, InodeId(0)), *from_ns);
         let kv = self.kv.on_behalf_of(None, &ctx.open_elsewhere);
         let before = &*search;
         let evicted = transact(&self.env, &kv, deadline, |txn| {
-            Box::pin(eviction::evict(txn, ctx, id, wanted, before.clone()))
+            Box::pin(eviction::evict(
+                txn,
+                ctx,
+                id,
+                kept_bytes,
+                oldest_ns,
+                before.clone(),
+            ))
         });
         let (evicted, after) = evicted.await?;
         *search = after;

@@ -51,7 +51,8 @@ fn plain_rights(client: &Limited, inode: &Inode) -> Rights {
 /// Ends the privileges of a program that the client is about to write. Returns its rights afterwards.
 async fn before_write(
     txn: &mut dyn Transaction,
-    (client, now_ns): (&Limited, u64),
+    client: &Limited,
+    now_ns: u64,
     inode: InodeId,
 ) -> Result<Rights, MetaError> {
     let mut inode = store::inode::require(txn, inode, ReadMode::Serializable).await?;
@@ -91,7 +92,7 @@ async fn get(
             ctx.now_ns,
         );
         let changed = transact(&namespace.env, &kv, deadline, |txn| {
-            Box::pin(before_write(txn, (client, now_ns), id))
+            Box::pin(before_write(txn, client, now_ns, id))
         });
         rights = changed.await?;
     }

@@ -60,8 +60,10 @@ impl Namespace {
             response,
             is_new: false,
         };
-        let (place, change) = ((M::inode(request), deadline), || M::change(request));
-        let joined = self.merging.join(&self.env, place, caller, change);
+        let (inode, change) = (M::inode(request), || M::change(request));
+        let joined = self
+            .merging
+            .join(&self.env, inode, deadline, caller, change);
         let turn = match joined.await {
             Some(Part::Work(turn, others)) if others.is_empty() => Some(turn),
             Some(Part::Work(turn, others)) => {

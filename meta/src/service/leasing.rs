@@ -21,7 +21,7 @@ use types::{
 use super::{Namespace, Ran, capabilities};
 use crate::{
     error::MetaError,
-    leases::{LeaseServer, Ticket},
+    leases::{LeaseServer, Opened, Ticket},
     ops::Operation,
     store,
 };
@@ -74,17 +74,21 @@ fn marks(is_cacheable: bool, has_write_lease: bool) -> Extensions {
 pub(super) struct NewWriteLease<'a> {
     leases: &'a LeaseServer,
     client: ClientId,
-    leased: Cell<Option<(InodeId, SessionId)>>,
+    leased: Cell<Option<Opened>>,
 }
 
 impl<'a> NewWriteLease<'a> {
     pub(super) fn new(
         namespace: &'a Namespace,
         client: ClientId,
-        (fresh, session): (InodeId, Option<SessionId>),
+        fresh: InodeId,
+        session: Option<SessionId>,
     ) -> Self {
         let leases = &*namespace.leases;
-        let leased = session.map(|session| (fresh, session));
+        let leased = session.map(|session| Opened {
+            inode: fresh,
+            session,
+        });
         Self {
             leases,
             client,
@@ -95,7 +99,7 @@ impl<'a> NewWriteLease<'a> {
     }
 
     /// `written` is the file that the operation has opened.
-    pub(super) fn keep_if(&self, written: Option<(InodeId, SessionId)>) {
+    pub(super) fn keep_if(&self, written: Option<Opened>) {
         if self.leased.get() == written {
             self.leased.set(None);
         }
@@ -148,12 +152,7 @@ impl Namespace {
     }
 
     /// Gives a client the write lease of a file that it has opened, if no other client may know the file or has it open for writing.
-    async fn grant_write_lease(
-        &self,
-        caller: &Caller,
-        opened: (InodeId, SessionId),
-        may_be_new: bool,
-    ) -> bool {
+    async fn grant_write_lease(&self, caller: &Caller, opened: Opened, may_be_new: bool) -> bool {
         let client = caller.client;
         if may_be_new && self.leases.has_write_lease(client, opened) {
             return true;
@@ -165,7 +164,7 @@ impl Namespace {
             return false;
         }
         // Only now, because no further session is stored while the client has the lease.
-        let writer = store::session::only_writer(&mut *self.kv.begin(), opened.0).await;
+        let writer = store::session::only_writer(&mut *self.kv.begin(), opened.inode).await;
         if writer.as_ref().is_ok_and(|writer| *writer != Some(client)) {
             self.leases.take_back(client, opened);
         }
@@ -182,7 +181,10 @@ impl Namespace {
         deadline: Instant,
         request: &ReclaimRequest,
     ) -> Result<bool, MetaError> {
-        let opened = (request.inode, request.session);
+        let opened = Opened {
+            inode: request.inode,
+            session: request.session,
+        };
         // The first run checks the rights. The second one finds what others have done before the lease kept them out.
         Ok(self.run::<Reclaim>(caller, deadline, request).await?
             && self.leases.regrant_write_lease(caller.client, opened)
@@ -220,7 +222,7 @@ impl Namespace {
         }
         let client = caller.client;
         self.leases
-            .note_open_files((client, caller.grant.as_ref()), &request);
+            .note_open_files(client, caller.grant.as_ref(), &request);
         if self.leases.is_noted(client) == request.ends {
             let _noting = self.leases.noting.read().await;
             // Before the client gets leases, and after they have ended, so that the next server knows of them.
@@ -301,7 +303,10 @@ pub(super) fn routes(namespace: &Arc<Namespace>) -> Router {
             }
         })
         .on::<GiveBack, _, _>(move |request, incoming| {
-            let returned = (request.inode, request.session);
+            let returned = Opened {
+                inode: request.inode,
+                session: request.session,
+            };
             returns.leases.take_back(incoming.caller.client, returned);
             std::future::ready(Ok(()))
         })

@@ -142,7 +142,8 @@ impl Namespace {
     /// When the store fails.
     pub(super) async fn ask_for_locks(
         &self,
-        (inode, client): (InodeId, ClientId),
+        inode: InodeId,
+        client: ClientId,
         deadline: Instant,
     ) -> Result<bool, MetaError> {
         let until = (self.env.now() + MANAGER_WAIT).min(deadline);

@@ -182,7 +182,8 @@ impl Queues {
     pub(crate) async fn join(
         self: &Arc<Self>,
         env: &Env,
-        (inode, deadline): (InodeId, Instant),
+        inode: InodeId,
+        deadline: Instant,
         caller: &Caller,
         change: impl FnOnce() -> Change,
     ) -> Option<Part> {

@@ -17,7 +17,7 @@ use types::{
 };
 
 use super::{Namespace, capabilities, leasing, lock_waits};
-use crate::ops::Operation;
+use crate::{leases::Opened, ops::Operation};
 
 /// The routes of all requests.
 pub fn router(namespace: &Arc<Namespace>) -> Router {
@@ -110,7 +110,10 @@ fn change_routes(namespace: &Arc<Namespace>) -> Router {
                 let changed = namespace
                     .change_once::<Close>(caller, deadline, &request)
                     .await?;
-                let closed = (request.inode, request.session);
+                let closed = Opened {
+                    inode: request.inode,
+                    session: request.session,
+                };
                 namespace.leases.take_back(caller.client, closed);
                 Ok(lease.encode::<Close>(&request, &changed))
             }
@@ -125,7 +128,10 @@ fn change_routes(namespace: &Arc<Namespace>) -> Router {
                 let lease = namespace.lease(caller);
                 let closed = namespace.close_all(caller, deadline, &requests).await;
                 for request in requests.iter().filter(|_| closed.is_some()) {
-                    let closed = (request.inode, request.session);
+                    let closed = Opened {
+                        inode: request.inode,
+                        session: request.session,
+                    };
                     namespace.leases.take_back(caller.client, closed);
                 }
                 Ok(lease.encode_all(closed))

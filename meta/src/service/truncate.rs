@@ -135,7 +135,7 @@ impl Truncates {
         let kv = self.kv.on_behalf_of(author, &Arc::default());
         let completed = transact(&self.env, &kv, deadline, |txn| {
             let pending = pending.clone();
-            Box::pin(complete(txn, inode, (pending, held), entry, now_ns))
+            Box::pin(complete(txn, inode, pending, held, entry, now_ns))
         });
         let completed = completed.await?;
         if has_cut {
@@ -179,7 +179,8 @@ fn pending_of(inode: &Inode) -> Option<Pending> {
 async fn complete(
     txn: &mut dyn Transaction,
     inode: InodeId,
-    (done, held): (Option<Pending>, u64),
+    done: Option<Pending>,
+    held: u64,
     entry: Option<Entry>,
     now_ns: u64,
 ) -> Result<Inode, MetaError> {

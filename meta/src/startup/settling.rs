@@ -60,7 +60,8 @@ pub(crate) struct Settling {
 impl Settling {
     pub(crate) fn new(
         env: &Env,
-        (kv, location): (Arc<dyn Kv>, String),
+        kv: Arc<dyn Kv>,
+        location: String,
         mgmtd: &MgmtdClient,
         routing: &RoutingCache,
         readiness: &Readiness,

@@ -15,6 +15,7 @@ use kv::{KeyRange, RangeOptions, ReadMode, Transaction, key};
 use serde::{Deserialize, Serialize};
 use types::{
     codec::{self, DecodeError, Versioned},
+    dentry::Name,
     id::InodeId,
     inode::{Inode, InodeData},
     limit::{Amount, LimitId, LimitKind, Limits},
@@ -94,7 +95,7 @@ pub enum Removal {
 }
 
 /// A directory and a name in it.
-pub type Name = (InodeId, Vec<u8>);
+pub type OwnedName = (InodeId, Vec<u8>);
 
 /// How an inode is counted. An inode that counts for nothing has the default value, which is not stored.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -113,7 +114,7 @@ pub struct Member {
     /// larger than the cache.
     pub cached: u64,
     /// Its names in its cache. It has several only if it had them before its directories became a cache.
-    pub names: Vec<Name>,
+    pub names: Vec<OwnedName>,
     /// When the cache removes them.
     pub removal: Removal,
     /// The cache has removed something in this directory or below it.
@@ -128,7 +129,7 @@ impl Versioned for Member {
     const VERSION: u16 = 2;
 
     fn from_older(version: u16, body: &[u8]) -> Option<Result<Self, DecodeError>> {
-        type First = (Tops, u64, u64, Option<Name>, u64, u64);
+        type First = (Tops, u64, u64, Option<OwnedName>, u64, u64);
         let first = (version == 1).then(|| codec::decode_body::<First>(body))?;
         // The bytes stay as they were counted, so the counters remain their sums.
         let convert = |(tops, length, reserved, name, used_ns, turnover): First| Self {
@@ -434,7 +435,7 @@ pub async fn oldest(
 }
 
 /// Removes a file from the order of uses, whatever its record says.
-pub fn clear_use(txn: &mut dyn Transaction, top: InodeId, (used_ns, inode): (u64, InodeId)) {
+pub fn clear_use(txn: &mut dyn Transaction, top: InodeId, used_ns: u64, inode: InodeId) {
     txn.clear(&use_key(top, used_ns, inode));
 }
 
@@ -460,7 +461,10 @@ impl CachedPath {
     pub async fn load(
         txn: &mut dyn Transaction,
         top: InodeId,
-        (mut directory, name): (InodeId, &[u8]),
+        Name {
+            mut directory,
+            name,
+        }: Name<'_>,
     ) -> Result<Self, MetaError> {
         let (mut path, mut whole) = (Vec::new(), None);
         while directory != top && path.len() < EMPTIED_PATH_MAX {

@@ -70,7 +70,7 @@ pub struct Which<'a> {
 }
 
 /// The records of the keys that belong to a part of a set (`is_below`) and follow `after`.
-pub(super) fn range_below(prefix: [u8; 4], set: InodeId, (below, after): (&str, &str)) -> KeyRange {
+pub(super) fn range_below(prefix: [u8; 4], set: InodeId, below: &str, after: &str) -> KeyRange {
     let begin = keyed(prefix, set, below);
     let mut range = match below.is_empty() || below.ends_with('/') {
         true => KeyRange::prefix(&begin),
@@ -89,7 +89,7 @@ pub async fn list(
     options: RangeOptions,
     mode: ReadMode,
 ) -> Result<(Vec<Keyed>, bool), MetaError> {
-    let mut range = range_below(PREFIX, which.set, (which.below, which.after));
+    let mut range = range_below(PREFIX, which.set, which.below, which.after);
     if let Some(up_to) = which.up_to {
         range.end = range.end.min(successor(&keyed(PREFIX, which.set, up_to)));
     }

@@ -80,7 +80,8 @@ pub async fn any(
 pub async fn elsewhere(
     txn: &mut dyn Transaction,
     inode: InodeId,
-    (client, runs): (ClientId, bool),
+    client: ClientId,
+    runs: bool,
     mode: ReadMode,
 ) -> Result<Vec<FileSession>, MetaError> {
     let mut found = list(txn, inode, mode).await?;
@@ -146,8 +147,8 @@ mod tests {
         assert_eq!(load(&mut *txn, inode, id).await, Ok(Some(session)));
         assert_eq!(any(&mut *txn, inode, None).await, Ok(true));
         for (client, runs) in [(4, false), (5, true)] {
-            let programs = (ClientId(client), true);
-            let sessions = elsewhere(&mut *txn, inode, programs, ReadMode::Snapshot).await;
+            let sessions =
+                elsewhere(&mut *txn, inode, ClientId(client), true, ReadMode::Snapshot).await;
             assert_eq!(sessions.unwrap().len(), usize::from(runs));
         }
         assert_eq!(any(&mut *txn, inode, Some(id)).await, Ok(false));

@@ -72,10 +72,11 @@ pub fn clear_file(txn: &mut dyn Transaction, directory: InodeId, key: &str) {
 pub async fn list_files(
     txn: &mut dyn Transaction,
     directory: InodeId,
-    which: (&str, &str),
+    below: &str,
+    after: &str,
     limit: usize,
 ) -> Result<(Vec<(String, UploadedFile)>, bool), MetaError> {
-    let range = range_below(FILE, directory, which);
+    let range = range_below(FILE, directory, below, after);
     let options = RangeOptions {
         limit,
         reverse: false,

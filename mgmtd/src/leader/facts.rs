@@ -209,7 +209,8 @@ impl Timers {
     pub(crate) fn facts(
         &mut self,
         now: Instant,
-        (leases, cluster): (&LeaseTable, &Cluster),
+        leases: &LeaseTable,
+        cluster: &Cluster,
         settings: JobSettings,
     ) -> Facts {
         let (routing, jobs) = (&*cluster.routing, &cluster.jobs);

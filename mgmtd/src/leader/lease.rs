@@ -344,7 +344,7 @@ impl LeaseTable {
     ) -> Vec<(TargetId, LocalState)> {
         let states = routing.chains.values().flat_map(|chain| {
             chain.targets.iter().map(|target| {
-                let state = self.local_state(now, routing, (chain, target));
+                let state = self.local_state(now, routing, chain, target);
                 (target.id, state.unwrap_or(LocalState::Offline))
             })
         });
@@ -416,7 +416,7 @@ impl LeaseTable {
                     states.insert(target.id, LocalState::Offline);
                     continue;
                 }
-                match self.local_state(now, routing, (chain, target)) {
+                match self.local_state(now, routing, chain, target) {
                     Ok(state) => drop(states.insert(target.id, state)),
                     Err(known_at) => drop(timers.insert(known_at)),
                 }
@@ -462,7 +462,8 @@ impl LeaseTable {
         &self,
         now: Instant,
         routing: &RoutingInfo,
-        (chain, member): (&Chain, &ChainTarget),
+        chain: &Chain,
+        member: &ChainTarget,
     ) -> Result<LocalState, Instant> {
         let (id, public) = (member.id, member.state);
         let Some(target) = routing.targets.get(&id) else {

@@ -89,7 +89,8 @@ impl Reports {
     pub(crate) fn take_unreachable(
         &mut self,
         now: Instant,
-        (client, mut description): (ClientId, String),
+        client: ClientId,
+        mut description: String,
         mut nodes: Vec<NodeId>,
     ) {
         self.clients.remove(&client);

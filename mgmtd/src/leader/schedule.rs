@@ -382,7 +382,8 @@ impl<'a> Planner<'a> {
             let is_allowed =
                 |node| only.is_none_or(|only| only == node) && (may_stay || node != target.node);
             self.layout.destination(
-                (id, Location::of(target)),
+                id,
+                Location::of(target),
                 Need { bytes, percent },
                 is_allowed,
             )
@@ -422,7 +423,8 @@ impl<'a> Planner<'a> {
     fn begin_copy(
         &mut self,
         job: &Job,
-        (chain, to): (ChainId, Location),
+        chain: ChainId,
+        to: Location,
         class: Class,
     ) -> Result<(), Wait> {
         let source = source_of(self.cluster, &self.cluster.routing.chains[&chain]);
@@ -459,7 +461,7 @@ impl<'a> Planner<'a> {
         class: Class,
     ) -> Result<(), Wait> {
         if let Some(old) = self.target_at(chain, from) {
-            self.begin_copy(job, (chain, to), class)?;
+            self.begin_copy(job, chain, to, class)?;
             self.steps.push(Step::Begin {
                 job: job.id,
                 old,

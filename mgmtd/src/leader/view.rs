@@ -37,7 +37,8 @@ impl View {
     pub(crate) fn followed_by(
         &self,
         now: WallTime,
-        (routing, facts): (Arc<RoutingInfo>, Facts),
+        routing: Arc<RoutingInfo>,
+        facts: Facts,
         overview: Overview,
     ) -> Self {
         let mut events = self.events.clone();

@@ -7,14 +7,14 @@ use net::protection::{Identified, KeyError, new_secret};
 use types::{
     access::{Principal, PublicKey, split_address},
     capability::Secret,
-    grant::Grant,
     id::NodeId,
     node::{NodeKind, NodeStatus},
     rpc::{
+        Rpc,
         access::{
             AddPrincipalRequest, PrincipalList, RemovePrincipalReply, WatchPrincipalsRequest,
         },
-        mgmtd::{AddManagerRequest, Heartbeat},
+        mgmtd::{AddManagerRequest, Heartbeat, SetGrant},
     },
     status::{Status, StatusCode},
     timeouts::{SECRET_ENDING, exceeds},
@@ -137,7 +137,8 @@ impl Manager {
         &self,
         key: PublicKey,
         client: Option<&Identified>,
-        (asked, deadline): (Asked, Instant),
+        asked: Asked,
+        deadline: Instant,
     ) -> Result<Principal, Status> {
         let Some(Identified {
             key: invitation,
@@ -196,10 +197,11 @@ impl Manager {
     /// Replaces the grant of a client. Returns when no server uses the old one any more, or after `CONFIRM_PERIOD`.
     pub(crate) async fn set_grant(
         &self,
-        (name, grant): (String, Option<Grant>),
+        request: <SetGrant as Rpc>::Request,
         asked: Asked,
         deadline: Instant,
     ) -> Result<RemovePrincipalReply, Status> {
+        let (name, grant) = request;
         let action = Action::SetGrant { name, grant };
         self.withdraw(action, asked, deadline).await
     }

@@ -36,8 +36,9 @@ impl Manager {
     pub(super) fn facts(&self) -> Result<(Arc<Cluster>, Facts), Status> {
         let settings = *self.job_settings.lock();
         self.lead(|memory, cluster, now| {
-            let known = (&memory.leases, &**cluster);
-            let mut facts = memory.timers.facts(now, known, settings);
+            let mut facts = memory
+                .timers
+                .facts(now, &memory.leases, &**cluster, settings);
             facts.behind = memory.behind;
             facts.mistake = MISTAKES
                 .into_iter()
@@ -157,7 +158,7 @@ impl Manager {
         let overview = health::overview(&cluster, &facts, jobs);
         let view =
             self.view()?
-                .followed_by(self.env.wall(), (cluster.routing.clone(), facts), overview);
+                .followed_by(self.env.wall(), cluster.routing.clone(), facts, overview);
         self.lead(|memory, _, _| {
             memory.view = Arc::new(view);
             memory.timers.lacks_space = lacks_space;

@@ -38,7 +38,7 @@ impl Manager {
         asked: Asked,
         deadline: Instant,
     ) -> Result<Vec<NodeId>, Status> {
-        self.decide(Action::Encrypt(encryption), serving, (asked, deadline))
+        self.decide(Action::Encrypt(encryption), serving, asked, deadline)
             .await
     }
 
@@ -60,7 +60,8 @@ impl Manager {
         &self,
         SetAdmissionRequest { admission, force }: SetAdmissionRequest,
         has_key: bool,
-        (asked, deadline): (Asked, Instant),
+        asked: Asked,
+        deadline: Instant,
     ) -> Result<Vec<NodeId>, Status> {
         let (present, has_heard_all) = self.lead(|memory, cluster, now| {
             (
@@ -83,7 +84,7 @@ impl Manager {
             self.check_managers(deadline).await?;
         }
         let action = Action::SetAdmission { admission, force };
-        self.decide(action, all_servers, (asked, deadline)).await
+        self.decide(action, all_servers, asked, deadline).await
     }
 
     /// Refuses to protect the cluster while a manager may not know that all managers have keys. That manager would accept
@@ -104,7 +105,8 @@ impl Manager {
         &self,
         action: Action,
         servers: fn(&Cluster) -> Vec<NodeId>,
-        (asked, deadline): (Asked, Instant),
+        asked: Asked,
+        deadline: Instant,
     ) -> Result<Vec<NodeId>, Status> {
         match self.act(action, asked, deadline).await? {
             Acted::Decided(version) => self.until_confirmed(version, servers, deadline).await,

@@ -19,7 +19,8 @@ impl Manager {
         &self,
         request: RecoverAdminRequest,
         client: Option<&Identified>,
-        (asked, deadline): (Asked, Instant),
+        asked: Asked,
+        deadline: Instant,
     ) -> Result<Principal, Status> {
         // Managers of the configuration can connect for a while, also if they were removed (`access_list`).
         let is_listed = self.lead(|_, cluster, _| {

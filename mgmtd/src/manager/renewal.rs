@@ -29,13 +29,14 @@ impl Manager {
         &self,
         old: Option<PublicKey>,
         new: PublicKey,
-        asked: (Asked, Instant),
+        asked: Asked,
+        deadline: Instant,
     ) -> Result<(), Status> {
         let Some(old) = old else {
             let message = "the present key of this server is not on the list";
             return Err(Status::new(StatusCode::Unauthorized, message));
         };
-        self.decide(Action::Announce { old, new }, serving, asked)
+        self.decide(Action::Announce { old, new }, serving, asked, deadline)
             .await
             .map(drop)
     }

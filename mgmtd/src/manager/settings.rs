@@ -6,7 +6,8 @@ use types::{
     node::NodeStatus,
     release::{LEVEL, RELEASE},
     report::ServerReport,
-    setting::{Setting, SettingKey, SettingValues},
+    rpc::{Rpc, mgmtd::ChangeSetting},
+    setting::{Setting, SettingValues},
     status::{Status, StatusCode},
 };
 
@@ -47,7 +48,7 @@ impl Manager {
             memory
                 .timers
                 .reports
-                .take_unreachable(now, (client, description), nodes);
+                .take_unreachable(now, client, description, nodes);
             Ok(())
         })?
     }
@@ -60,10 +61,11 @@ impl Manager {
     /// Sets or removes a setting of servers.
     pub(crate) async fn change_setting(
         &self,
-        (key, value): (SettingKey, Option<String>),
+        request: <ChangeSetting as Rpc>::Request,
         asked: Asked,
         deadline: Instant,
     ) -> Result<(), Status> {
+        let (key, value) = request;
         self.act(Action::Configure(key, value), asked, deadline)
             .await
             .map(drop)

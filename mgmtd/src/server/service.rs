@@ -250,7 +250,7 @@ fn access_routes(manager: &Arc<Manager>) -> Router {
             let (asked, deadline) = (asked(&incoming), incoming.deadline);
             async move {
                 let client = incoming.identified.as_deref();
-                let result = manager.join(key, client, (asked, deadline)).await;
+                let result = manager.join(key, client, asked, deadline).await;
                 audit::record::<Join>(&incoming, &key.to_string(), result)
             }
         })
@@ -260,10 +260,11 @@ fn recovery_route(manager: &Arc<Manager>) -> Router {
     let manager = manager.clone();
     Router::new().on::<RecoverAdmin, _, _>(move |request, incoming| {
         let (manager, described) = (manager.clone(), audit::describe(&request));
-        let call = (asked(&incoming), incoming.deadline);
         async move {
             let client = incoming.identified.as_deref();
-            let result = manager.recover_admin(request, client, call).await;
+            let result = manager
+                .recover_admin(request, client, asked(&incoming), incoming.deadline)
+                .await;
             audit::record::<RecoverAdmin>(&incoming, &described, result)
         }
     })
@@ -274,20 +275,23 @@ fn policy_routes(manager: &Arc<Manager>) -> Router {
     Router::new()
         .on::<SetAdmission, _, _>(move |request, incoming| {
             let (manager, has_key) = (admissions.clone(), incoming.identified.is_some());
-            let asked = (asked(&incoming), incoming.deadline);
+            let asked = asked(&incoming);
             async move {
-                let result = manager.set_admission(request, has_key, asked).await;
+                let result = manager
+                    .set_admission(request, has_key, asked, incoming.deadline)
+                    .await;
                 audit::record::<SetAdmission>(&incoming, &audit::describe(&request), result)
             }
         })
         .on::<AnnounceKey, _, _>(move |new, incoming| {
             let old = incoming.identified.as_ref().map(|server| server.key);
-            let (manager, asked) = (keys.clone(), (asked(&incoming), incoming.deadline));
+            let (manager, (asked, deadline)) =
+                (keys.clone(), (asked(&incoming), incoming.deadline));
             async move {
                 manager
                     .pace(incoming.identified.as_deref(), Paced::Entry)
                     .await?;
-                let result = manager.announce_key(old, new, asked).await;
+                let result = manager.announce_key(old, new, asked, deadline).await;
                 audit::record::<AnnounceKey>(&incoming, &new.to_string(), result)
             }
         })

@@ -265,11 +265,12 @@ impl Placement {
     /// Why there is none.
     pub(crate) fn destination(
         &self,
-        (chain, from): (ChainId, Location),
+        chain: ChainId,
+        from: Location,
         need: Need,
         is_allowed: impl Fn(NodeId) -> bool,
     ) -> Result<Shift, Obstacle> {
-        let to = self.best_disk((chain, Some(from)), need, is_allowed)?;
+        let to = self.best_disk(chain, Some(from), need, is_allowed)?;
         Ok(Shift { chain, from, to })
     }
 
@@ -279,7 +280,8 @@ impl Placement {
     /// Why there is none.
     pub(crate) fn best_disk(
         &self,
-        (chain, from): (ChainId, Option<Location>),
+        chain: ChainId,
+        from: Option<Location>,
         need: Need,
         is_allowed: impl Fn(NodeId) -> bool,
     ) -> Result<Location, Obstacle> {
@@ -319,8 +321,7 @@ impl Placement {
         let spread = self.crowded().find_map(|(chain, from)| {
             let present = self.crowding_for(chain, from, from.node);
             let is_better = |node| self.crowding_for(chain, from, node) < present;
-            self.destination((chain, from), need(chain)?, is_better)
-                .ok()
+            self.destination(chain, from, need(chain)?, is_better).ok()
         });
         spread.or_else(|| {
             let highest = self.disks.keys().filter_map(|at| self.cost(*at, 1)).max();

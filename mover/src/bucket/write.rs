@@ -106,7 +106,8 @@ impl Bucket {
     pub(crate) async fn put_part(
         &self,
         object: &NewObject<'_>,
-        (id, number): (&str, u32),
+        id: &str,
+        number: u32,
         data: Bytes,
     ) -> Result<UploadedPart, Failure> {
         let (checksum, size) = (checksum_of(&data), data.len() as u64);
@@ -162,7 +163,8 @@ impl Bucket {
         &self,
         object: &NewObject<'_>,
         replaces: &str,
-        (id, parts): (&str, &[UploadedPart]),
+        id: &str,
+        parts: &[UploadedPart],
     ) -> Result<String, Failure> {
         let url = format!("{}?uploadId={}", self.url_of(object.key), encoded(id));
         let body = Bytes::from(answers::complete(parts));

@@ -74,7 +74,8 @@ impl Uploads {
     pub(super) async fn send(
         &self,
         target: &Target<'_>,
-        (key, inode): (&str, &Inode),
+        key: &str,
+        inode: &Inode,
         before: UploadedFile,
         is_conflict: bool,
     ) -> Result<Sent, Status> {
@@ -108,13 +109,8 @@ impl Uploads {
             };
             let sent = match is_long {
                 true => {
-                    self.send_parts(
-                        target,
-                        &object,
-                        (version, layout),
-                        (key, &before, &replaces),
-                    )
-                    .await?
+                    self.send_parts(target, &object, version, layout, key, &before, &replaces)
+                        .await?
                 }
                 false => {
                     let _memory = self.memory.reserve(version.length).await;
@@ -151,8 +147,11 @@ impl Uploads {
         &self,
         target: &Target<'_>,
         object: &NewObject<'_>,
-        (version, layout): (FileVersion, &Layout),
-        (key, before, replaces): (&str, &UploadedFile, &str),
+        version: FileVersion,
+        layout: &Layout,
+        key: &str,
+        before: &UploadedFile,
+        replaces: &str,
     ) -> Result<Result<Result<String, Failure>, Sent>, Status> {
         let bucket = &*target.bucket;
         let partial = before.partial.as_ref();
@@ -161,7 +160,7 @@ impl Uploads {
             self.abort(target, key, before).await?;
         }
         let id = same.map(|partial| partial.id.clone());
-        let sent = self.put_parts(target, object, (version, layout), (key, before, id));
+        let sent = self.put_parts(target, object, version, layout, key, before, id);
         let (id, parts) = sent.await?;
         let Some(parts) = parts else {
             bucket.abort(object, &id).await?;
@@ -171,7 +170,7 @@ impl Uploads {
             bucket.abort(object, &id).await?;
             return Ok(Err(other));
         }
-        let completed = bucket.complete(object, replaces, (&id, &parts)).await;
+        let completed = bucket.complete(object, replaces, &id, &parts).await;
         if completed == Err(Failure::Changed) {
             bucket.abort(object, &id).await?;
         }
@@ -183,8 +182,11 @@ impl Uploads {
         &self,
         target: &Target<'_>,
         object: &NewObject<'_>,
-        (version, layout): (FileVersion, &Layout),
-        (key, before, id): (&str, &UploadedFile, Option<String>),
+        version: FileVersion,
+        layout: &Layout,
+        key: &str,
+        before: &UploadedFile,
+        id: Option<String>,
     ) -> Result<(String, Option<Vec<UploadedPart>>), Status> {
         let bucket = &*target.bucket;
         let known = match &id {
@@ -237,7 +239,7 @@ impl Uploads {
                 }
                 let _memory = self.memory.reserve(range.end - range.start).await;
                 let data = self.read(version, layout, range).await?;
-                let part = bucket.put_part(object, (id, number), data).await;
+                let part = bucket.put_part(object, id, number, data).await;
                 part.map(Some).map_err(Status::from)
             }
         });

@@ -129,14 +129,15 @@ pub fn check_disk<'a>(
         let mut report = match FjallStore::open_copy(env, dir, config.cache_bytes).await {
             Ok(store) => {
                 let disk: (Arc<dyn Device>, Arc<dyn MetaStore>) = (device, Arc::new(store));
-                let report = check_on(env, disk.clone(), &config, progress).await;
+                let (device, store) = disk.clone();
+                let report = check_on(env, device, store, &config, progress).await;
                 disk.1.close().await;
                 report?
             }
             Err(error) => DiskReport::unreadable(&error.to_string()),
         };
         if repair != Repair::No {
-            repair::repair(env, data_dir, &config, (repair, progress), &mut report).await?;
+            repair::repair(env, data_dir, &config, repair, progress, &mut report).await?;
         }
         Ok(report)
     })
@@ -168,7 +169,8 @@ fn lock(dir: &Path, repair: Repair) -> Result<DataDir, DataDirError> {
 /// See `CheckError`.
 pub fn check_on<'a>(
     env: &'a Env,
-    (device, store): (Arc<dyn Device>, Arc<dyn MetaStore>),
+    device: Arc<dyn Device>,
+    store: Arc<dyn MetaStore>,
     config: &'a EngineConfig,
     progress: &'a Arc<CheckProgress>,
 ) -> BoxFuture<'a, Result<DiskReport, CheckError>> {
@@ -189,8 +191,17 @@ pub fn check_on<'a>(
             }
             Err(error) => return Err(error.into()),
         };
-        let disk = (device, store.clone());
-        let read = match open::read(env, disk, config, (&buffers, &Arc::default()), start).await {
+        let read = match open::read(
+            env,
+            device,
+            store.clone(),
+            config,
+            &buffers,
+            &Arc::default(),
+            start,
+        )
+        .await
+        {
             Ok(read) => read,
             // The log has a gap. What followed it is unknown, so records and files cannot be compared.
             Err(OpenError::Inconsistent { problems, .. }) => {

@@ -245,8 +245,16 @@ impl Engine {
             path: dir.to_owned(),
             source,
         })?;
-        let disk: (Arc<dyn Device>, Arc<dyn MetaStore>) = (device, Arc::new(store));
-        Self::build(env, disk, config, buffers, (Some(data_dir), contradictions)).await
+        Self::build(
+            env,
+            device,
+            Arc::new(store),
+            config,
+            buffers,
+            Some(data_dir),
+            contradictions,
+        )
+        .await
     }
 
     /// Opens the disk that consists of this device and this record store.
@@ -261,21 +269,39 @@ impl Engine {
         buffers: BufPool,
     ) -> BoxFuture<'a, Result<Engine, OpenError>> {
         Box::pin(async move {
-            let refuse = (None, Contradictions::Refuse);
-            Self::build(env, (device, store), &config, buffers, refuse).await
+            Self::build(
+                env,
+                device,
+                store,
+                &config,
+                buffers,
+                None,
+                Contradictions::Refuse,
+            )
+            .await
         })
     }
 
     async fn build(
         env: &Env,
-        (device, store): (Arc<dyn Device>, Arc<dyn MetaStore>),
+        device: Arc<dyn Device>,
+        store: Arc<dyn MetaStore>,
         config: &EngineConfig,
         buffers: BufPool,
-        (dir, contradictions): (Option<DataDir>, Contradictions),
+        dir: Option<DataDir>,
+        contradictions: Contradictions,
     ) -> Result<Engine, OpenError> {
         let wake = Arc::new(Notify::new());
-        let disk = (device, store.clone());
-        let opened = open::open(env, disk, config, &buffers, (&wake, contradictions)).await?;
+        let opened = open::open(
+            env,
+            device,
+            store.clone(),
+            config,
+            &buffers,
+            &wake,
+            contradictions,
+        )
+        .await?;
         let committer = Committer::start(
             env,
             opened.log.clone(),

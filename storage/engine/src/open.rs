@@ -86,14 +86,15 @@ pub(crate) struct DiskContents {
 
 pub(crate) async fn open(
     env: &Env,
-    (device, store): (Arc<dyn Device>, Arc<dyn MetaStore>),
+    device: Arc<dyn Device>,
+    store: Arc<dyn MetaStore>,
     config: &EngineConfig,
     buffers: &BufPool,
-    (wake, contradictions): (&Arc<Notify>, Contradictions),
+    wake: &Arc<Notify>,
+    contradictions: Contradictions,
 ) -> Result<Opened, OpenError> {
     let start = find_start(env, &device, &store).await?;
-    let disk = (device, store.clone());
-    let read = read(env, disk, config, (buffers, wake), start).await?;
+    let read = read(env, device, store.clone(), config, buffers, wake, start).await?;
     let DiskContents {
         slots,
         limits,
@@ -150,9 +151,11 @@ pub(crate) async fn open(
 /// When something cannot be read, or an acknowledged part of the log is missing.
 pub(crate) async fn read(
     env: &Env,
-    (device, store): (Arc<dyn Device>, Arc<dyn MetaStore>),
+    device: Arc<dyn Device>,
+    store: Arc<dyn MetaStore>,
     config: &EngineConfig,
-    (buffers, wake): (&BufPool, &Arc<Notify>),
+    buffers: &BufPool,
+    wake: &Arc<Notify>,
     start: LogStart,
 ) -> Result<DiskContents, OpenError> {
     let watched = Arc::new(WatchedDevice::new(env, device, config.hang_limit()));

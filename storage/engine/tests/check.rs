@@ -28,7 +28,7 @@ use crate::support::{
 async fn check_mem(env: &Env, disk: &MemDisk) -> DiskReport {
     let parts: (Arc<dyn Device>, Arc<dyn MetaStore>) =
         (Arc::new(disk.device.clone()), Arc::new(disk.store.clone()));
-    check_on(env, parts, &config(), &Arc::default())
+    check_on(env, parts.0, parts.1, &config(), &Arc::default())
         .await
         .unwrap()
 }

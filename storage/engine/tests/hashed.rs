@@ -26,8 +26,8 @@ async fn supplied_checksums_give_the_same_versions_as_computed_ones() {
         let (_env, _disk, engine) = engine_with(config).await;
         for (version, (offset, length)) in (1..).zip(WRITES) {
             let payload = pattern(u64::from(version), length);
-            let hashed = write(&engine, 0, version, (offset, &payload), true).await;
-            let plain = write(&engine, 1, version, (offset, &payload), false).await;
+            let hashed = write(&engine, 0, version, offset, &payload, true).await;
+            let plain = write(&engine, 1, version, offset, &payload, false).await;
             assert_eq!(hashed, plain, "{offset} {length}");
         }
     }
@@ -38,7 +38,8 @@ async fn write(
     engine: &Engine,
     index: u32,
     version: u32,
-    (offset, payload): (u32, &[u8]),
+    offset: u32,
+    payload: &[u8],
     is_hashed: bool,
 ) -> (Updated, Vec<u8>) {
     let update = request(key(index), version, write_at(offset, payload), payload);

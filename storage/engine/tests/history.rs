@@ -96,8 +96,15 @@ impl State {
         };
         let mut state = Self::default();
         if meta.commit_version.0 > 0 {
-            let said = (meta.exists, meta.length, meta.checksum);
-            let content = content(engine, index, ReadVersion::Committed, said).await;
+            let content = content(
+                engine,
+                index,
+                ReadVersion::Committed,
+                meta.exists,
+                meta.length,
+                meta.checksum,
+            )
+            .await;
             check_tag(index, meta.commit_version.0, meta.tag);
             state.committed = Some(Version {
                 number: meta.commit_version.0,
@@ -105,8 +112,15 @@ impl State {
             });
         }
         if let Some(pending) = meta.pending {
-            let said = (pending.exists, pending.length, pending.checksum);
-            let content = content(engine, index, ReadVersion::Pending, said).await;
+            let content = content(
+                engine,
+                index,
+                ReadVersion::Pending,
+                pending.exists,
+                pending.length,
+                pending.checksum,
+            )
+            .await;
             check_tag(index, pending.update_version.0, pending.tag);
             state.pending = Some(Version {
                 number: pending.update_version.0,
@@ -122,7 +136,9 @@ async fn content(
     engine: &Engine,
     index: u32,
     version: ReadVersion,
-    (exists, length, checksum): (bool, u32, Checksum),
+    exists: bool,
+    length: u32,
+    checksum: Checksum,
 ) -> Option<Arc<Vec<u8>>> {
     match engine.read(key(index), version, 0, u32::MAX).await {
         Ok(read) => {

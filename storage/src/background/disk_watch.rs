@@ -191,7 +191,8 @@ impl DiskWatch {
             &self.config,
             node.endpoint.buffers(),
             &membership,
-            (decision, new),
+            decision,
+            new,
         )
         .await;
         // The look in progress is from before the mark was completed.

@@ -139,7 +139,7 @@ async fn try_once(node: &Node, target: &Target, chunk: ChunkId) -> Result<(), St
             PublicState::Serving => ReadMode::Linearizable,
             _ => ReadMode::Stored,
         };
-        match fetch(node, &view, (other.id, mode), &meta).await {
+        match fetch(node, &view, other.id, mode, &meta).await {
             Ok(content) => return put(target, &view, &meta, content).await,
             Err(status) => last = status,
         }
@@ -151,7 +151,8 @@ async fn try_once(node: &Node, target: &Target, chunk: ChunkId) -> Result<(), St
 async fn fetch(
     node: &Node,
     view: &View,
-    (other, mode): (TargetId, ReadMode),
+    other: TargetId,
+    mode: ReadMode,
     meta: &ChunkMeta,
 ) -> Result<SharedBuf, Status> {
     let address = address_of(&node.routing.current(), other)?;

@@ -369,7 +369,7 @@ async fn send_chunk(
         change::settle(node, target, meta, None, deadline).await?;
         return Ok(length);
     }
-    let (request, bulk) = whole_chunk(node, target, walk, (chunk, meta.as_ref())).await?;
+    let (request, bulk) = whole_chunk(node, target, walk, chunk, meta.as_ref()).await?;
     let bytes = bulk.sources.iter().map(|data| data.len() as u64).sum();
     let address = address_of(&node.routing.current(), walk.successor)?;
     let caller = node.caller();
@@ -392,7 +392,8 @@ async fn whole_chunk(
     node: &Node,
     target: &Target,
     walk: &Walk,
-    (chunk, meta): (ChunkId, Option<&ChunkMeta>),
+    chunk: ChunkId,
+    meta: Option<&ChunkMeta>,
 ) -> Result<(ForwardRequest, Bulk), Status> {
     let mut request = ForwardRequest {
         chain: target.chain,

@@ -49,9 +49,10 @@ pub(crate) async fn open(
     env: &Env,
     config: &StorageConfig,
     buffers: &BufPool,
-    (membership, found): (&Membership, Vec<FoundDirectory>),
+    membership: &Membership,
+    found: Vec<FoundDirectory>,
 ) -> Vec<OpenedDisk> {
-    let open = |decided| open_one(env, config, buffers, membership, decided);
+    let open = |(decision, found)| open_one(env, config, buffers, membership, decision, found);
     let admitted = admit(membership, &found).into_iter().zip(found);
     join_all(admitted.map(open)).await
 }
@@ -62,7 +63,8 @@ pub(crate) async fn open_one(
     config: &StorageConfig,
     buffers: &BufPool,
     membership: &Membership,
-    (admission, found): (DiskDecision, FoundDirectory),
+    admission: DiskDecision,
+    found: FoundDirectory,
 ) -> OpenedDisk {
     let (index, dir, seen) = (admission.index, found.dir, found.mark.ok().flatten());
     let id = match admission.verdict {
@@ -77,7 +79,7 @@ pub(crate) async fn open_one(
     };
     let claimed = {
         let dir = dir.clone();
-        env.blocking(move || claim(&dir, (admission.verdict, seen), owner))
+        env.blocking(move || claim(&dir, admission.verdict, seen, owner))
             .await
     };
     let mut engine = match claimed {
@@ -111,7 +113,8 @@ pub(crate) async fn open_one(
 /// Locks the directory of a disk, and gives a new disk its owner. Blocks.
 fn claim(
     dir: &Path,
-    (verdict, mut seen): (Verdict, Option<Mark>),
+    verdict: Verdict,
+    mut seen: Option<Mark>,
     owner: Owner,
 ) -> Result<DataDir, String> {
     let is_new = match verdict {

@@ -147,7 +147,8 @@ impl Steps {
     pub(crate) fn written(
         &mut self,
         written: Result<Made, NotWritten>,
-        (forwarded, may_be_behind): (Forwarded, bool),
+        forwarded: Forwarded,
+        may_be_behind: bool,
         now: ChainVersion,
     ) -> Step {
         match written {
@@ -316,7 +317,7 @@ mod tests {
                             is_settled_behind: settles(&forwarded, false),
                         };
                         let mut steps = steps.clone();
-                        let step = steps.written(written, (forwarded.clone(), behind), NOW);
+                        let step = steps.written(written, forwarded.clone(), behind, NOW);
                         go_on(steps, step, world);
                     }
                 }
@@ -410,13 +411,12 @@ mod tests {
             status: status(StatusCode::ChunkCorrupt).refused(),
             wants_whole: true,
         };
-        let step = |before| {
-            let meanwhile = (Forwarded::Later, false);
-            match Steps::new(before).written(Err(damaged()), meanwhile, NOW) {
+        let step =
+            |before| match Steps::new(before).written(Err(damaged()), Forwarded::Later, false, NOW)
+            {
                 Step::Fail(status) => (status.code, status.outcome),
                 other => panic!("{other:?}"),
-            }
-        };
+            };
         let missing = StatusCode::MissingUpdate;
         assert_eq!(step(Before::Nothing), (missing, Outcome::Refused));
         assert_eq!(step(Before::Replaced), (missing, Outcome::Unknown));

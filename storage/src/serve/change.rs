@@ -99,13 +99,21 @@ async fn run(
             Step::WriteAndForward => {
                 let write = write(node, target, new);
                 let (written, forwarded) = futures::join!(write, forwarder.run(false));
-                let meanwhile = (forwarded, forwarder.may_be_behind());
-                steps.written(written, meanwhile, target.view().chain.version)
+                steps.written(
+                    written,
+                    forwarded,
+                    forwarder.may_be_behind(),
+                    target.view().chain.version,
+                )
             }
             Step::Write => {
                 let written = write(node, target, new).await;
-                let meanwhile = (Forwarded::Later, false);
-                steps.written(written, meanwhile, target.view().chain.version)
+                steps.written(
+                    written,
+                    Forwarded::Later,
+                    false,
+                    target.view().chain.version,
+                )
             }
             Step::Forward => steps.forwarded(forwarder.run(true).await),
             Step::Commit => return commit(node, target, new).await,

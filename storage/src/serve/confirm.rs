@@ -204,7 +204,8 @@ pub(crate) async fn answer(
     node.check(target, &view, head)?;
     let until = deadline.min(node.env.now() + WAIT_LIMIT);
     let answers = request.versions.into_iter();
-    let answers = answers.map(|version| wait(node, target, version, chain_version, until));
+    let answers =
+        answers.map(|(chunk, wanted)| wait(node, target, chunk, wanted, chain_version, until));
     let answers: Vec<Result<ChunkVersion, Status>> = stream::iter(answers)
         .buffered(WAITS_PARALLEL)
         .collect()
@@ -224,7 +225,8 @@ fn committed(target: &Target, chunk: ChunkId) -> Result<ChunkVersion, Status> {
 async fn wait(
     node: &Node,
     target: &Target,
-    (chunk, wanted): (ChunkId, ChunkVersion),
+    chunk: ChunkId,
+    wanted: ChunkVersion,
     chain_version: ChainVersion,
     until: Instant,
 ) -> Result<ChunkVersion, Status> {

@@ -22,7 +22,8 @@ pub(crate) enum Sender {
 pub(crate) async fn check(
     node: &Node,
     incoming: &Incoming,
-    (chain, version): (ChainId, ChainVersion),
+    chain: ChainId,
+    version: ChainVersion,
     wanted: Sender,
 ) -> Result<(), Status> {
     let principal = incoming.identified.as_ref().map(|peer| &peer.principal);

@@ -86,7 +86,7 @@ async fn read_range(
                 length,
             } => {
                 if let Some(done) =
-                    take(node, &target, item, incoming, (side, version, length)).await?
+                    take(node, &target, item, incoming, side, version, length).await?
                 {
                     return Ok(done);
                 }
@@ -122,7 +122,9 @@ async fn take(
     target: &Target,
     item: &ReadItem,
     incoming: &Incoming,
-    (side, version, length): (Side, ChunkVersion, u32),
+    side: Side,
+    version: ChunkVersion,
+    length: u32,
 ) -> Result<Option<ReadDone>, Status> {
     let nothing = item.offset >= length || item.length == 0;
     if nothing {

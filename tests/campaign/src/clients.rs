@@ -200,10 +200,10 @@ async fn live(
             chunks: round.chunks,
             first_inode: FIRST_INODE,
         };
-        let parts = (client.storage.clone(), client.endpoint.buffers().clone());
         SimClient::new(
             env,
-            parts,
+            client.storage.clone(),
+            client.endpoint.buffers().clone(),
             round.notes.clone(),
             u32::from(number),
             placement,
@@ -215,7 +215,7 @@ async fn live(
             Order::Work(round, stop, rest) => {
                 let user = Host::Client(number);
                 ground.user_begins(user);
-                work(env, ground, user, (&at(&round), &round), stop).await;
+                work(env, ground, user, &at(&round), &round, stop).await;
                 ground.user_ends(user);
                 rest.send(()).is_ok()
             }
@@ -236,7 +236,8 @@ async fn work(
     env: &Env,
     ground: &Ground,
     user: Host,
-    (client, round): (&SimClient, &Round),
+    client: &SimClient,
+    round: &Round,
     mut stop: ShutdownSignal,
 ) {
     loop {

@@ -56,7 +56,8 @@ impl Method {
 async fn send(
     endpoint: &Endpoint,
     address: &str,
-    (caller, method): (&Caller, Method),
+    caller: &Caller,
+    method: Method,
     body: &[u8],
     bulk: Bulk,
     deadline: Instant,
@@ -126,7 +127,7 @@ pub async fn assault(
         for together in bodies.chunks(BATCH) {
             let asked = together.iter().map(|body| {
                 let (caller, bulk) = (callers.next(hostile), bulk(hostile));
-                async move { (body, one(victim, (&caller, case.method), body, bulk).await) }
+                async move { (body, one(victim, &caller, case.method, body, bulk).await) }
             });
             for (body, answer) in join_all(asked).await {
                 match answer {
@@ -172,13 +173,14 @@ impl Callers {
 
 async fn one(
     victim: &Victim<'_>,
-    (caller, method): (&Caller, Method),
+    caller: &Caller,
+    method: Method,
     body: &[u8],
     bulk: Bulk,
 ) -> Result<(), Status> {
     let deadline = victim.env.now() + victim.limit;
     let (endpoint, address) = (victim.endpoint, victim.address);
-    let sent = send(endpoint, address, (caller, method), body, bulk, deadline);
+    let sent = send(endpoint, address, caller, method, body, bulk, deadline);
     let reply = sent.await;
     let late = victim.env.now().saturating_duration_since(deadline);
     assert!(late < LATE_MAX, "{method:?}: {late:?} after its deadline");

@@ -191,7 +191,7 @@ impl Host {
     }
 
     /// Makes the disk of a node that does not run lose everything that was written after a snapshot.
-    pub(crate) fn revert(&mut self, (device, store): (MemDevice, MemStore)) {
+    pub(crate) fn revert(&mut self, device: MemDevice, store: MemStore) {
         self.device = device.kill(self.power.clone());
         self.store = store.kill(&self.context.env, self.power.clone());
     }

@@ -114,14 +114,15 @@ impl SimClient {
         let storage = StorageClient::new(env, endpoint, routing, id, options);
         Self {
             _shutdown: Some(shutdown),
-            ..Self::new(env, (storage, buffers), context.notes(), number, placement)
+            ..Self::new(env, storage, buffers, context.notes(), number, placement)
         }
     }
 
     /// A client that uses `storage` and records its operations.
     pub fn new(
         env: &Env,
-        (storage, buffers): (StorageClient, BufPool),
+        storage: StorageClient,
+        buffers: BufPool,
         notes: Notes,
         number: u32,
         placement: Placement,
@@ -150,10 +151,16 @@ impl SimClient {
     ) -> Result<Self, String> {
         let (mount, client) = Mount::connect(context, number, closes_early).await?;
         let buffers = client.endpoint.buffers().clone();
-        let parts = (client.storage, buffers);
         Ok(Self {
             mount: Some(mount),
-            ..Self::new(&context.env, parts, context.notes(), number, placement)
+            ..Self::new(
+                &context.env,
+                client.storage,
+                buffers,
+                context.notes(),
+                number,
+                placement,
+            )
         })
     }
 

@@ -206,7 +206,7 @@ fn a_role_can_call_the_methods_of_the_table_and_no_others() {
                 _ => continue,
             };
             calls += 1;
-            let refused = runtime.block_on(call(&env, &endpoint, server, (method, calls)));
+            let refused = runtime.block_on(call(&env, &endpoint, server, method, calls));
             assert_eq!(
                 refused == Some(StatusCode::Unauthorized),
                 !method.callers.contains(role),
@@ -223,7 +223,8 @@ async fn call(
     env: &Env,
     endpoint: &Endpoint,
     server: &str,
-    (method, number): (&Method, u64),
+    method: &Method,
+    number: u64,
 ) -> Option<StatusCode> {
     let request = EncodedRequest {
         name: method.name,

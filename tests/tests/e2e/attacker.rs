@@ -117,13 +117,14 @@ impl Attacker {
         request: &M::Request,
     ) -> (Result<M::Response, Status>, Vec<u8>) {
         let bulk = || Bulk::destination(self.endpoint.buffers().allocate_zeroed(CONTENT.len()));
-        self.call_with::<M>(to, (who, &bulk), request)
+        self.call_with::<M>(to, who, &bulk, request)
     }
 
     pub(super) fn call_with<M: Rpc>(
         &self,
         to: &str,
-        (who, bulk): (&Identity, &dyn Fn() -> Bulk),
+        who: &Identity,
+        bulk: &dyn Fn() -> Bulk,
         request: &M::Request,
     ) -> (Result<M::Response, Status>, Vec<u8>) {
         let number = self.requests.fetch_add(1, Ordering::Relaxed);
@@ -195,7 +196,8 @@ impl Attacker {
 
     pub(super) fn read_at(
         &self,
-        (chain, target): (&Chain, TargetId),
+        chain: &Chain,
+        target: TargetId,
         inode: InodeId,
         capability: Option<Capability>,
     ) -> Result<Vec<u8>, StatusCode> {
@@ -235,7 +237,7 @@ impl Attacker {
     pub(super) fn reads(&self, inode: InodeId, capability: Option<Capability>) -> bool {
         let mut read = self
             .heads()
-            .map(|head| self.read_at(head, inode, capability));
+            .map(|(chain, target)| self.read_at(chain, target, inode, capability));
         read.any(|read| read.as_deref() == Ok(CONTENT))
     }
 
@@ -272,13 +274,14 @@ impl Attacker {
     ) -> bool {
         let chunk = ChunkId { inode, index: 0 };
         self.heads()
-            .any(|head| self.extends(head, chunk, capability, client))
+            .any(|(chain, head)| self.extends(chain, head, chunk, capability, client))
     }
 
     /// Whether a head makes a chunk at least one byte long.
     pub(super) fn extends(
         &self,
-        (chain, head): (&Chain, TargetId),
+        chain: &Chain,
+        head: TargetId,
         chunk: ChunkId,
         capability: Option<Capability>,
         client: ClientId,

@@ -64,7 +64,7 @@ pub(super) fn expect_intact(cluster: &Cluster, content: &[u8]) {
 }
 
 /// Does something while a program writes and syncs, which must see no error.
-pub(super) fn under_load(cluster: &Cluster, (name, limit): (&str, Duration), job: impl FnOnce()) {
+pub(super) fn under_load(cluster: &Cluster, name: &str, limit: Duration, job: impl FnOnce()) {
     let (prober, begin) = (Prober::start(&cluster.mount().join("probe")), wait::now());
     job();
     let took = wait::now() - begin;
@@ -79,7 +79,7 @@ fn a_node_is_drained_emptied_and_filled_again() {
         &[("jobs.delete_after_ms", "1000")],
     );
     let before = targets_on(&cluster, 2);
-    under_load(&cluster, ("drain", PAUSE_LIMIT), || {
+    under_load(&cluster, "drain", PAUSE_LIMIT, || {
         admin(&cluster, "node drain 2").expect_ok("node drain");
     });
     assert_eq!(targets_on(&cluster, 2), 0);
@@ -98,7 +98,7 @@ fn a_node_is_drained_emptied_and_filled_again() {
     admin(&cluster, "job cancel 2").expect_ok("job cancel");
     admin(&cluster, "node undrain 2").expect_ok("node undrain");
     assert_eq!(json(&cluster, "rebalance --dry-run").len(), before);
-    under_load(&cluster, ("rebalance", PAUSE_LIMIT), || {
+    under_load(&cluster, "rebalance", PAUSE_LIMIT, || {
         admin(&cluster, "rebalance").expect_ok("rebalance");
     });
     assert_eq!(targets_on(&cluster, 2), before);
@@ -108,7 +108,7 @@ fn a_node_is_drained_emptied_and_filled_again() {
 #[test]
 fn a_node_that_stays_dead_is_healed_without_a_command_and_removed_with_one() {
     let (cluster, content) = start("--storage 4 --replicas 3", &[("jobs.node_away_ms", "2000")]);
-    under_load(&cluster, ("self-healing", LIMIT), || {
+    under_load(&cluster, "self-healing", LIMIT, || {
         cluster.kill("storage-3");
         wait::until(
             "its replicas to be made elsewhere",
@@ -143,7 +143,7 @@ fn a_new_node_is_filled_without_a_command() {
     );
     let token = joined::invite(&cluster, "new", &["--node", "7"]);
     let (wanted, mut node) = (cluster.chains().len() * 3 / 4, None);
-    under_load(&cluster, ("new node", PAUSE_LIMIT), || {
+    under_load(&cluster, "new node", PAUSE_LIMIT, || {
         node = Some(joined::Node::spawn(&cluster.local("new"), &token, &[]));
         wait::until("the rebalance to end", LIMIT, || {
             let jobs = json(&cluster, "job list");
@@ -164,16 +164,21 @@ fn a_replacement_continues_under_a_new_leader() {
         &cluster,
         servers::leader(&cluster).expect("there is a leader"),
     );
-    under_load(&cluster, ("replace, with a new leader", LIMIT), || {
-        wait::until("the node to join", LIMIT, || {
-            let started = admin(&cluster, "node replace 1 7 --no-wait");
-            (started.code == Some(0))
-                .then_some(())
-                .ok_or(started.stderr)
-        });
-        cluster.kill(&leader);
-        admin(&cluster, "job wait 1").expect_ok("job wait");
-    });
+    under_load(
+        &cluster,
+        ("replace, with a new leader", LIMIT).0,
+        ("replace, with a new leader", LIMIT).1,
+        || {
+            wait::until("the node to join", LIMIT, || {
+                let started = admin(&cluster, "node replace 1 7 --no-wait");
+                (started.code == Some(0))
+                    .then_some(())
+                    .ok_or(started.stderr)
+            });
+            cluster.kill(&leader);
+            admin(&cluster, "job wait 1").expect_ok("job wait");
+        },
+    );
     assert_eq!(targets_on(&cluster, 7), cluster.chains().len());
     cluster.start(&leader);
     expect_intact(&cluster, &content);
@@ -184,7 +189,7 @@ fn storage_nodes_are_restarted_one_after_the_other() {
     let (cluster, content) = start("--storage 3 --replicas 3", &[]);
     admin(&cluster, "node ok-to-stop 1 2 3").expect_error(1, &["no serving target"]);
     admin(&cluster, "node ok-to-stop 201").expect_error(1, &["no majority"]);
-    under_load(&cluster, ("rolling restart", PAUSE_LIMIT), || {
+    under_load(&cluster, "rolling restart", PAUSE_LIMIT, || {
         for node in 1..=3 {
             admin(&cluster, &format!("node ok-to-stop {node} --complete")).expect_ok("ok-to-stop");
             let name = format!("storage-{node}");
@@ -220,7 +225,7 @@ fn a_table_gets_more_and_fewer_replicas() {
         (3, "table replicas 1 3"),
         (1, "table replicas 1 1 --fewer-replicas"),
     ] {
-        under_load(&cluster, (line, PAUSE_LIMIT), || {
+        under_load(&cluster, line, PAUSE_LIMIT, || {
             admin(&cluster, line).expect_ok(line);
         });
         assert_eq!(json(&cluster, "target list").len(), count * chains);
@@ -242,7 +247,7 @@ fn a_running_node_takes_a_replacement_and_an_additional_disk() {
         .canonicalize()
         .expect("it exists")
         .join("lost");
-    under_load(&cluster, ("replace a disk", PAUSE_LIMIT), || {
+    under_load(&cluster, "replace a disk", PAUSE_LIMIT, || {
         fs::rename(&old, &lost).expect("the disk can be taken away");
         until_status(&cluster, "its mark is gone");
         wait::until("the node to close the files of the disk", LIMIT, || {

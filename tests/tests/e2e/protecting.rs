@@ -104,7 +104,7 @@ fn wait_for_keys(admin: &str) {
 }
 
 /// A new mount without a key prevents the protection until it gets one. Returns the longest round of its user.
-fn protect_and_open(cluster: &Cluster, (admin, keyless): (&str, &str), round: u32) -> Duration {
+fn protect_and_open(cluster: &Cluster, admin: &str, keyless: &str, round: u32) -> Duration {
     let name = format!("gpu-{round}");
     let mount = Mount::new(cluster, &name, keyless);
     let prober = Prober::start(&PathBuf::from(&mount.dir).join(&name));
@@ -154,7 +154,7 @@ fn an_open_cluster_becomes_protected_and_open_again_while_it_is_used() {
     access(&keyless, &["start", &admin]).expect_ok("access start again");
     access(&keyless, &["require", "--force"]).expect_error(1, &["shut itself out"]);
     fs::copy(&admin, &own).expect("a file can be copied");
-    let others = (0..rounds).map(|round| protect_and_open(&cluster, (&admin, &keyless), round));
+    let others = (0..rounds).map(|round| protect_and_open(&cluster, &admin, &keyless, round));
     let others = others.max().unwrap_or_default();
     access(&admin, &["require"]).expect_ok("access require");
     let seen = prober.stop();

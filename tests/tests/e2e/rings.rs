@@ -61,7 +61,7 @@ impl Program {
         offset: u64,
         length: usize,
     ) -> Result<Vec<u8>, i64> {
-        let read = perform(&self.reads, (&self.memory, 0), (file, offset), length);
+        let read = perform(&self.reads, &self.memory, 0, file, offset, length);
         let mut bytes = vec![0; usize::try_from(read).map_err(|_| read)?];
         self.memory.read(0, &mut bytes).expect("it fits");
         Ok(bytes)
@@ -69,15 +69,17 @@ impl Program {
 
     fn write(&self, file: &ring::File, offset: u64, bytes: &[u8]) -> i64 {
         self.memory.write(0, bytes).expect("it fits");
-        perform(&self.writes, (&self.memory, 0), (file, offset), bytes.len())
+        perform(&self.writes, &self.memory, 0, file, offset, bytes.len())
     }
 }
 
 /// Performs one I/O and returns its result.
 fn perform(
     ring: &Ring,
-    (memory, memory_offset): (&Memory, u64),
-    (file, file_offset): (&ring::File, u64),
+    memory: &Memory,
+    memory_offset: u64,
+    file: &ring::File,
+    file_offset: u64,
     length: usize,
 ) -> i64 {
     let io = Io {
@@ -204,8 +206,7 @@ fn reads_end_with_the_file(program: &Program, mount: &Path, other: &Path) {
         ..RingOptions::new(Direction::Read)
     };
     let strict = program.session.ring(&strict).expect("a ring");
-    let read =
-        |offset, length| perform(&strict, (&program.memory, 0), (&registered, offset), length);
+    let read = |offset, length| perform(&strict, &program.memory, 0, &registered, offset, length);
     assert_eq!(read(0, 5), 5);
     assert_eq!(read(2 * MIB as u64, 5), minus(Errno::NODATA));
 }
@@ -368,7 +369,7 @@ fn memory_can_be_registered_with_a_link(program: &Program, mount: &Path) {
     fs::write(&path, "linked").expect("files can be written");
     let registered = program.register(&File::open(&path).expect("a file"));
     assert_eq!(
-        perform(&program.reads, (&wrapped, 4000), (&registered, 0), 100),
+        perform(&program.reads, &wrapped, 4000, &registered, 0, 100),
         6
     );
     let mut bytes = [0; 6];

@@ -103,18 +103,16 @@ fn a_stolen_mount_gets_only_the_chunks_that_its_grant_allows() {
         0o777,
         "the right to write must end the setuid bit"
     );
-    forge_capabilities(
-        &cluster,
-        (&attackers[3], &attackers[0]),
-        (files[0], files[1]),
-    );
+    forge_capabilities(&cluster, &attackers[3], &attackers[0], files[0], files[1]);
 }
 
 /// `attacker` is `key-3`, which may use `mine` and not `theirs`. `other` may use both.
 fn forge_capabilities(
     cluster: &Cluster,
-    (attacker, other): (&Attacker, &Attacker),
-    (mine, theirs): (InodeId, InodeId),
+    attacker: &Attacker,
+    other: &Attacker,
+    mine: InodeId,
+    theirs: InodeId,
 ) {
     let good = attacker.capability(mine).expect("it may use the file");
     assert!(attacker.queries(mine, Some(good)));
@@ -158,7 +156,8 @@ fn forge_capabilities(
 fn succeeding(
     attacker: &Attacker,
     who: &Identity,
-    (parent, name): (InodeId, &str),
+    parent: InodeId,
+    name: &str,
     inode: InodeId,
     own: InodeId,
 ) -> Vec<&'static str> {
@@ -272,7 +271,7 @@ fn a_stolen_mount_cannot_name_its_way_out_of_its_grant() {
         let attacker =
             Attacker::of_mount(&cluster, &format!("key-{number}"), grant, Transports::tcp());
         for who in claims() {
-            let done = succeeding(&attacker, &who, (parent, "file"), file, team);
+            let done = succeeding(&attacker, &who, parent, "file", file, team);
             assert_eq!(done, expected, "{grant:?} as {who:?}");
         }
         last = Some(attacker);
@@ -344,7 +343,8 @@ fn an_invalid_update_takes_no_head_out_of_its_chain() {
         };
         let (reply, _) = attacker.call_with::<storage::UpdateChunks>(
             attacker.address(head),
-            (&Identity::root(), &bulk),
+            &Identity::root(),
+            &bulk,
             &request,
         );
         reply
@@ -454,7 +454,8 @@ fn chunks_on_the_wrong_chain_do_not_stop_a_truncate() {
     let head = attacker.heads().next().expect("there are chains");
     // More than one page of a query.
     assert!((10..700).all(|index| attacker.extends(
-        head,
+        head.0,
+        head.1,
         ChunkId { inode, index },
         None,
         attacker.client
@@ -463,7 +464,15 @@ fn chunks_on_the_wrong_chain_do_not_stop_a_truncate() {
     drop(open);
     cluster.remount();
     assert!(fs::read(&path).expect("it can be read") == vec![7; 3 << 20]);
-    let stray = |index| attacker.extends(head, ChunkId { inode, index }, None, attacker.client);
+    let stray = |index| {
+        attacker.extends(
+            head.0,
+            head.1,
+            ChunkId { inode, index },
+            None,
+            attacker.client,
+        )
+    };
     assert!((10..20).all(stray));
     fs::remove_file(&path).expect("it can be removed");
     wait::until("all chunks to be removed", LIMIT, || {

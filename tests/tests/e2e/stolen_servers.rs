@@ -257,7 +257,7 @@ fn a_stolen_storage_node_reaches_only_its_own_chains() {
         let head = attacker.address(from);
         let is_member = is_stolen(from) || is_stolen(target);
         foreign += usize::from(!is_member);
-        let read = attacker.read_at((whole, from), chunk.inode, None).err();
+        let read = attacker.read_at(whole, from, chunk.inode, None).err();
         assert_eq!(read == refusal, !is_member, "{read:?}");
         let versions = storage::ConfirmVersionsRequest {
             chain,

@@ -126,3 +126,97 @@ fn such_names_are_found() {
     assert_eq!(offences("a/b.rs", &text), 2);
     assert_eq!(offences(&format!("a/{word}s/c.rs"), ""), 1);
 }
+
+/// The functions of a source, each with its name and the rest of its signature in one line. Tests are left out.
+fn signatures(text: &str) -> impl Iterator<Item = (&str, String)> {
+    text.match_indices("fn ").filter_map(|(at, _)| {
+        let mut before = text[..at].rsplit('\n');
+        let (start, previous) = (before.next()?, before.next().unwrap_or_default());
+        let is_keyword =
+            |word: &str| word.starts_with("pub") || ["async", "const", "unsafe"].contains(&word);
+        let is_test = previous.trim_start().starts_with("#[") && previous.contains("test");
+        let name = first_name(&text[at + 3..]);
+        let rest = &text[at + 3 + name.len()..];
+        let rest = rest[..rest
+            .find(" {\n")
+            .into_iter()
+            .chain(rest.find(";\n"))
+            .min()?]
+            .split_whitespace();
+        let is_function = start.split_whitespace().all(is_keyword) && !is_test;
+        is_function.then(|| (name, Vec::from_iter(rest).join(" ")))
+    })
+}
+
+fn functions_where(is_wrong: impl Fn(&str, &str) -> bool) -> Vec<String> {
+    let mut found = Vec::new();
+    for source in files::with_extensions(&["rs"]) {
+        let wrong = signatures(&source.text).filter(|(name, rest)| is_wrong(name, rest));
+        found.extend(wrong.map(|(name, _)| format!("{}: {name}", source.name())));
+    }
+    found
+}
+
+fn is_wrong_question(name: &str, rest: &str) -> bool {
+    let result = rest.rsplit_once(") -> ").map_or("", |(_, result)| result);
+    let is_answer = result.starts_with("bool") || result.contains("Result<bool");
+    ["is_", "has_", "was_"]
+        .iter()
+        .any(|it| name.starts_with(it))
+        && !is_answer
+}
+
+fn has_tuple(_name: &str, rest: &str) -> bool {
+    let parameters = rest.rsplit_once(") -> ").map_or(rest, |(before, _)| before);
+    parameters
+        .split(": (")
+        .skip(1)
+        .any(|kind| kind.split(')').next().is_some_and(|it| it.contains(',')))
+}
+
+#[test]
+fn questions_return_bool() {
+    let wrong = functions_where(is_wrong_question);
+    files::expect_none("functions that need a verb as their name", &wrong);
+}
+
+#[test]
+fn no_parameter_is_a_tuple() {
+    let mut wrong = functions_where(has_tuple);
+    // Tests write pairs in tables and constants.
+    wrong.retain(|it| !it.contains("tests"));
+    files::expect_none("functions that need plain parameters, or a struct", &wrong);
+}
+
+#[test]
+fn such_functions_are_found() {
+    let text = "fn is_a(x: u8) -> bool {\n}\npub fn was_b(\n    (a, b): (u8, u8),\n) {\n}\n";
+    let found = signatures(text)
+        .map(|(name, rest)| [is_wrong_question, has_tuple].map(|it| it(name, &rest)));
+    assert_eq!(Vec::from_iter(found), [[false, false], [true, true]]);
+}
+
+/// See `meta/src/ops/naming.rs` and `resizing.rs`.
+#[test]
+fn one_function_gives_a_name_and_one_stores_a_length() {
+    let rules = [
+        ("dentry::store(", "naming.rs"),
+        ("counting::enter(", "naming.rs"),
+        ("counting::moved(", "naming.rs"),
+        ("length::judge(", "resizing.rs"),
+        ("counting::resized(", "resizing.rs"),
+    ];
+    let sources = files::with_extensions(&["rs"]);
+    let operations = Vec::from_iter(
+        sources
+            .iter()
+            .filter(|it| it.path.starts_with("meta/src/ops")),
+    );
+    for (call, file) in rules {
+        let callers = operations.iter().filter(|it| it.text.contains(call));
+        assert_eq!(
+            Vec::from_iter(callers.map(|it| it.name().to_string())),
+            [format!("meta/src/ops/{file}")]
+        );
+    }
+}

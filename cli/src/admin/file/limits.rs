@@ -25,7 +25,7 @@ pub(crate) async fn quota(client: &Client, verb: &QuotaVerb, json: bool) -> anyh
     let kind = LimitKind::Quota;
     match verb {
         QuotaVerb::List => list(client, kind, json).await,
-        QuotaVerb::Remove { path } => change(client, (kind, path), true, |_| None, json).await,
+        QuotaVerb::Remove { path } => change(client, kind, path, true, |_| None, json).await,
         QuotaVerb::Set(args) => {
             let wanted = |old: Limits| {
                 Some(Limits {
@@ -34,7 +34,7 @@ pub(crate) async fn quota(client: &Client, verb: &QuotaVerb, json: bool) -> anyh
                     ..old
                 })
             };
-            change(client, (kind, &args.path), true, wanted, json).await
+            change(client, kind, &args.path, true, wanted, json).await
         }
     }
 }
@@ -52,8 +52,15 @@ pub(super) async fn set_cache(
             ..old
         })
     };
-    let directory = (LimitKind::Cache, &*args.path);
-    change(client, directory, args.include_existing, wanted, json).await
+    change(
+        client,
+        LimitKind::Cache,
+        &*args.path,
+        args.include_existing,
+        wanted,
+        json,
+    )
+    .await
 }
 
 fn or_old(new: Option<Limit>, old: Option<u64>) -> Option<u64> {
@@ -63,7 +70,8 @@ fn or_old(new: Option<Limit>, old: Option<u64>) -> Option<u64> {
 /// Replaces the limits of a directory by what `wanted` makes of them, and shows the result.
 async fn change(
     client: &Client,
-    (kind, path): (LimitKind, &str),
+    kind: LimitKind,
+    path: &str,
     includes_content: bool,
     wanted: impl FnOnce(Limits) -> Option<Limits>,
     json: bool,
@@ -88,7 +96,7 @@ async fn change(
             out::progress(&format!("{names} files visited"));
         }
     };
-    match client::set_limits(&client.meta, &Identity::root(), (kind, request), progress).await {
+    match client::set_limits(&client.meta, &Identity::root(), kind, request, progress).await {
         Ok(()) => {}
         Err(status) if status.code == StatusCode::NotEmpty => bail!(
             "{path} is not empty, or lies in another cache, and a cache would remove its files; add --include-existing if they may be removed"

@@ -7,7 +7,11 @@ use std::{
 
 use client::{MetaLeases, Since};
 use common::sync::Mutex;
-use types::{dentry::NAME_LENGTH_MAX, id::InodeId, lease::Fact};
+use types::{
+    dentry::{NAME_LENGTH_MAX, Name},
+    id::InodeId,
+    lease::Fact,
+};
 
 /// With more names, all of them are dropped. About 100 MB.
 const NAMES_MAX: usize = 1_000_000;
@@ -23,9 +27,6 @@ pub(crate) const LISTED_MAX: usize = 4096;
 /// After so many lookups of existing names in the order of a listing, the client asks for the next ones before programs do. With random
 /// names, this happens once in 40,000 lookups.
 const IN_ORDER: u32 = 8;
-
-/// A name, and the directory in which it is.
-pub type Name<'a> = (InodeId, &'a [u8]);
 
 /// All names in a directory, in byte order, and since when they are known.
 #[derive(Debug)]
@@ -99,9 +100,9 @@ impl NameCache {
     }
 
     /// Notes what a metadata server has answered. Without leases, the kernel keeps names itself.
-    pub fn knows(&self, (directory, name): (InodeId, &[u8]), inode: Option<InodeId>, since: Since) {
+    pub fn knows(&self, Name { directory, name }: Name<'_>, inode: Option<InodeId>, since: Since) {
         if self.leases.are_granted() {
-            self.insert((directory, name), inode, since);
+            self.insert(Name::new(directory, name), inode, since);
         }
     }
 
@@ -111,7 +112,12 @@ impl NameCache {
     }
 
     /// Does the same as `knows`, also without leases.
-    pub(crate) fn insert(&self, (directory, name): Name<'_>, inode: Option<InodeId>, since: Since) {
+    pub(crate) fn insert(
+        &self,
+        Name { directory, name }: Name<'_>,
+        inode: Option<InodeId>,
+        since: Since,
+    ) {
         let mut names = self.names.lock();
         if names.count >= NAMES_MAX {
             *names = Table::default();
@@ -153,7 +159,7 @@ impl NameCache {
 
     /// Notes that a server was asked for an existing name. Returns whether programs ask for one name after the other, as `ls -l` and
     /// `find -size` do. The caller then asks for the next ones, and calls `got_ahead`.
-    pub(crate) fn goes_on(&self, (directory, name): (InodeId, &[u8])) -> bool {
+    pub(crate) fn goes_on(&self, Name { directory, name }: Name<'_>) -> bool {
         if !self.leases.are_granted() {
             return false;
         }
@@ -216,17 +222,17 @@ impl NameCache {
     /// Notes the end of a change of a name that was made here. `inode` is what it leads to now.
     pub(crate) fn changed_to(
         &self,
-        (directory, name): (InodeId, &[u8]),
+        Name { directory, name }: Name<'_>,
         inode: Option<InodeId>,
         since: Since,
     ) {
         let fact = Fact::Name(directory, name.to_vec());
         let since = self.leases.changed_to(&fact, since);
-        self.knows((directory, name), inode, since);
+        self.knows(Name::new(directory, name), inode, since);
     }
 
     /// Notes that a name was changed here, or may have been.
-    pub(crate) fn changed(&self, (directory, name): (InodeId, &[u8])) {
+    pub(crate) fn changed(&self, Name { directory, name }: Name<'_>) {
         self.leases.changed(&Fact::Name(directory, name.to_vec()));
     }
 }
@@ -245,7 +251,7 @@ mod tests {
         let names = NameCache::new(&leases);
         let asks = |name: u32| {
             let name = format!("{name:04}");
-            let place = (DIRECTORY, name.as_bytes());
+            let place = Name::new(DIRECTORY, name.as_bytes());
             names.knows(place, Some(InodeId(6)), leases.asks().cacheable());
             names.goes_on(place)
         };
@@ -265,7 +271,7 @@ mod tests {
         let since = || leases.asks().cacheable();
         let lookups = |count: u32| (0..count).filter(|_| names.asked(DIRECTORY)).count();
         assert!(!names.asked(DIRECTORY));
-        names.knows((DIRECTORY, b"a"), Some(InodeId(6)), since());
+        names.knows(Name::new(DIRECTORY, b"a"), Some(InodeId(6)), since());
         assert_eq!((lookups(LOOKUPS - 1), lookups(1)), (0, 1));
         assert_eq!(names.find(DIRECTORY, b"missing"), None);
         let all = Names {
@@ -273,7 +279,7 @@ mod tests {
             since: since(),
         };
         // Made here while the server answered.
-        names.changed_to((DIRECTORY, b"new"), Some(InodeId(9)), since());
+        names.changed_to(Name::new(DIRECTORY, b"new"), Some(InodeId(9)), since());
         names.listed(DIRECTORY, all);
         let found =
             [b"a".as_slice(), b"b", b"new", b"missing"].map(|name| names.find(DIRECTORY, name));

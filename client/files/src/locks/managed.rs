@@ -18,7 +18,7 @@ use crate::{
     operation,
     tables::{
         handles::{FileHandle, HandleId},
-        lock_table::{Holder, LocalLock, Return, Wanted},
+        lock_table::{Holder, LocalLock, Return, Right, Wanted},
         open_file::OpenFile,
     },
     write::settling::REPORT_PAUSE_MAX,
@@ -38,7 +38,8 @@ impl Locks {
     /// Takes a lock without asking a server, if this client manages the locks of the file or can begin to. Returns false if it cannot.
     pub(crate) async fn lock_locally(
         self: &Arc<Self>,
-        (id, handle): (HandleId, &FileHandle),
+        id: HandleId,
+        handle: &FileHandle,
         holder: Holder,
         lock: FileLock,
         on_conflict: OnConflict<'_>,
@@ -124,8 +125,11 @@ impl Locks {
     }
 
     /// What has to be unchanged, so that this client still manages locks: `SessionClock::losses` and the term of its leases.
-    pub(crate) fn right(&self) -> (u64, Option<u64>) {
-        (self.ctx.losses(), self.ctx.leases().term())
+    pub(crate) fn right(&self) -> Right {
+        Right {
+            losses: self.ctx.losses(),
+            term: self.ctx.leases().term(),
+        }
     }
 
     /// Asks whether this client still manages the locks of a file, after a new term has begun.
@@ -136,7 +140,7 @@ impl Locks {
             .lock_requests
             .change_lock(&handle.identity, (inode, MANAGER), change);
         match asked.await {
-            Ok(()) if right.1.is_some() => locks.manages(inode, right.1),
+            Ok(()) if right.term.is_some() => locks.manages(inode, right.term),
             Ok(()) => {
                 // There are no leases any more, so the server has to manage the locks.
                 self.return_locks(inode);

@@ -96,7 +96,7 @@ impl FileSystem {
             }
             if allocation.extends {
                 let added = Extent::of(range.end - new..range.end);
-                self.parts.quotas.reserve((&handle, &write), added).await?;
+                self.parts.quotas.reserve(&handle, &write, added).await?;
             }
             // Read after that: a report with a version from before a truncate by another client would not extend the file.
             let began = file.truncate_version();

@@ -251,7 +251,7 @@ impl FileSystem {
         request: SetLimitsRequest,
     ) -> Result<(), Status> {
         let meta = &self.ctx.client.meta;
-        client::set_limits(meta, identity, (LimitKind::Cache, request), drop).await
+        client::set_limits(meta, identity, LimitKind::Cache, request, drop).await
     }
 
     /// The quota for which an inode counts, if there is one.

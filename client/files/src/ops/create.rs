@@ -3,6 +3,7 @@
 use client::Reply;
 use futures::future::BoxFuture;
 use types::{
+    dentry::Name,
     id::{InodeId, SessionId},
     inode::{Inode, SpecialKind},
     rpc::meta::{
@@ -138,7 +139,10 @@ impl FileSystem {
         identity: &Identity,
         request: &CreateRequest,
     ) -> Result<Reply<CreateReply>, Status> {
-        let mut change = self.ctx.cache.change_name((request.parent, &request.name));
+        let mut change = self
+            .ctx
+            .cache
+            .change_name(Name::new(request.parent, &request.name));
         let Reply { value, since } = self.ctx.send::<Create>(identity, request).await;
         let value = value?;
         self.ctx.cache.learn(&value.inode, since);
@@ -239,7 +243,8 @@ impl FileSystem {
         parent: InodeId,
         name: &'a [u8],
         mode: NewMode,
-        (kind, device): (SpecialKind, u32),
+        kind: SpecialKind,
+        device: u32,
     ) -> BoxFuture<'a, Result<NewName, Status>> {
         Box::pin(async move {
             let request = MakeNodeRequest {
@@ -251,7 +256,7 @@ impl FileSystem {
                 device,
             };
             Ok(self
-                .add_name::<MakeNode>(identity, (parent, name), &request)
+                .add_name::<MakeNode>(identity, Name::new(parent, name), &request)
                 .await?
                 .value)
         })

@@ -3,6 +3,7 @@
 use client::Since;
 use futures::future::BoxFuture;
 use types::{
+    dentry::Name,
     id::InodeId,
     inode::{FileKind, Inode},
     rpc::meta::{
@@ -85,7 +86,7 @@ impl FileSystem {
                 umask: mode.umask,
             };
             let made = self
-                .add_name::<Mkdir>(identity, (parent, name), &request)
+                .add_name::<Mkdir>(identity, Name::new(parent, name), &request)
                 .await?;
             self.ctx.cache.names.made(made.value.inode.id, made.since);
             Ok(made.value)
@@ -107,8 +108,13 @@ impl FileSystem {
                 parent,
                 name: name.to_vec(),
             };
-            self.change_names::<Rmdir>(identity, request, Changed::Removes((parent, name)), None)
-                .await
+            self.change_names::<Rmdir>(
+                identity,
+                request,
+                Changed::Removes(Name::new(parent, name)),
+                None,
+            )
+            .await
         })
     }
 

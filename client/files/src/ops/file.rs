@@ -371,7 +371,7 @@ impl FileSystem {
         file.check_flags(false)?;
         self.parts
             .quotas
-            .reserve((handle, &write), Extent::new(offset, length, false))
+            .reserve(handle, &write, Extent::new(offset, length, false))
             .await?;
         let began = file.truncate_version();
         let changes_holes = file.changes_holes(offset);
@@ -412,7 +412,7 @@ impl FileSystem {
         if done == 0 {
             self.parts
                 .quotas
-                .reserve((handle, &write), Extent::new(offset, length, true))
+                .reserve(handle, &write, Extent::new(offset, length, true))
                 .await?;
         }
         self.parts.writes.note_time(&handle.file);

@@ -53,7 +53,7 @@ impl FileSystem {
             let lock = lockable(lock);
             let (locks, holder) = (&self.ctx.lock_table, (handle.file.inode, owner));
             waits.until_ended(id, holder, on_conflict).await?;
-            let local = waits.lock_locally((id, &handle), holder, lock, on_conflict);
+            let local = waits.lock_locally(id, &handle, holder, lock, on_conflict);
             if local.await? {
                 return Ok(None);
             }
@@ -95,7 +95,7 @@ impl FileSystem {
                             let turn = waits.queue_for_lock(id, holder.0, &lock, on_conflict);
                             queued = Some(turn.await?);
                         } else {
-                            let free = waits.await_lock((id, &handle), holder, &lock, on_conflict);
+                            let free = waits.await_lock(id, &handle, holder, &lock, on_conflict);
                             free.await?;
                         }
                     }
@@ -135,13 +135,14 @@ impl FileSystem {
         &'a self,
         handle: HandleId,
         owner: LockOwner,
-        (first, last): (u64, u64),
+        first: u64,
+        last: u64,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
             let handle = self.ctx.handles.file(handle)?;
             let (holder, locks) = ((handle.file.inode, owner), &self.ctx.lock_table);
             loop {
-                match locks.unlock_locally(holder, (first, last)) {
+                match locks.unlock_locally(holder, first, last) {
                     LocalLock::Done => return Ok(()),
                     LocalLock::Returning => self.parts.locks.until_returned(holder.0).await,
                     _ => break,
@@ -221,11 +222,11 @@ impl FileSystem {
     }
 
     /// Does the same as [`unlock`](Self::unlock) if that needs no waiting and no server. Returns false if it does.
-    pub fn try_unlock(&self, handle: HandleId, owner: LockOwner, range: (u64, u64)) -> bool {
+    pub fn try_unlock(&self, handle: HandleId, owner: LockOwner, first: u64, last: u64) -> bool {
         let open = self.ctx.handles.file(handle);
         open.is_ok_and(|open| {
             let holder = (open.file.inode, owner);
-            self.ctx.lock_table.unlock_locally(holder, range) == LocalLock::Done
+            self.ctx.lock_table.unlock_locally(holder, first, last) == LocalLock::Done
         })
     }
 

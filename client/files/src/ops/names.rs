@@ -5,6 +5,7 @@ use std::sync::{Arc, atomic::Ordering};
 use client::Reply;
 use futures::future::BoxFuture;
 use types::{
+    dentry::Name,
     id::InodeId,
     inode::{Inode, InodeData},
     rpc::{
@@ -21,7 +22,7 @@ use types::{
 
 use crate::{
     FileSystem,
-    cache::{Name, inode::InodeState},
+    cache::inode::InodeState,
     operation,
     tables::{
         open_file::OpenFile,
@@ -134,10 +135,10 @@ impl FileSystem {
                     Err(status) if status.code == StatusCode::NotFound => None,
                     Err(status) => return Err(status.clone()),
                 };
-                cache.names.knows((parent, name), id, since);
+                cache.names.knows(Name::new(parent, name), id, since);
                 self.parts
                     .prefetch
-                    .prefetch_after((parent, name), id.is_some());
+                    .prefetch_after(Name::new(parent, name), id.is_some());
                 match self.parts.writes.freshen(identity, value?, asked).await {
                     // The file was removed after the answer, so the name may lead to another one.
                     Err(status) if status.code == StatusCode::Stale && removed != id => {
@@ -192,7 +193,7 @@ impl FileSystem {
             let asked = self.ctx.recently_closed.count();
             let _link_count = self.ctx.cache.change(inode);
             let mut made = self
-                .add_name::<Link>(identity, (parent, name), &request)
+                .add_name::<Link>(identity, Name::new(parent, name), &request)
                 .await?
                 .value;
             // If this fails, the name exists nevertheless.
@@ -226,7 +227,7 @@ impl FileSystem {
                 target: target.to_vec(),
             };
             Ok(self
-                .add_name::<Symlink>(identity, (parent, name), &request)
+                .add_name::<Symlink>(identity, Name::new(parent, name), &request)
                 .await?
                 .value)
         })
@@ -273,7 +274,7 @@ impl FileSystem {
             self.change_names::<Unlink>(
                 identity,
                 request,
-                Changed::Removes((parent, name)),
+                Changed::Removes(Name::new(parent, name)),
                 Some(removing),
             )
             .await
@@ -290,14 +291,20 @@ impl FileSystem {
     pub fn rename<'a>(
         &'a self,
         identity: &'a Identity,
-        (parent, name): (InodeId, &'a [u8]),
-        (new_parent, new_name): (InodeId, &'a [u8]),
+        Name {
+            directory: parent,
+            name,
+        }: Name<'a>,
+        Name {
+            directory: new_parent,
+            name: new_name,
+        }: Name<'a>,
         mode: RenameMode,
     ) -> BoxFuture<'a, Result<ChangedNames, Status>> {
         Box::pin(async move {
             let known = self.ctx.cache.names.find(new_parent, new_name);
             if mode == RenameMode::Replace && known == Some(None) {
-                let (from, to) = ((parent, name), (new_parent, new_name));
+                let (from, to) = (Name::new(parent, name), Name::new(new_parent, new_name));
                 match self.rename_to_new(identity, from, to).await {
                     // Another client has made it meanwhile.
                     Err(status) if status.code == StatusCode::Exists => {}
@@ -346,7 +353,7 @@ impl FileSystem {
                 mode,
                 hold: removing.as_ref().and_then(|it| it.hold.clone()),
             };
-            let changed = Changed::Moves((parent, name), (new_parent, new_name));
+            let changed = Changed::Moves(Name::new(parent, name), Name::new(new_parent, new_name));
             self.change_names::<Rename>(identity, request, changed, removing)
                 .await
         })
@@ -359,8 +366,14 @@ impl FileSystem {
     async fn rename_to_new(
         &self,
         identity: &Identity,
-        (parent, name): (InodeId, &[u8]),
-        (new_parent, new_name): (InodeId, &[u8]),
+        Name {
+            directory: parent,
+            name,
+        }: Name<'_>,
+        Name {
+            directory: new_parent,
+            name: new_name,
+        }: Name<'_>,
     ) -> Result<ChangedNames, Status> {
         let waits =
             self.ctx.files.are_dirty() && self.parts.quotas.enters_quota(parent, new_parent).await;
@@ -377,7 +390,7 @@ impl FileSystem {
             mode: RenameMode::NoReplace,
             hold: None,
         };
-        let changed = Changed::Moves((parent, name), (new_parent, new_name));
+        let changed = Changed::Moves(Name::new(parent, name), Name::new(new_parent, new_name));
         self.change_names::<Rename>(identity, request, changed, None)
             .await
     }
@@ -459,7 +472,7 @@ impl FileSystem {
             Changed::Sets(name) => (name, None, false),
             Changed::Moves(from, to) => (from, Some(to), false),
         };
-        let is_one_directory = second.is_some_and(|second| second.0 == first.0);
+        let is_one_directory = second.is_some_and(|second| second.directory == first.directory);
         let mut first = self.ctx.cache.change_name(first);
         let mut second = second.map(|name| self.ctx.cache.change_name(name));
         if is_one_directory && let Some(second) = &mut second {

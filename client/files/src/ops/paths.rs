@@ -4,6 +4,7 @@ use std::{sync::atomic::Ordering, time::Duration};
 
 use futures::future::BoxFuture;
 use types::{
+    dentry::Name,
     id::InodeId,
     inode::{FileKind, Inode, InodeData},
     status::{Status, StatusCode},
@@ -126,7 +127,9 @@ impl FileSystem {
                 _ if is_last => return Ok(location(Some(inode))),
                 _ => {
                     check_directory(&inode)?;
-                    remembered.inspect(|it| it.insert((directory, &name), Some(inode.id), begun));
+                    remembered.inspect(|it| {
+                        it.insert(Name::new(directory, &name), Some(inode.id), begun)
+                    });
                     directory = inode.id;
                 }
             }

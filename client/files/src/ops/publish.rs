@@ -11,6 +11,7 @@ use common::env::Instant;
 use futures::{StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
 use tokio::sync::Mutex;
 use types::{
+    dentry::Name,
     id::{InodeId, SessionId},
     inode::{Inode, Modified},
     rpc::meta::{
@@ -139,8 +140,13 @@ impl FileSystem {
                 replaces: if_taken == IfTaken::Replace,
                 hold: removing.as_ref().and_then(|it| it.hold.clone()),
             };
-            self.change_names::<Publish>(identity, request, Changed::Sets((parent, name)), removing)
-                .await
+            self.change_names::<Publish>(
+                identity,
+                request,
+                Changed::Sets(Name::new(parent, name)),
+                removing,
+            )
+            .await
         };
         let published = published.await.map(drop);
         // If the request has taken effect after all, the session has ended, and this changes nothing.

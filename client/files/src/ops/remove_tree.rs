@@ -5,6 +5,7 @@
 
 use futures::{StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
 use types::{
+    dentry::Name,
     id::InodeId,
     inode::FileKind,
     rpc::meta::{NameRequest, ReadDir, ReadDirEntry, ReadDirRequest, RemoveSmallTree},
@@ -66,7 +67,10 @@ impl FileSystem {
 
     /// Asks the server to remove a tree. Returns what is left to do, with the next step at the end.
     async fn try_tree(&self, identity: &Identity, tree: NameRequest) -> Result<Vec<Step>, Status> {
-        let change = self.ctx.cache.change_name((tree.parent, &tree.name));
+        let change = self
+            .ctx
+            .cache
+            .change_name(Name::new(tree.parent, &tree.name));
         let is_removed = self.ctx.ask::<RemoveSmallTree>(identity, &tree).await?;
         drop(change);
         if is_removed {

@@ -76,8 +76,8 @@ impl FileSystem {
         data: RegisteredBuf,
         appends: bool,
     ) -> Result<usize, Status> {
-        let how = (appends, false);
-        self.buffer_or_write(handle, offset, data, how).await
+        self.buffer_or_write(handle, offset, data, appends, false)
+            .await
     }
 
     /// Does the same for bytes that a program has changed through a mapping.
@@ -90,8 +90,9 @@ impl FileSystem {
         offset: u64,
         data: RegisteredBuf,
     ) -> Result<(), Status> {
-        let how = (false, true);
-        let written = self.buffer_or_write(handle, offset, data, how).await;
+        let written = self
+            .buffer_or_write(handle, offset, data, false, true)
+            .await;
         written.map(|_| ())
     }
 
@@ -100,7 +101,8 @@ impl FileSystem {
         handle: HandleId,
         offset: u64,
         data: RegisteredBuf,
-        (appends, is_mapped): (bool, bool),
+        appends: bool,
+        is_mapped: bool,
     ) -> Result<usize, Status> {
         let open = self.ctx.writable(handle)?;
         let (file, length) = (&open.file, data.len());
@@ -122,7 +124,7 @@ impl FileSystem {
             file.check_flags(appends)?;
             self.parts
                 .quotas
-                .reserve((&open, &write), Extent::new(offset, length, appends))
+                .reserve(&open, &write, Extent::new(offset, length, appends))
                 .await?;
             let mut progress = pin!(file.progress.notified());
             progress.as_mut().enable();

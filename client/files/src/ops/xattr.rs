@@ -60,7 +60,8 @@ impl FileSystem {
         &'a self,
         identity: &'a Identity,
         inode: InodeId,
-        (name, value): (&'a [u8], &'a [u8]),
+        name: &'a [u8],
+        value: &'a [u8],
         mode: XattrMode,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use client::Reply;
 use types::{
+    dentry::Name,
     id::InodeId,
     lease::Fact,
     rpc::meta::{ReadDir, ReadDirReply, ReadDirRequest},
@@ -11,7 +12,7 @@ use types::{
 };
 
 use crate::{
-    cache::{LISTED_MAX, Name, Names},
+    cache::{LISTED_MAX, Names},
     context::Context,
 };
 
@@ -30,7 +31,11 @@ impl Prefetch {
     }
 
     /// Notes a lookup that needed a server, and may ask for more in the background. If that fails, programs ask for each name.
-    pub(crate) fn prefetch_after(self: &Arc<Self>, (directory, name): Name<'_>, exists: bool) {
+    pub(crate) fn prefetch_after(
+        self: &Arc<Self>,
+        Name { directory, name }: Name<'_>,
+        exists: bool,
+    ) {
         if self.ctx.cache.names.asked(directory) {
             let this = self.clone();
             self.ctx.env().spawn_detached("list-names", async move {
@@ -39,7 +44,7 @@ impl Prefetch {
                 }
             });
         }
-        if exists && self.ctx.cache.names.goes_on((directory, name)) {
+        if exists && self.ctx.cache.names.goes_on(Name::new(directory, name)) {
             let (this, after) = (self.clone(), name.to_vec());
             self.ctx.env().spawn_detached("look-ahead", async move {
                 let request = ReadDirRequest {
@@ -72,10 +77,11 @@ impl Prefetch {
         for entry in &page.entries {
             if let Some(inode) = &entry.inode {
                 self.ctx.cache.learn(inode, since);
-                self.ctx
-                    .cache
-                    .names
-                    .knows((directory, &entry.name), Some(inode.id), since);
+                self.ctx.cache.names.knows(
+                    Name::new(directory, &entry.name),
+                    Some(inode.id),
+                    since,
+                );
             }
         }
     }

@@ -112,7 +112,11 @@ impl DirStream {
             // They are missing, but fetching the page again would change the numbers of its entries.
             attributes: true,
             reply: ReadDirReply {
-                entries: page.names.into_iter().map(entry_of).collect(),
+                entries: page
+                    .names
+                    .into_iter()
+                    .map(|(name, dentry)| entry_of(name, dentry))
+                    .collect(),
                 more: page.more,
                 parent: page.parent,
             },
@@ -221,7 +225,7 @@ fn name_of(entry: &ReadDirEntry) -> (Vec<u8>, Dentry) {
     (entry.name.clone(), entry.dentry.clone())
 }
 
-fn entry_of((name, dentry): (Vec<u8>, Dentry)) -> ReadDirEntry {
+fn entry_of(name: Vec<u8>, dentry: Dentry) -> ReadDirEntry {
     ReadDirEntry {
         name,
         dentry,

@@ -52,6 +52,15 @@ struct Table {
     ended: u64,
 }
 
+/// What the right to manage locks depends on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Right {
+    /// See `SessionClock::losses`.
+    pub(crate) losses: u64,
+    /// See `MetaLeases::term`.
+    pub(crate) term: Option<u64>,
+}
+
 /// The locks of a holder as the next process finds them.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct LocksRecord {
@@ -234,10 +243,10 @@ impl LockTable {
     }
 
     /// Notes that a holder has released its locks from one byte to another.
-    pub(crate) fn released(&self, holder: Holder, range: (u64, u64)) {
+    pub(crate) fn released(&self, holder: Holder, first: u64, last: u64) {
         let table = &mut *self.table.lock();
         if let Some(held) = table.holders.get_mut(&holder) {
-            held.held.locks.unlock(range.0, range.1);
+            held.held.locks.unlock(first, last);
             // From now on the server knows nothing of this holder.
             held.is_stored &= !held.held.locks.ranges().is_empty();
             held.keep(&table.handover, holder);
@@ -455,10 +464,10 @@ mod tests {
         // Another lock does not bring the first one back.
         locks.add(holder, handle, lock(5, 20), 1);
         assert!(has_lost(1) && !locks.has_lost(other, || 1));
-        locks.released(holder, (0, 7));
-        locks.released(holder, (9, u64::MAX));
+        locks.released(holder, 0, 7);
+        locks.released(holder, 9, u64::MAX);
         assert!(has_lost(1));
-        locks.released(holder, (8, 8));
+        locks.released(holder, 8, 8);
         assert!(!locks.has(file) && !has_lost(1));
         locks.add(holder, handle, lock(0, u64::MAX), 1);
         assert!(!has_lost(1) && has_lost(2));

@@ -308,7 +308,7 @@ impl WriteBuffer {
         let end = offset + source.bytes().len() as u64;
         let number = offset / self.segment_bytes;
         if end <= (number + 1) * self.segment_bytes {
-            return self.write_segment(memory, number, (offset, source), now);
+            return self.write_segment(memory, number, offset, source, now);
         }
         let bytes = source.bytes();
         let mut at = offset;
@@ -316,7 +316,7 @@ impl WriteBuffer {
             let number = at / self.segment_bytes;
             let until = end.min((number + 1) * self.segment_bytes);
             let part = &bytes[index(at - offset)..index(until - offset)];
-            self.write_segment(memory, number, (at, Source::Borrowed(part)), now);
+            self.write_segment(memory, number, at, Source::Borrowed(part), now);
             at = until;
         }
     }
@@ -325,14 +325,15 @@ impl WriteBuffer {
         &mut self,
         memory: Memory<'_>,
         number: u64,
-        (offset, source): (u64, Source<'_>),
+        offset: u64,
+        source: Source<'_>,
         now: Instant,
     ) {
         let segment_id = SegmentId::Segment(number);
         let border = (number + 1) * self.segment_bytes;
         let start = number * self.segment_bytes;
         let segment = self.segments.entry(segment_id).or_default();
-        self.memory += segment.put(memory, (offset, source), border);
+        self.memory += segment.put(memory, offset, source, border);
         // The rest of the segment will not come if the writer has reached its end.
         let last = segment.waiting.last_key_value();
         let is_complete = last.is_some_and(|(at, run)| {
@@ -584,12 +585,7 @@ impl WriteBuffer {
 
 impl Segment {
     /// Takes bytes that end at `border` at the latest. Returns how much more memory is used.
-    fn put(
-        &mut self,
-        memory: Memory<'_>,
-        (offset, source): (u64, Source<'_>),
-        border: u64,
-    ) -> usize {
+    fn put(&mut self, memory: Memory<'_>, offset: u64, source: Source<'_>, border: u64) -> usize {
         let position = |offset| Position {
             offset,
             appends: false,

@@ -216,7 +216,7 @@ async fn locks_are_kept_until_the_data_is_on_the_chains() {
     fixture.world.lock().write_takes = Duration::from_secs(5);
     fixture.asked();
     let soon = || files.env().now() + Duration::from_secs(1);
-    let unlocked = operation::run(soon(), files.unlock(handle, owner, (0, 9))).await;
+    let unlocked = operation::run(soon(), files.unlock(handle, owner, 0, 9)).await;
     assert_eq!(unlocked.unwrap_err().code, StatusCode::DeadlineExceeded);
     assert_eq!(fixture.asked(), []);
     files.ctx.background.idle().await;

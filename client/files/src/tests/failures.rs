@@ -8,6 +8,7 @@ use test_peers::{
     nodes::{Disk, Fault},
 };
 use types::{
+    dentry::Name,
     id::{ChainId, NodeId},
     rpc::meta::RenameMode,
 };
@@ -42,7 +43,14 @@ async fn a_file_whose_data_is_lost_replaces_no_other_one() {
     assert!(is_full(fixture.files.flush(handle, LockOwner(1)).await));
     fixture.close(handle).await;
     let (files, user) = (&fixture.files, &fixture.identity);
-    let rename = |mode| files.rename(user, (ROOT_INODE, b"f.new"), (ROOT_INODE, b"f"), mode);
+    let rename = |mode| {
+        files.rename(
+            user,
+            Name::new(ROOT_INODE, b"f.new"),
+            Name::new(ROOT_INODE, b"f"),
+            mode,
+        )
+    };
     for _ in 0..2 {
         assert!(is_full(rename(RenameMode::Replace).await));
         assert!(is_full(rename(RenameMode::Exchange).await));

@@ -36,7 +36,7 @@ async fn a_refused_write_does_not_stop_those_who_only_read() {
     assert_eq!(files.settle(reader).await, Ok(()));
     assert_eq!(files.sync(reader).await, Ok(()));
     assert_eq!(fixture.lock(reader, 1).await, Ok(()));
-    assert_eq!(files.unlock(reader, owner, (0, 9)).await, Ok(()));
+    assert_eq!(files.unlock(reader, owner, 0, 9).await, Ok(()));
     assert_eq!(files.flush(reader, owner).await, Ok(()));
     let of_writer = [
         files.settle(writer).await,
@@ -103,8 +103,10 @@ async fn a_client_that_was_cut_off_does_not_write_under_a_lost_lock() {
     ));
     files.sync(other).await.unwrap_err();
     files.sync(other).await.unwrap();
-    let all = (LOCK.first, LOCK.last);
-    files.unlock(locked, LockOwner(1), all).await.unwrap();
+    files
+        .unlock(locked, LockOwner(1), LOCK.first, LOCK.last)
+        .await
+        .unwrap();
     fixture.lock(locked, 1).await.unwrap();
     fixture.buffer(locked, 0, b"again").await.unwrap();
     files.sync(locked).await.unwrap();

@@ -159,7 +159,7 @@ async fn locks_need_a_server_only_when_another_client_wants_one() {
     );
     take(2, 1).await.unwrap();
     assert_eq!(take(2, 0).await.unwrap_err().code, StatusCode::Locked);
-    files.unlock(handle, LockOwner(2), (1, 1)).await.unwrap();
+    files.unlock(handle, LockOwner(2), 1, 1).await.unwrap();
     assert_eq!(fixture.asked(), []);
     fixture.buffer(handle, 0, b"under the lock").await.unwrap();
     files.parts.locks.return_locks(FILE);
@@ -209,7 +209,7 @@ async fn rights_are_given_back_when_they_were_not_used_for_a_while() {
     assert_eq!(files.parts.rights.give_back_unused(), 1);
     files.ctx.background.idle().await;
     assert_eq!(fixture.asked(), [Asked::GiveBack]);
-    assert!(files.try_unlock(handle, LockOwner(1), (0, 9)));
+    assert!(files.try_unlock(handle, LockOwner(1), 0, 9));
     assert_eq!(files.parts.rights.give_back_unused(), 1);
     files.ctx.background.idle().await;
     let unlock = LockChange::Unlock(0, u64::MAX);

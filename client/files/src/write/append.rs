@@ -39,8 +39,8 @@ impl Writes {
     ) -> Appended {
         let (mut written, mut end) = (0, 0);
         let mut border = Border::new(&self.lock_requests, file);
-        let position = (&mut written, &mut end);
-        let result = self.append_parts(identity, (&data, record), position, &mut border);
+        let result =
+            self.append_parts(identity, &data, record, &mut written, &mut end, &mut border);
         let result = result.await;
         note_unknown(file, &result);
         drop(border);
@@ -54,8 +54,10 @@ impl Writes {
     async fn append_parts(
         &self,
         identity: &Identity,
-        (data, record): (&SharedBuf, AppendRecord<'_>),
-        (done, end): (&mut usize, &mut u64),
+        data: &SharedBuf,
+        record: AppendRecord<'_>,
+        done: &mut usize,
+        end: &mut u64,
         border: &mut Border<'_>,
     ) -> Result<(), Status> {
         let file = border.file;

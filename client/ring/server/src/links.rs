@@ -128,7 +128,7 @@ impl Links {
                 continue;
             };
             let file = link.files.pop().ok_or(Errno::BADF);
-            let memory = file.and_then(|file| Memory::open(&self.env, (&self.quotas, user), file));
+            let memory = file.and_then(|file| Memory::open(&self.env, &self.quotas, user, file));
             let (Ok(memory), Ok(id)) = (memory.map(Arc::new), id_in(&link.content.name)) else {
                 continue;
             };
@@ -198,7 +198,7 @@ impl Links {
         let opened = self.env.timeout(OPEN_LIMIT, opened).await;
         let opened = opened.unwrap_or(Err(Errno::TIMEDOUT));
         let (process, file) = opened.map_err(|errno| refused("open", errno))?;
-        let memory = Memory::open(&self.env, (&self.quotas, owner.user), file);
+        let memory = Memory::open(&self.env, &self.quotas, owner.user, file);
         let memory = Arc::new(memory.map_err(|errno| refused("use", errno))?);
         let known = Known {
             link: Link {

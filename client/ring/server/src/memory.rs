@@ -109,14 +109,15 @@ impl Memory {
     /// As `open`.
     pub(crate) fn create(
         env: &Env,
-        (quotas, user): (&Arc<Quotas>, u32),
+        quotas: &Arc<Quotas>,
+        user: u32,
         size: u64,
     ) -> Result<Self, Errno> {
         let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
         let file = memfd_create("penstock-memory", flags)?;
         ftruncate(&file, size)?;
         fcntl_add_seals(&file, SealFlags::SHRINK | SealFlags::GROW | SealFlags::SEAL)?;
-        Self::open(env, (quotas, user), file)
+        Self::open(env, quotas, user, file)
     }
 
     /// Uses a file of a memory file system, which is open for reading and writing.
@@ -125,7 +126,8 @@ impl Memory {
     /// `INVAL` when it is empty, `MFILE` and `NOMEM` when the user has too much memory, and errors of the system.
     pub(crate) fn open(
         env: &Env,
-        (quotas, user): (&Arc<Quotas>, u32),
+        quotas: &Arc<Quotas>,
+        user: u32,
         file: OwnedFd,
     ) -> Result<Self, Errno> {
         let size = u64::try_from(fstat(&file)?.st_size).unwrap_or_default();
@@ -228,7 +230,7 @@ mod tests {
     #[test]
     fn sessions_share_memory_of_a_fixed_size() {
         let (env, quotas) = (Env::real(), Arc::default());
-        let create = |size| Memory::create(&env, (&quotas, 1), size);
+        let create = |size| Memory::create(&env, &quotas, 1, size);
         let memory = create(8000).unwrap();
         memory.write(5000, b"bytes").unwrap();
         let mut bytes = [0; 7];
@@ -246,7 +248,7 @@ mod tests {
     #[tokio::test]
     async fn the_memory_of_ended_programs_is_freed() {
         let (env, quotas) = (Env::real(), Arc::default());
-        let memory = Memory::create(&env, (&quotas, 1), 1 << 20).unwrap();
+        let memory = Memory::create(&env, &quotas, 1, 1 << 20).unwrap();
         let file = Arc::downgrade(&memory.file());
         drop(memory);
         while file.strong_count() > 0 {
@@ -257,7 +259,7 @@ mod tests {
     #[test]
     fn a_program_has_to_use_its_memory_before_the_daemon_does() {
         let (env, quotas) = (Env::real(), Arc::default());
-        let create = |size| Memory::create(&env, (&quotas, 1), size).unwrap();
+        let create = |size| Memory::create(&env, &quotas, 1, size).unwrap();
         // Most of the unused memory that a user may have.
         let small = create(quotas.limit_of_one(Resource::UnusedBytes) - 4096);
         small.write(0, b"bytes").unwrap();
@@ -273,7 +275,7 @@ mod tests {
     #[tokio::test]
     async fn few_pages_of_a_user_stay_mapped() {
         let (env, quotas) = (Env::real(), Arc::default());
-        let create = |size| Memory::create(&env, (&quotas, 1), size).unwrap();
+        let create = |size| Memory::create(&env, &quotas, 1, size).unwrap();
         let first = create(quotas.limit_of_one(Resource::MappedBytes));
         let second = create(1 << 20);
         assert!(first.pages().mapped.is_some() && second.pages().mapped.is_none());

@@ -44,7 +44,8 @@ pub(crate) struct TooManyRequests;
 
 impl Queue {
     pub(crate) fn new(
-        (memory, stalls): (RingMemory, Arc<UserStalls>),
+        memory: RingMemory,
+        stalls: Arc<UserStalls>,
         socket: UnixStream,
         entries: u32,
     ) -> Self {
@@ -60,11 +61,12 @@ impl Queue {
 
     /// Continues the ring of a previous process. Its counts are in the memory.
     pub(crate) fn resume(
-        memory: (RingMemory, Arc<UserStalls>),
+        memory: RingMemory,
+        stalls: Arc<UserStalls>,
         socket: UnixStream,
         entries: u32,
     ) -> Self {
-        let mut queue = Self::new(memory, socket, entries);
+        let mut queue = Self::new(memory, stalls, socket, entries);
         let counts = queue.access(|memory| (memory.taken(), memory.completed()));
         (queue.taken, queue.completed) = counts;
         queue
@@ -187,7 +189,7 @@ mod tests {
         let program = RingMemory::open(std::os::fd::AsFd::as_fd(&file), entries).unwrap();
         let (socket, _) = UnixStream::pair().unwrap();
         let stalls = Stalls::default().of(&Env::real(), 1);
-        (Queue::new((memory, stalls), socket, entries), program)
+        (Queue::new(memory, stalls, socket, entries), program)
     }
 
     #[tokio::test]
@@ -222,7 +224,7 @@ mod tests {
         queue.publish();
         queue.complete(&Completion::default(), &HandoverRecord::default());
         let (socket, _) = UnixStream::pair().unwrap();
-        let queue = Queue::resume((queue.memory, queue.stalls), socket, 4);
+        let queue = Queue::resume(queue.memory, queue.stalls, socket, 4);
         assert_eq!(queue.under_way(), 2);
         assert_eq!(
             [None, Some(3), Some(4)].map(|begun| queue.rest(begun)),

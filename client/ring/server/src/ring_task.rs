@@ -405,7 +405,7 @@ mod tests {
             _shares: [share(Resource::Rings), share(Resource::RingBytes)],
             tables: Arc::default(),
             kind: Arc::new(kind),
-            queue: Queue::new((memory, stalls), here, ENTRIES),
+            queue: Queue::new(memory, stalls, here, ENTRIES),
             batching: Batching::new(&options),
             rest: 0,
             is_full: false,

@@ -74,9 +74,9 @@ impl RingServer {
             return;
         };
         self.links.resume(left.links);
-        for session in left.sessions {
+        for (taken, rest) in left.sessions {
             let ended = self.shutdown.signal();
-            if let Some(served) = session::resume(&self.shared, session, ended, alive) {
+            if let Some(served) = session::resume(&self.shared, taken, rest, ended, alive) {
                 let _task = self.shared.files.env().spawn("ring-session", served);
             }
         }

@@ -108,7 +108,7 @@ pub(crate) async fn serve(
         kept: handover.keep(Kind::RingSession, &session),
         _held: held,
     };
-    if let Some(session) = Session::new(shared, &connection, (id, left), alive) {
+    if let Some(session) = Session::new(shared, &connection, id, left, alive) {
         session.run(&connection, server_ended, None).await;
     }
 }
@@ -116,7 +116,8 @@ pub(crate) async fn serve(
 /// Takes over a program that a previous process has served. The result serves it. `None` if the program has ended.
 pub(crate) fn resume(
     shared: &Arc<RingSessions>,
-    (session, left): (Taken<SessionRecord>, LeftSession),
+    session: Taken<SessionRecord>,
+    left: LeftSession,
     server_ended: ShutdownSignal,
     alive: &Alive,
 ) -> Option<impl Future<Output = ()> + use<>> {
@@ -125,8 +126,13 @@ pub(crate) fn resume(
         .set_nonblocking(true)
         .and_then(|()| UnixStream::from_std(socket));
     let connection = connection.ok()?;
-    let own = (session.content.id, session.left);
-    let session = Session::new(shared.clone(), &connection, own, alive.clone())?;
+    let session = Session::new(
+        shared.clone(),
+        &connection,
+        session.content.id,
+        session.left,
+        alive.clone(),
+    )?;
     let command = session.take_over(left);
     Some(async move { session.run(&connection, server_ended, command).await })
 }
@@ -143,7 +149,8 @@ impl Session {
     fn new(
         shared: Arc<RingSessions>,
         connection: &UnixStream,
-        (id, left): (SessionId, Left),
+        id: SessionId,
+        left: Left,
         alive: Alive,
     ) -> Option<Self> {
         let peer = connection.peer_cred().ok()?;
@@ -258,8 +265,7 @@ impl Session {
         for mut memory in left.memories {
             let MemoryRecord { number, id, .. } = memory.content;
             let opened = memory.files.pop().ok_or(Errno::BADF);
-            let opened =
-                opened.and_then(|file| Memory::open(files.env(), (quotas, self.user), file));
+            let opened = opened.and_then(|file| Memory::open(files.env(), quotas, self.user, file));
             let Ok(opened) = opened.map(Arc::new) else {
                 continue;
             };
@@ -311,8 +317,12 @@ impl Session {
         let socket = socket
             .set_nonblocking(true)
             .and_then(|()| UnixStream::from_std(socket));
-        let memory = (memory, self.stalls.clone());
-        let queue = Queue::resume(memory, socket.map_err(|_| Errno::IO)?, options.entries);
+        let queue = Queue::resume(
+            memory,
+            self.stalls.clone(),
+            socket.map_err(|_| Errno::IO)?,
+            options.entries,
+        );
         let begun = ios.into_iter();
         let begun =
             begun.filter(|io| !queue.is_past(io.content.count, io.kept.get(IoRecord::RESULT)));
@@ -322,7 +332,7 @@ impl Session {
         }
         // The previous process may have published results without a wake-up.
         queue.wake();
-        self.start_ring(&options, queue, (ring.left, begun))
+        self.start_ring(&options, queue, ring.left, begun)
     }
 
     fn greet(&self) -> Reply {
@@ -347,7 +357,7 @@ impl Session {
                     return Ok((about_memory(number, *size), vec![memory.file()]));
                 }
                 let (env, quotas) = (self.shared.files.env(), &self.shared.quotas);
-                let memory = Arc::new(Memory::create(env, (quotas, self.user), *size)?);
+                let memory = Arc::new(Memory::create(env, quotas, self.user, *size)?);
                 let file = memory.file();
                 self.shared.memories.add(self.user, *id, &memory)?;
                 let number = self.remember(*id, true, memory)?;
@@ -440,8 +450,8 @@ impl Session {
             kept: handover.keep(Kind::Ring, &ring),
             _held: held,
         };
-        let queue = Queue::new((memory, self.stalls.clone()), here, options.entries);
-        self.start_ring(options, queue, (left, Vec::new()))?;
+        let queue = Queue::new(memory, self.stalls.clone(), here, options.entries);
+        self.start_ring(options, queue, left, Vec::new())?;
         Ok((Answer::default(), vec![Arc::new(file), Arc::new(there)]))
     }
 
@@ -450,7 +460,8 @@ impl Session {
         &self,
         options: &RingOptions,
         queue: Queue,
-        (left, begun): (Left, Vec<(Request, HandoverRecord)>),
+        left: Left,
+        begun: Vec<(Request, HandoverRecord)>,
     ) -> Result<(), Errno> {
         let (quotas, size) = (&self.shared.quotas, size_for(options.entries)?);
         let shares = [

@@ -3,6 +3,7 @@
 use client::MetaLeases;
 use types::{
     acl::Acls,
+    dentry::Name,
     extension::Extensions,
     id::ChainTableId,
     inode::{InodeData, InodeFlags, Times, WrittenBy},
@@ -137,7 +138,7 @@ async fn a_notice_is_confirmed_when_the_kernel_does_not_use_the_name_any_more() 
     cache.connect(Notified::default());
     // The previous process may have sent names to the kernel.
     env.sleep(TERM / 4).await;
-    let (since, named) = (leases.asks().cacheable(), (ROOT, &b"directory"[..]));
+    let (since, named) = (leases.asks().cacheable(), Name::new(ROOT, b"directory"));
     cache.known.names.knows(named, Some(FILE), since);
     let allowed = cache.names.allow(named, FILE);
     assert!(!allowed.is_zero());

@@ -191,7 +191,8 @@ impl MemNetwork {
         env: &Env,
         config: &NetConfig,
         name: &str,
-        (accept, protection): (Accept, Option<Protection>),
+        accept: Accept,
+        protection: Option<Protection>,
         mut shutdown: ShutdownSignal,
     ) -> Result<Server, ServeError> {
         let address = format!("mem://{name}");
@@ -465,11 +466,16 @@ impl MemConnection {
     /// Waits for the time that a message takes in one direction, and returns whether it arrives.
     async fn travel(&self, leg: Leg) -> Fate {
         let (host, name) = (&*self.network.host, &*self.name);
-        let link = match leg {
+        let (from, to) = match leg {
             Leg::Request => (host, name),
             Leg::Reply => (name, host),
         };
-        let (fate, delay) = self.network.shared.faults.lock().draw(&self.env, link, leg);
+        let (fate, delay) = self
+            .network
+            .shared
+            .faults
+            .lock()
+            .draw(&self.env, from, to, leg);
         if !delay.is_zero() {
             self.env.sleep(delay).await;
         }

@@ -296,7 +296,7 @@ async fn run(env: Env, handler: Arc<dyn Handler>, arrived: Arrived) {
         from: Some(arrived.peer.clone()),
         started: arrived.arrived,
     });
-    let answered = pin!(answer(&env, &*handler, arrived, (known, name)));
+    let answered = pin!(answer(&env, &*handler, arrived, known, name));
     match request {
         Some(request) => trace::watch(&env, request, answered).await,
         None => answered.await,
@@ -307,7 +307,8 @@ async fn answer(
     env: &Env,
     handler: &dyn Handler,
     arrived: Arrived,
-    (known, name): (Option<Service>, &'static str),
+    known: Option<Service>,
+    name: &'static str,
 ) {
     let started = env.now();
     trace::add_step("admission", arrived.arrived, arrived.admitted);

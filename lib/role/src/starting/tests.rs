@@ -15,9 +15,16 @@ async fn listen(env: &Env, shutdown: &Shutdown) -> Starting {
         admin: "127.0.0.1:0",
         pages: &[],
     };
-    let state = (&Readiness::default(), shutdown);
     let endpoint = crate::tcp_endpoint(env, None);
-    let listening = Starting::listen(env, &endpoint, addresses, Arc::new(Router::new()), state);
+    let readiness = Readiness::default();
+    let listening = Starting::listen(
+        env,
+        &endpoint,
+        addresses,
+        Arc::new(Router::new()),
+        &readiness,
+        shutdown,
+    );
     listening.await.unwrap()
 }
 

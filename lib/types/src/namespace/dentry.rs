@@ -5,6 +5,22 @@ use serde::{Deserialize, Serialize};
 use super::inode::FileKind;
 use crate::{codec::Versioned, id::InodeId};
 
+/// A name, and the directory in which it is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Name<'a> {
+    /// The directory.
+    pub directory: InodeId,
+    /// Any bytes but NUL and the slash.
+    pub name: &'a [u8],
+}
+
+impl<'a> Name<'a> {
+    /// Does not check the bytes.
+    pub const fn new(directory: InodeId, name: &'a [u8]) -> Self {
+        Self { directory, name }
+    }
+}
+
 /// The longest name, in bytes (Linux NAME_MAX).
 pub const NAME_LENGTH_MAX: usize = 255;
 

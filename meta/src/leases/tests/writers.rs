@@ -7,9 +7,13 @@ use super::{
     super::recall::{CHECK_EVERY, RECALL_LIMIT},
     *,
 };
+use crate::leases::Opened;
 
 const FILE: InodeId = InodeId(300);
-const LEASED: (InodeId, SessionId) = (FILE, SessionId(1));
+const LEASED: Opened = Opened {
+    inode: FILE,
+    session: SessionId(1),
+};
 
 /// A request that opens the file, which its client repeats until it succeeds.
 async fn open(env: &Env, leases: &LeaseServer) {
@@ -41,7 +45,10 @@ async fn a_write_lease_is_given_back_before_others_see_the_file() {
     let leases = LeaseServer::new(&env);
     let mut writer = Client::new(&leases, WRITER).await;
     let reader = Client::new(&leases, READER).await;
-    let old = (InodeId(301), SessionId(2));
+    let old = Opened {
+        inode: InodeId(301),
+        session: SessionId(2),
+    };
     // Another client may know a neighbour of the file, and so the file. It cannot know one that does not exist yet.
     assert!(reader.reads(&Fact::Inode(InodeId(302))));
     assert!(
@@ -53,11 +60,11 @@ async fn a_write_lease_is_given_back_before_others_see_the_file() {
         "it has no term"
     );
     assert!(leases.has_other_writer(FILE, READER) && !leases.has_other_writer(FILE, WRITER));
-    assert!(!leases.has_other_writer(old.0, READER));
+    assert!(!leases.has_other_writer(old.inode, READER));
 
     let mut opened = pin!(open(&env, &leases));
     assert!(opened.as_mut().now_or_never().is_none());
-    assert_eq!(writer.poll().await, [Fact::Written(FILE, LEASED.1)]);
+    assert_eq!(writer.poll().await, [Fact::Written(FILE, LEASED.session)]);
     assert!(writer.poll().now_or_never().is_none());
     assert!(opened.as_mut().now_or_never().is_none());
     leases.take_back(WRITER, LEASED);
@@ -70,7 +77,10 @@ async fn the_lease_of_a_client_whose_chains_are_away_does_not_end() {
     let env = Env::seeded(1);
     let leases = LeaseServer::new(&env);
     let mut writer = Client::new(&leases, WRITER).await;
-    let other = (InodeId(301), SessionId(2));
+    let other = Opened {
+        inode: InodeId(301),
+        session: SessionId(2),
+    };
     assert!(
         leases.grant_write_lease(WRITER, LEASED, true)
             && leases.grant_write_lease(WRITER, other, true)
@@ -78,7 +88,7 @@ async fn the_lease_of_a_client_whose_chains_are_away_does_not_end() {
     let requests = async {
         // Listings wait once for each client, and not for each file.
         let begun = env.now();
-        for file in [FILE, FILE, other.0] {
+        for file in [FILE, FILE, other.inode] {
             assert_eq!(
                 leases.recall(READER, &[file], Patience::Looks).await,
                 Ok(())
@@ -110,7 +120,7 @@ async fn the_lease_of_a_silent_client_ends_only_when_the_client_will_check_its_d
         } else if pause > TERM {
             // It is asked again in its new term.
             assert!(open(&env, &leases).now_or_never().is_none());
-            assert_eq!(writer.poll().await, [Fact::Written(FILE, LEASED.1)]);
+            assert_eq!(writer.poll().await, [Fact::Written(FILE, LEASED.session)]);
         }
     }
 }
@@ -149,7 +159,13 @@ async fn a_new_server_assumes_leases_until_their_client_has_reported_everything(
     // The session ends, but the client has written more with another one (seed 16).
     leases.take_back(WRITER, LEASED);
     assert!(opened.as_mut().now_or_never().is_none());
-    leases.take_back(WRITER, (FILE, asked));
+    leases.take_back(
+        WRITER,
+        Opened {
+            inode: FILE,
+            session: asked,
+        },
+    );
     assert!(opened.now_or_never().is_some());
     leases.assume_earlier(WRITER, FILE);
     assert!(!leases.were_written(&[FILE], READER, leases.ended_leases()));

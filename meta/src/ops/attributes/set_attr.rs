@@ -124,8 +124,8 @@ async fn set_flags(
     }
     if !inode.flags.contains(flags) {
         // Their writes go to the chains, where nothing would stop them.
-        let (writers, mode) = ((ctx.caller.client, false), ReadMode::Serializable);
-        let writers = store::session::elsewhere(txn, inode.id, writers, mode).await?;
+        let (client, mode) = (ctx.caller.client, ReadMode::Serializable);
+        let writers = store::session::elsewhere(txn, inode.id, client, false, mode).await?;
         if !writers.is_empty() {
             return Err(MetaError::ProgramWritten { inode: inode.id });
         }

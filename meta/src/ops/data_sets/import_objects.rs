@@ -14,6 +14,7 @@ use kv::{RangeOptions, ReadMode, Transaction};
 use types::{
     acl::Acls,
     data_set::{DataSet, DataSetState, LeftOut, ObjectFile, SOURCE_ATTRIBUTE, STRIPE_SIZE, Source},
+    dentry::Name,
     extension::Extensions,
     id::InodeId,
     inode::{FileKind, Inode, InodeData, InodeFlags, Times, WrittenBy},
@@ -94,7 +95,7 @@ impl Operation for ImportObjects {
         let last_known = known.last().map(|(key, _)| key.clone());
         let last = objects.last().map(|object| object.key.clone());
         let steps = compare::steps(objects, known);
-        let mut import = Import::new(ctx, (set, directory.tree), applies, &steps)?;
+        let mut import = Import::new(ctx, set, directory.tree, applies, &steps)?;
         for step in steps {
             import.take(txn, step).await?;
         }
@@ -152,7 +153,8 @@ struct Import<'a> {
 impl<'a> Import<'a> {
     fn new(
         ctx: &'a Context<'a>,
-        (set, tree): (DataSet, Option<InodeId>),
+        set: DataSet,
+        tree: Option<InodeId>,
         applies: bool,
         steps: &[Step<'_>],
     ) -> Result<Self, MetaError> {
@@ -201,9 +203,8 @@ impl<'a> Import<'a> {
                 self.set.listing.found += 1;
                 self.set.listing.changed += 1;
                 if self.applies {
-                    let name = (old.parent, last_name(&object.key));
                     self.remove(txn, &object.key, &old).await?;
-                    self.create(txn, object, name)?;
+                    self.create(txn, object, old.parent, last_name(&object.key))?;
                 }
             }
             Step::Add(object) => {
@@ -241,7 +242,7 @@ impl<'a> Import<'a> {
                 return Ok(Err(taken.reason()));
             }
             if self.applies {
-                self.create(txn, object, (parent, name))?;
+                self.create(txn, object, parent, name)?;
             }
         }
         self.set.listing.added += 1;
@@ -343,7 +344,7 @@ impl<'a> Import<'a> {
         };
         let mode = directory_mode(self.set.options.mode);
         let inode = self.new_inode(data, mode)?;
-        self.write_name(txn, (parent, name), &inode);
+        self.write_name(txn, parent, name, &inode);
         store::subdirectories::count(txn, parent, 1);
         let known = ObjectFile {
             inode: inode.id,
@@ -381,7 +382,8 @@ impl<'a> Import<'a> {
         &mut self,
         txn: &mut dyn Transaction,
         object: &ListedObject,
-        name: (InodeId, &str),
+        parent: InodeId,
+        name: &str,
     ) -> Result<(), MetaError> {
         let data = InodeData::File {
             length: object.length,
@@ -401,10 +403,10 @@ impl<'a> Import<'a> {
         };
         let source = source.to_attribute();
         store::xattr::store(txn, inode.id, SOURCE_ATTRIBUTE, &source);
-        self.write_name(txn, name, &inode);
+        self.write_name(txn, parent, name, &inode);
         let file = ObjectFile {
             inode: inode.id,
-            parent: name.0,
+            parent: parent,
             length: object.length,
             chunk_size: self.layout.chunk_size,
             etag: object.etag.clone(),
@@ -422,7 +424,7 @@ impl<'a> Import<'a> {
         file: &ObjectFile,
     ) -> Result<(), MetaError> {
         self.removed_bytes = self.removed_bytes.saturating_add(file.length);
-        remove_file(txn, self.ctx, &mut self.set, (key, file)).await
+        remove_file(txn, self.ctx, &mut self.set, key, file).await
     }
 
     fn new_inode(&mut self, data: InodeData, mode: u32) -> Result<Inode, MetaError> {
@@ -446,12 +448,7 @@ impl<'a> Import<'a> {
         })
     }
 
-    fn write_name(
-        &self,
-        txn: &mut dyn Transaction,
-        (parent, name): (InodeId, &str),
-        inode: &Inode,
-    ) {
+    fn write_name(&self, txn: &mut dyn Transaction, parent: InodeId, name: &str, inode: &Inode) {
         naming::give_imported_name(txn, self.ctx, inode, parent, name);
         store::server::counters::count(txn, inode.id, 1);
     }
@@ -506,14 +503,15 @@ pub(crate) async fn remove_file(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
     set: &mut DataSet,
-    (key, file): (&str, &ObjectFile),
+    key: &str,
+    file: &ObjectFile,
 ) -> Result<(), MetaError> {
     store::object::clear(txn, set.directory, key);
     store::dentry::clear(txn, file.parent, last_name(key).as_bytes());
     store::directory_times::raise(txn, file.parent, ctx.now_ns);
     let inode = store::inode::load(txn, file.inode, ReadMode::Serializable).await?;
     if let Some(inode) = inode {
-        let name = (file.parent, last_name(key).as_bytes());
+        let name = Name::new(file.parent, last_name(key).as_bytes());
         let _held = unlink::drop_link(txn, ctx, inode, name, None).await?;
     }
     set.files = set.files.saturating_sub(1);

@@ -5,6 +5,7 @@ use async_trait::async_trait;
 use kv::{RangeOptions, ReadMode, Transaction};
 use types::{
     data_set::{DataSet, DataSetState, ObjectFile},
+    dentry::Name,
     id::InodeId,
     rpc::meta::{InodeRequest, PruneDataSet},
 };
@@ -78,7 +79,7 @@ async fn prune(
             }
             Some(file) => {
                 removed_bytes = removed_bytes.saturating_add(file.length);
-                remove_file(txn, ctx, set, (&key, &file)).await?;
+                remove_file(txn, ctx, set, &key, &file).await?;
             }
             None => store::object::clear(txn, set.directory, &key),
         }
@@ -105,7 +106,7 @@ async fn remove_empty_above(
         if !known.etag.is_empty() || !store::dentry::is_empty(txn, known.inode).await? {
             return Ok(());
         }
-        end_directory(txn, ctx, set, (directory, &known)).await?;
+        end_directory(txn, ctx, set, directory, &known).await?;
     }
     Ok(())
 }
@@ -131,8 +132,8 @@ async fn remove(
     let (files, more) = found.await?;
     for (key, file) in files {
         match key.ends_with('/') {
-            true => end_directory(txn, ctx, set.directory, (&key, &file)).await?,
-            false => remove_file(txn, ctx, set, (&key, &file)).await?,
+            true => end_directory(txn, ctx, set.directory, &key, &file).await?,
+            false => remove_file(txn, ctx, set, &key, &file).await?,
         }
     }
     Ok(!more)
@@ -143,11 +144,12 @@ async fn end_directory(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
     set: InodeId,
-    (key, known): (&str, &ObjectFile),
+    key: &str,
+    known: &ObjectFile,
 ) -> Result<(), MetaError> {
     store::object::clear(txn, set, key);
     let name = last_name(key.trim_end_matches('/')).as_bytes();
-    end(txn, ctx, known.inode, (known.parent, name)).await
+    end(txn, ctx, known.inode, Name::new(known.parent, name)).await
 }
 
 async fn remove_directory(
@@ -155,7 +157,7 @@ async fn remove_directory(
     ctx: &Context<'_>,
     set: &DataSet,
 ) -> Result<(), MetaError> {
-    let name = (set.parent, set.name().as_bytes());
+    let name = Name::new(set.parent, set.name().as_bytes());
     end(txn, ctx, set.directory, name).await
 }
 
@@ -163,7 +165,10 @@ async fn end(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
     directory: InodeId,
-    (parent, name): (InodeId, &[u8]),
+    Name {
+        directory: parent,
+        name,
+    }: Name<'_>,
 ) -> Result<(), MetaError> {
     let found = store::inode::load(txn, directory, ReadMode::Serializable).await?;
     let Some(mut inode) = found else {

@@ -150,8 +150,13 @@ impl Operation for ListUploaded {
         request: &ListUploadedRequest,
     ) -> Result<ListUploadedReply, MetaError> {
         check_superuser(ctx)?;
-        let which = (&*request.below, &*request.after);
-        let listed = store::upload::list_files(txn, request.directory, which, LISTED_MAX);
+        let listed = store::upload::list_files(
+            txn,
+            request.directory,
+            &*request.below,
+            &*request.after,
+            LISTED_MAX,
+        );
         let (files, more) = listed.await?;
         Ok(ListUploadedReply { files, more })
     }

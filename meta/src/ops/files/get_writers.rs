@@ -34,8 +34,8 @@ impl Operation for GetWriters {
         let inode = store::inode::require(txn, request.inode, ReadMode::Snapshot).await?;
         check_not_truncating(&inode)?;
         check_whole(txn, &inode).await?;
-        let (writers, mode) = ((ctx.caller.client, false), ReadMode::Snapshot);
-        let writers = store::session::elsewhere(txn, inode.id, writers, mode).await?;
+        let (client, mode) = (ctx.caller.client, ReadMode::Snapshot);
+        let writers = store::session::elsewhere(txn, inode.id, client, false, mode).await?;
         Ok((shown(txn, inode).await?, !writers.is_empty()))
     }
 }

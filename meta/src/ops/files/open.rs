@@ -16,6 +16,7 @@ use types::{
 
 use crate::{
     error::{MetaError, Need},
+    leases::Opened,
     ops::{Context, Operation, Reading, shown},
     rules::{permission, permission::Access},
     store,
@@ -33,8 +34,11 @@ impl Operation for Open {
         vec![Fact::Inode(inode.id)]
     }
 
-    fn written(request: &OpenRequest, inode: &Inode) -> Option<(InodeId, SessionId)> {
-        Some((inode.id, request.session?))
+    fn written(request: &OpenRequest, inode: &Inode) -> Option<Opened> {
+        Some(Opened {
+            inode: inode.id,
+            session: request.session?,
+        })
     }
 
     fn files(inode: &Inode) -> Vec<&Inode> {
@@ -112,9 +116,9 @@ impl Operation for Run {
         permission::check(ctx.identity(), &inode, Access::EXECUTE)?;
         check_whole(txn, &inode).await?;
         // Not read with conflict, because many clients may start the same program at the same time.
-        let writers = (ctx.caller.client, false);
         let mode = ReadMode::Snapshot;
-        let writing = store::session::elsewhere(txn, inode.id, writers, mode).await?;
+        let writing =
+            store::session::elsewhere(txn, inode.id, ctx.caller.client, false, mode).await?;
         if !writing.is_empty() {
             return Err(MetaError::ProgramWritten { inode: inode.id });
         }
@@ -140,7 +144,7 @@ impl Operation for Reclaim {
     ) -> Result<bool, MetaError> {
         let (client, mode) = (ctx.caller.client, ReadMode::Serializable);
         let inode = store::inode::require(txn, request.inode, mode).await?;
-        let writers = store::session::elsewhere(txn, inode.id, (client, false), mode).await?;
+        let writers = store::session::elsewhere(txn, inode.id, client, false, mode).await?;
         if !writers.is_empty() || inode.was_written_by_others(client, request.since_ns) {
             return Ok(false);
         }
@@ -164,9 +168,8 @@ pub(crate) async fn check_not_running(
     if inode.mode & ANYBODY_EXECUTES == 0 {
         return Ok(());
     }
-    let programs = (ctx.caller.client, true);
     let mode = ReadMode::Serializable;
-    let running = store::session::elsewhere(txn, inode.id, programs, mode).await?;
+    let running = store::session::elsewhere(txn, inode.id, ctx.caller.client, true, mode).await?;
     if !running.is_empty() {
         return Err(MetaError::ProgramRuns { inode: inode.id });
     }

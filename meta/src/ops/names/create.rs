@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
     dentry::Dentry,
-    id::{InodeId, SessionId},
+    id::SessionId,
     inode::{FileKind, Inode, InodeData, WrittenBy},
     layout::Layout,
     lease::Fact,
@@ -17,6 +17,7 @@ use types::{
 
 use crate::{
     error::MetaError,
+    leases::Opened,
     ops::{
         Context, Operation, Reading, files::open, naming::Naming, new_inode, new_name, resolve,
         seen_name, shown,
@@ -48,8 +49,11 @@ impl Operation for Create {
         request.session
     }
 
-    fn written(request: &CreateRequest, reply: &CreateReply) -> Option<(InodeId, SessionId)> {
-        Some((reply.inode.id, request.session?))
+    fn written(request: &CreateRequest, reply: &CreateReply) -> Option<Opened> {
+        Some(Opened {
+            inode: reply.inode.id,
+            session: request.session?,
+        })
     }
 
     fn files(reply: &CreateReply) -> Vec<&Inode> {
@@ -114,8 +118,13 @@ async fn without_name(
 }
 
 fn owner_of(ctx: &Context<'_>, request: &CreateRequest, directory: &Inode) -> Ownership {
-    let permissions = (request.mode, request.umask);
-    permission::of_new(ctx.identity(), directory, FileKind::File, permissions)
+    permission::of_new(
+        ctx.identity(),
+        directory,
+        FileKind::File,
+        request.mode,
+        request.umask,
+    )
 }
 
 fn new_data(

@@ -61,8 +61,7 @@ impl Operation for MakeNode {
         };
         let directory = resolve::free_name(txn, ctx.identity(), *parent, name).await?;
         let (who, kind) = (ctx.identity(), *kind);
-        let mode = (*mode, *umask);
-        let owner = permission::of_new(who, &directory, FileKind::Special(kind), mode);
+        let owner = permission::of_new(who, &directory, FileKind::Special(kind), *mode, *umask);
         let data = InodeData::Special { kind, device };
         let made = new_inode(ctx, owner, data);
         new_name(txn, ctx, made, directory, name, Naming::Create).await

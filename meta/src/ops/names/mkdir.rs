@@ -45,7 +45,7 @@ impl Operation for Mkdir {
         } = request;
         let directory = resolve::free_name(txn, ctx.identity(), *parent, name).await?;
         let (who, kind) = (ctx.identity(), FileKind::Directory);
-        let owner = permission::of_new(who, &directory, kind, (*mode, *umask));
+        let owner = permission::of_new(who, &directory, kind, *mode, *umask);
         let layout = match &directory.data {
             InodeData::Directory { layout, .. } => layout.clone(),
             _ => None,

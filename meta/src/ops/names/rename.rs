@@ -7,6 +7,7 @@
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
+    dentry::Name,
     id::{InodeId, ROOT_INODE},
     inode::{FileKind, Inode, InodeData, SpecialKind},
     lease::Fact,
@@ -51,7 +52,13 @@ impl Operation for Rename {
 
     fn seen(request: &RenameRequest, changed: &ChangedNames) -> Vec<Fact> {
         let (from, to) = (&request.name, &request.new_name);
-        seen_change(&[(request.parent, from), (request.new_parent, to)], changed)
+        seen_change(
+            &[
+                Name::new(request.parent, from),
+                Name::new(request.new_parent, to),
+            ],
+            changed,
+        )
     }
 
     async fn run(
@@ -175,7 +182,7 @@ async fn replace(
             None
         }
         [false, false] => {
-            let name = (request.new_parent, &*request.new_name);
+            let name = Name::new(request.new_parent, &*request.new_name);
             unlink::drop_link(txn, ctx, new.inode, name, request.hold.as_ref()).await?
         }
     };

@@ -4,6 +4,7 @@
 use async_trait::async_trait;
 use kv::Transaction;
 use types::{
+    dentry::Name,
     inode::{FileKind, Inode},
     lease::Fact,
     rpc::meta::{ChangedNames, NameRequest, Rmdir},
@@ -25,7 +26,7 @@ impl Operation for Rmdir {
     }
 
     fn seen(request: &NameRequest, changed: &ChangedNames) -> Vec<Fact> {
-        seen_change(&[(request.parent, &request.name)], changed)
+        seen_change(&[Name::new(request.parent, &request.name)], changed)
     }
 
     async fn run(

@@ -46,7 +46,7 @@ impl Operation for Symlink {
         } = request;
         check_target(target)?;
         let directory = resolve::free_name(txn, ctx.identity(), *parent, name).await?;
-        let owner = permission::of_new(ctx.identity(), &directory, FileKind::Symlink, (0o777, 0));
+        let owner = permission::of_new(ctx.identity(), &directory, FileKind::Symlink, 0o777, 0);
         let data = InodeData::Symlink {
             target: target.clone(),
         };

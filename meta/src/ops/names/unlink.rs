@@ -3,6 +3,7 @@
 use async_trait::async_trait;
 use kv::Transaction;
 use types::{
+    dentry::Name,
     id::InodeId,
     inode::{FileKind, Inode},
     lease::Fact,
@@ -29,7 +30,7 @@ impl Operation for Unlink {
     }
 
     fn seen(request: &UnlinkRequest, changed: &ChangedNames) -> Vec<Fact> {
-        seen_change(&[(request.parent, &request.name)], changed)
+        seen_change(&[Name::new(request.parent, &request.name)], changed)
     }
 
     async fn run(
@@ -46,7 +47,14 @@ impl Operation for Unlink {
         }
         store::dentry::clear(txn, *parent, name);
         store::directory_times::raise(txn, *parent, ctx.now_ns);
-        let held = drop_link(txn, ctx, found.inode, (*parent, name), hold.as_ref()).await?;
+        let held = drop_link(
+            txn,
+            ctx,
+            found.inode,
+            Name::new(*parent, name),
+            hold.as_ref(),
+        )
+        .await?;
         Ok(ChangedNames {
             directories: vec![store::merge_content(txn, found.directory).await?],
             inodes: vec![inode],
@@ -60,7 +68,7 @@ pub(crate) async fn drop_link(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
     mut inode: Inode,
-    name: (InodeId, &[u8]),
+    name: Name<'_>,
     hold: Option<&Hold>,
 ) -> Result<Option<InodeId>, MetaError> {
     inode.nlink = inode.nlink.saturating_sub(1);

@@ -49,7 +49,7 @@ impl Operation for NoteUses {
             limit::add(txn, id, Counter::Hits, used.hits.into());
             limit::add(txn, id, Counter::Misses, used.misses.into());
             let turnover = limit::counter(txn, id, Counter::Turnover).await?;
-            if is_worth_noting(&limits, &old, (turnover, ctx.now_ns)) {
+            if is_worth_noting(&limits, &old, turnover, ctx.now_ns) {
                 let mut new = old.clone();
                 counting::touch(txn, ctx, &mut new).await?;
                 limit::replace(txn, *inode, &old, &new);
@@ -59,7 +59,7 @@ impl Operation for NoteUses {
     }
 }
 
-fn is_worth_noting(limits: &Limits, member: &Member, (turnover, now_ns): (u64, u64)) -> bool {
+fn is_worth_noting(limits: &Limits, member: &Member, turnover: u64, now_ns: u64) -> bool {
     let seconds = now_ns.saturating_sub(member.used_ns) / SECOND_NS;
     let is_due = |limit: Option<u64>, gone| limit.is_some_and(|limit| gone >= limit / NOTED_SHARE);
     seconds >= NOTED_SECONDS

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kv::{ReadMode, Transaction};
 use types::{
-    dentry::Dentry,
+    dentry::{Dentry, Name},
     id::InodeId,
     inode::{FileKind, Inode, InodeData},
     limit::LimitId,
@@ -128,7 +128,8 @@ pub(crate) async fn evict(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
     id: LimitId,
-    (kept_bytes, from_ns): (u64, u64),
+    kept_bytes: u64,
+    from_ns: u64,
     search: Search,
 ) -> Result<(Evicted, Search), MetaError> {
     let Some(limits) = limit::load(txn, id).await? else {
@@ -188,11 +189,11 @@ impl Eviction<'_> {
         let (top, old) = (self.id.top, limit::load_member(self.txn, id).await?);
         let is_current = old.tops.cache == Some(top) && old.turn_ns() == Some(turn_ns);
         let Some((parent, name)) = old.names.first().filter(|_| is_current) else {
-            limit::clear_use(self.txn, top, (turn_ns, id));
+            limit::clear_use(self.txn, top, turn_ns, id);
             return Ok(());
         };
         let mut inode = store::inode::require(self.txn, id, MODE).await?;
-        let region = match self.has_name(id, (*parent, name)).await? {
+        let region = match self.has_name(id, Name::new(*parent, name)).await? {
             true => self.region(*parent).await?,
             false => Region::Outside,
         };
@@ -202,7 +203,8 @@ impl Eviction<'_> {
                 self.stay(id).await?;
             }
             (Region::Single, false) => {
-                self.remove_file(inode, &old, (*parent, name)).await?;
+                self.remove_file(inode, &old, Name::new(*parent, name))
+                    .await?;
                 self.mark_incomplete(*parent).await?;
                 self.remove_emptied(*parent).await?;
             }
@@ -211,13 +213,13 @@ impl Eviction<'_> {
             }
             // The entry of a whole directory stands for its content.
             (Region::Whole(_), _) | (Region::Outside, true) => {
-                limit::clear_use(self.txn, top, (turn_ns, id));
+                limit::clear_use(self.txn, top, turn_ns, id);
             }
             (Region::Outside, false) => {
                 let mut new = old.clone();
-                counting::forget_cached_name(&mut new, &inode, (*parent, name));
+                counting::forget_cached_name(&mut new, &inode, Name::new(*parent, name));
                 self.bytes = self.bytes.saturating_sub(old.cached - new.cached);
-                counting::save(self.txn, &mut inode, (&old, &new)).await?;
+                counting::save(self.txn, &mut inode, &old, &new).await?;
             }
         }
         Ok(())
@@ -226,7 +228,10 @@ impl Eviction<'_> {
     async fn has_name(
         &mut self,
         inode: InodeId,
-        (parent, name): (InodeId, &[u8]),
+        Name {
+            directory: parent,
+            name,
+        }: Name<'_>,
     ) -> Result<bool, MetaError> {
         let dentry = store::dentry::load(self.txn, parent, name, MODE).await?;
         Ok(dentry.is_some_and(|dentry| dentry.inode == inode))
@@ -302,11 +307,14 @@ impl Eviction<'_> {
         &mut self,
         inode: Inode,
         member: &Member,
-        (parent, name): (InodeId, &[u8]),
+        Name {
+            directory: parent,
+            name,
+        }: Name<'_>,
     ) -> Result<(), MetaError> {
         store::dentry::clear(self.txn, parent, name);
         store::directory_times::raise(self.txn, parent, self.ctx.now_ns);
-        unlink::drop_link(self.txn, self.ctx, inode, (parent, name), None).await?;
+        unlink::drop_link(self.txn, self.ctx, inode, Name::new(parent, name), None).await?;
         limit::add(self.txn, self.id, Counter::Removals, 1);
         if member.names.len() <= 1 {
             self.bytes = self.bytes.saturating_sub(member.cached);
@@ -335,11 +343,14 @@ impl Eviction<'_> {
     async fn remove_directory(
         &mut self,
         directory: InodeId,
-        (parent, name): (InodeId, &[u8]),
+        Name {
+            directory: parent,
+            name,
+        }: Name<'_>,
     ) -> Result<bool, MetaError> {
         // Without a conflict, because programs may be filling the directory.
         let (names, _more) = store::dentry::list(self.txn, directory, b"", 1).await?;
-        if !names.is_empty() || !self.has_name(directory, (parent, name)).await? {
+        if !names.is_empty() || !self.has_name(directory, Name::new(parent, name)).await? {
             return Ok(false);
         }
         let inode = store::inode::require(self.txn, directory, MODE).await?;
@@ -355,7 +366,7 @@ impl Eviction<'_> {
     }
 
     /// Notes the path of a directory that goes. A program may make it again and go on filling it.
-    async fn note_emptied(&mut self, name: (InodeId, &[u8])) -> Result<(), MetaError> {
+    async fn note_emptied(&mut self, name: Name<'_>) -> Result<(), MetaError> {
         let path = limit::CachedPath::load(self.txn, self.id.top, name).await?;
         path.note_emptied(self.txn, self.ctx.now_ns);
         Ok(())
@@ -369,10 +380,13 @@ impl Eviction<'_> {
             let Some((parent, name)) = member.names.first().filter(|_| may_go) else {
                 break;
             };
-            if !self.remove_directory(directory, (*parent, name)).await? {
+            if !self
+                .remove_directory(directory, Name::new(*parent, name))
+                .await?
+            {
                 break;
             }
-            self.note_emptied((*parent, name)).await?;
+            self.note_emptied(Name::new(*parent, name)).await?;
             directory = *parent;
         }
         Ok(())
@@ -437,20 +451,20 @@ impl Eviction<'_> {
             } else if inode.kind() == FileKind::Directory {
                 // All paths vanish at once, before the second walk.
                 if !removes {
-                    self.note_emptied((directory, &after)).await?;
+                    self.note_emptied(Name::new(directory, &after)).await?;
                 }
                 walk.levels.push(Level { directory, after });
                 walk.levels.push(Level::first(inode.id));
                 return Ok(true);
             } else if removes {
-                self.remove_file(inode, &member, (directory, &after))
+                self.remove_file(inode, &member, Name::new(directory, &after))
                     .await?;
             }
         }
         if more {
             walk.levels.push(Level { directory, after });
         } else if let Some(above) = walk.levels.last().filter(|_| removes) {
-            let name = (above.directory, &*above.after);
+            let name = Name::new(above.directory, &*above.after);
             self.remove_directory(directory, name).await?;
         }
         Ok(true)
@@ -463,7 +477,10 @@ impl Eviction<'_> {
             return Ok(());
         };
         if old.removal == Removal::Now {
-            return match self.remove_directory(whole, (*parent, name)).await? {
+            return match self
+                .remove_directory(whole, Name::new(*parent, name))
+                .await?
+            {
                 true => self.remove_emptied(*parent).await,
                 false => self.stay(walk.cause).await,
             };
@@ -478,7 +495,7 @@ impl Eviction<'_> {
         let hidden = format!("{EMPTIED_NAME}{whole}").into_bytes();
         let taken = store::dentry::load(self.txn, *parent, &hidden, MODE).await?;
         if taken.is_some_and(|dentry| dentry.inode != whole)
-            || !self.has_name(whole, (*parent, name)).await?
+            || !self.has_name(whole, Name::new(*parent, name)).await?
             || self.has_to_stay(&inode, old).await?
         {
             return self.stay(walk.cause).await;
@@ -489,7 +506,7 @@ impl Eviction<'_> {
         };
         naming::hide(self.txn, *parent, name, &hidden, &dentry);
         store::directory_times::raise(self.txn, *parent, self.ctx.now_ns);
-        self.note_emptied((*parent, name)).await?;
+        self.note_emptied(Name::new(*parent, name)).await?;
         self.mark_incomplete(*parent).await?;
         inode.times.changed(self.ctx.now_ns);
         store::inode::store(self.txn, &inode);

@@ -3,7 +3,8 @@
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
-    id::{InodeId, ROOT_INODE},
+    dentry::Name,
+    id::ROOT_INODE,
     inode::{FileKind, Inode, InodeData},
     limit::{LimitId, LimitKind, LimitedDirectory, Limits},
     rpc::meta::{
@@ -100,7 +101,7 @@ async fn set(
         if is_taken_over && !request.includes_content {
             return Err(MetaError::NotEmpty { inode: top.id });
         }
-        counting::save(txn, &mut top, (&old, &new)).await?;
+        counting::save(txn, &mut top, &old, &new).await?;
         return Ok(false);
     };
     check(kind, &top, wanted)?;
@@ -122,7 +123,7 @@ async fn set(
     }
     limit::store(txn, id, Some(&limits));
     counting::set_top(&mut new, &top, kind, Some(top.id));
-    counting::save(txn, &mut top, (&old, &new)).await?;
+    counting::save(txn, &mut top, &old, &new).await?;
     Ok(is_complete)
 }
 
@@ -164,8 +165,8 @@ impl Operation for Recount {
             if is_top || is_foreign && kind == LimitKind::Cache && above.is_some() {
                 continue;
             }
-            let location = (directory.id, &*name);
-            recount(txn, ctx, (&mut inode, &old), (kind, above), location).await?;
+            let location = Name::new(directory.id, &*name);
+            recount(txn, ctx, &mut inode, &old, kind, above, location).await?;
             reply.directories.extend(is_directory.then_some(inode.id));
         }
         Ok(reply)
@@ -176,9 +177,11 @@ impl Operation for Recount {
 async fn recount(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
-    (inode, old): (&mut Inode, &Member),
-    (kind, above): (LimitKind, Option<LimitId>),
-    name: (InodeId, &[u8]),
+    inode: &mut Inode,
+    old: &Member,
+    kind: LimitKind,
+    above: Option<LimitId>,
+    name: Name<'_>,
 ) -> Result<(), MetaError> {
     let own = old.tops.get(kind);
     if let Some(own) = own.filter(|_| above.is_none() && inode.nlink > 1)
@@ -193,18 +196,19 @@ async fn recount(
         LimitKind::Quota if own == above => new.names_outside = old.names_outside.saturating_sub(1),
         LimitKind::Quota => {}
         LimitKind::Cache => {
-            counting::add_cached_name(txn, ctx, (inode, &mut new), name).await?;
+            counting::add_cached_name(txn, ctx, inode, &mut new, name).await?;
             // It may have been part of a whole directory before an interrupted count.
             limit::restore_use(txn, inode.id, old);
         }
     }
-    counting::save(txn, inode, (old, &new)).await
+    counting::save(txn, inode, old, &new).await
 }
 
 async fn shown(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
-    (id, limits): (LimitId, Limits),
+    id: LimitId,
+    limits: Limits,
 ) -> Result<LimitedDirectory, MetaError> {
     let oldest = match id.kind {
         LimitKind::Cache => limit::oldest(txn, id.top, AT_ONCE_NS + 1..u64::MAX, 1)
@@ -241,7 +245,7 @@ impl Operation for GetQuota {
         };
         // The caller may not be allowed to see the directories above.
         limits.path.clear();
-        shown(txn, ctx, (id, limits)).await.map(Some)
+        shown(txn, ctx, id, limits).await.map(Some)
     }
 }
 
@@ -255,8 +259,8 @@ impl Operation for ListLimits {
         after: &Option<LimitId>,
     ) -> Result<Vec<LimitedDirectory>, MetaError> {
         let mut all = Vec::new();
-        for found in limit::list(txn, *after, PAGE).await? {
-            all.push(shown(txn, ctx, found).await?);
+        for (id, limits) in limit::list(txn, *after, PAGE).await? {
+            all.push(shown(txn, ctx, id, limits).await?);
         }
         Ok(all)
     }

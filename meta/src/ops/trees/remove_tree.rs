@@ -7,6 +7,7 @@
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
+    dentry::Name,
     id::InodeId,
     inode::{FileKind, Inode},
     rpc::meta::{NameRequest, RemoveTree},
@@ -169,7 +170,8 @@ pub async fn empty(
         match store::inode::load(txn, dentry.inode, mode).await? {
             Some(inode) if inode.kind() == FileKind::Directory => detach(txn, ctx, inode),
             Some(inode) => {
-                let _held = unlink::drop_link(txn, ctx, inode, (directory, &name), None).await?;
+                let _held =
+                    unlink::drop_link(txn, ctx, inode, Name::new(directory, &name), None).await?;
             }
             None => {}
         }

@@ -28,8 +28,12 @@ fn overview_of(model: &Model) -> Overview {
 }
 
 fn view_of(model: &Model) -> View {
-    let known = (model.cluster.routing.clone(), model.facts.clone());
-    View::default().followed_by(WallTime(0), known, overview_of(model))
+    View::default().followed_by(
+        WallTime(0),
+        model.cluster.routing.clone(),
+        model.facts.clone(),
+        overview_of(model),
+    )
 }
 
 /// The errors and warnings.

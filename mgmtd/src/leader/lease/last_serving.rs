@@ -46,7 +46,7 @@ impl LeaseTable {
             return false;
         };
         let others = chain.targets.iter().filter(|member| {
-            let alive = self.local_state(now, routing, (chain, member));
+            let alive = self.local_state(now, routing, chain, member);
             member.state == PublicState::Serving && alive.is_ok_and(LocalState::is_alive)
         });
         let heard: Vec<Instant> = others

@@ -81,7 +81,7 @@ impl Planner<'_> {
                 percent: ROOM_PERCENT,
             };
             self.layout
-                .destination((target.chain, at), need, |node| node != at.node)
+                .destination(target.chain, at, need, |node| node != at.node)
                 .is_ok()
         });
         movable.map(|(_, target)| target.id)

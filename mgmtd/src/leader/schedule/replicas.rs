@@ -51,11 +51,11 @@ impl Planner<'_> {
         let (chain, percent) = (chain.id, ROOM_PERCENT);
         let found = self
             .layout
-            .best_disk((chain, None), Need { bytes, percent }, |_| true);
+            .best_disk(chain, None, Need { bytes, percent }, |_| true);
         let to = found.map_err(|obstacle| explain(obstacle, chain, None, percent))?;
         self.layout.add(chain, to, bytes);
         self.taken.insert(chain);
-        self.begin_copy(job, (chain, to), Class::Drain)?;
+        self.begin_copy(job, chain, to, Class::Drain)?;
         self.steps.push(Step::Grow {
             job: job.id,
             chain,

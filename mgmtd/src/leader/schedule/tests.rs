@@ -466,7 +466,8 @@ async fn old_data_is_deleted_late_and_only_if_its_chain_is_complete_or_needs_the
     for (minutes, count) in [(0, 0), (9, 0), (10, 1)] {
         timers.facts(
             now + MINUTE * minutes,
-            (&leases, &model.cluster),
+            &leases,
+            &model.cluster,
             model.facts.settings,
         );
         assert_eq!(timers.to_delete(&model.cluster, drained).len(), count);

@@ -125,7 +125,7 @@ async fn build(env: &Env, disk: PathBuf, chunks: u32, length: u32) -> Result<Val
         let space = status.f_bavail.saturating_mul(status.f_frsize) / SPACE_PARTS;
         chunks.min(u32::try_from(space / u64::from(slot_bytes))?)
     };
-    let team = Creator::team(env, &engine, &payloads, (chunks, length), DEPTH);
+    let team = Creator::team(env, &engine, &payloads, chunks, length, DEPTH);
     let team = team.into_iter().map(|creator| Builder {
         creator,
         disk: sparse.then(|| disk.clone()),

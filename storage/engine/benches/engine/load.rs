@@ -96,7 +96,8 @@ impl Creator {
         env: &Env,
         engine: &Engine,
         payloads: &Payloads,
-        (end, length): (u32, u32),
+        end: u32,
+        length: u32,
         depth: u32,
     ) -> Vec<Self> {
         let next = Arc::new(AtomicU32::new(0));
@@ -117,8 +118,16 @@ impl Creator {
         if number >= self.end {
             return Ok(None);
         }
-        let payload = self.payloads.choose(self.length, &mut self.random);
-        put(&self.engine, key(number), ChunkVersion(1), 0, payload).await?;
+        let (payload, payload_checksum) = self.payloads.choose(self.length, &mut self.random);
+        put(
+            &self.engine,
+            key(number),
+            ChunkVersion(1),
+            0,
+            payload,
+            payload_checksum,
+        )
+        .await?;
         Ok(Some(key(number)))
     }
 }
@@ -145,7 +154,8 @@ impl Overwriter {
         env: &Env,
         engine: &Engine,
         payloads: &Payloads,
-        (chunks, length): (u32, u32),
+        chunks: u32,
+        length: u32,
         depth: u32,
     ) -> Result<Vec<Self>, Failure> {
         let mut team: Vec<Self> = (0..depth.min(chunks))
@@ -176,8 +186,16 @@ impl Work for Overwriter {
         let (key, version) = &mut self.chunks[self.random.below(count) as usize];
         *version += 1;
         let offset = self.random.below(CHUNK_BYTES / self.length) * self.length;
-        let payload = self.payloads.choose(self.length, &mut self.random);
-        put(&self.engine, *key, ChunkVersion(*version), offset, payload).await?;
+        let (payload, payload_checksum) = self.payloads.choose(self.length, &mut self.random);
+        put(
+            &self.engine,
+            *key,
+            ChunkVersion(*version),
+            offset,
+            payload,
+            payload_checksum,
+        )
+        .await?;
         Ok(true)
     }
 }
@@ -187,7 +205,8 @@ async fn put(
     key: ChunkKey,
     version: ChunkVersion,
     offset: u32,
-    (payload, payload_checksum): (SharedBuf, Checksum),
+    payload: SharedBuf,
+    payload_checksum: Checksum,
 ) -> Result<(), Failure> {
     let length = u32::try_from(payload.len())?;
     let request = UpdateRequest {

@@ -87,8 +87,14 @@ async fn create(
     chunks: u32,
     limit: Duration,
 ) -> Result<Done, Failure> {
-    let what = (chunks, CHUNK_BYTES);
-    let team = Creator::team(&bench.env, engine, &bench.payloads, what, LARGE_DEPTH);
+    let team = Creator::team(
+        &bench.env,
+        engine,
+        &bench.payloads,
+        chunks,
+        CHUNK_BYTES,
+        LARGE_DEPTH,
+    );
     drive(&bench.env, team, limit).await
 }
 
@@ -102,14 +108,13 @@ pub(crate) async fn reads(bench: &Bench) -> Result<Vec<Row>, Failure> {
     let files = FioFiles::Of(group_files(bench)?);
     for round in 1..=bench.options.rounds {
         bench.progress(&format!("1 MiB reads, round {round}"));
-        let what = (CHUNK_BYTES, LARGE_DEPTH);
-        let ((done, _), raw) = read_in_turn(bench, what, &files, round).await?;
+        let ((done, _), raw) = read_in_turn(bench, CHUNK_BYTES, LARGE_DEPTH, &files, round).await?;
         large.add(done.per_second(), Some(raw.operations_per_second));
     }
     for round in 1..=bench.options.rounds {
         bench.progress(&format!("4 KiB reads, round {round}"));
-        let what = (SMALL_BYTES, SMALL_DEPTH);
-        let ((done, microseconds), raw) = read_in_turn(bench, what, &files, round).await?;
+        let ((done, microseconds), raw) =
+            read_in_turn(bench, SMALL_BYTES, SMALL_DEPTH, &files, round).await?;
         small.add(done.per_second(), Some(raw.operations_per_second));
         cpu.add(microseconds, Some(raw.cpu_microseconds));
     }
@@ -128,7 +133,8 @@ fn group_files(bench: &Bench) -> Result<Vec<PathBuf>, Failure> {
 /// cache below a virtual disk.
 async fn read_in_turn(
     bench: &Bench,
-    (length, depth): (u32, u32),
+    length: u32,
+    depth: u32,
     files: &FioFiles,
     round: u32,
 ) -> Result<((Done, f64), Raw), Failure> {
@@ -227,9 +233,8 @@ pub(crate) async fn replacements(bench: &Bench) -> Result<Vec<Row>, Failure> {
     );
     for round in 1..=bench.options.rounds {
         bench.progress(&format!("replaced chunks, round {round}"));
-        let chunks = (chunks(bench)?, CHUNK_BYTES);
         let done = with_engine(bench, disk(bench), async |engine| {
-            overwrite(bench, engine, chunks, LARGE_DEPTH).await
+            overwrite(bench, engine, chunks(bench)?, CHUNK_BYTES, LARGE_DEPTH).await
         })
         .await?;
         writes.add(bench, done.per_second()).await?;
@@ -240,10 +245,11 @@ pub(crate) async fn replacements(bench: &Bench) -> Result<Vec<Row>, Failure> {
 async fn overwrite(
     bench: &Bench,
     engine: &Engine,
-    chunks: (u32, u32),
+    count: u32,
+    length: u32,
     depth: u32,
 ) -> Result<Done, Failure> {
-    let team = Overwriter::team(&bench.env, engine, &bench.payloads, chunks, depth)?;
+    let team = Overwriter::team(&bench.env, engine, &bench.payloads, count, length, depth)?;
     drive(&bench.env, team, bench.options.time()).await
 }
 
@@ -258,10 +264,9 @@ pub(crate) async fn overwrites(bench: &Bench) -> Result<Vec<Row>, Failure> {
         Row::new("overwrite_4k_written", title, Unit::Count).goal(Goal::AtMost(16384.0));
     for round in 1..=bench.options.rounds {
         bench.progress(&format!("4 KiB overwrites, round {round}"));
-        let chunks = (chunks(bench)?, SMALL_BYTES);
         let (done, before, start) = with_engine(bench, disk(bench), async |engine| {
             let (before, start) = (process::written_bytes(std::process::id())?, bench.env.now());
-            let done = overwrite(bench, engine, chunks, SMALL_DEPTH).await?;
+            let done = overwrite(bench, engine, chunks(bench)?, SMALL_BYTES, SMALL_DEPTH).await?;
             Ok((done, before, start))
         })
         .await?;

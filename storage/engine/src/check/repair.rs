@@ -39,7 +39,8 @@ pub(super) async fn repair(
     env: &Env,
     data_dir: DataDir,
     config: &EngineConfig,
-    (repair, progress): (Repair, &Arc<CheckProgress>),
+    repair: Repair,
+    progress: &Arc<CheckProgress>,
     report: &mut DiskReport,
 ) -> Result<(), CheckError> {
     report.refusal = refusal(report, repair);

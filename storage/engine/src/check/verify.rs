@@ -84,8 +84,14 @@ async fn verify_chunk(
         match detail(context, key, version, content).await {
             Ok(detail) => {
                 let position = content.slot.position();
-                let slot = (FileId::Group(position.group), position.offset());
-                read_version(context, slot, &detail, &mut found).await?;
+                read_version(
+                    context,
+                    FileId::Group(position.group),
+                    position.offset(),
+                    &detail,
+                    &mut found,
+                )
+                .await?;
                 verified.bytes += u64::from(version.head.length);
             }
             Err(reason) => found.add(ProblemKind::Record, None, &reason),
@@ -177,7 +183,8 @@ impl BlockRange {
 
 async fn read_version(
     context: &Context,
-    (slot, slot_offset): (FileId, u64),
+    slot: FileId,
+    slot_offset: u64,
     detail: &Detail,
     found: &mut FoundProblems<'_>,
 ) -> Result<(), CheckError> {

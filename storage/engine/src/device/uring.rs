@@ -85,12 +85,13 @@ impl UringDevice {
         &self,
         id: FileId,
         offset: u64,
-        data: (SharedBuf, Durable),
+        data: SharedBuf,
+        durable: Durable,
     ) -> io::Result<()> {
-        check_alignment(offset, &data.0)?;
+        check_alignment(offset, &data)?;
         let (file, permit) = (self.file(id).await?, self.permit().await?);
         let (done, receiver) = oneshot::channel();
-        let operation = Operation::write(file, offset, data, done, permit);
+        let operation = Operation::write(file, offset, data, durable, done, permit);
         self.run(operation, receiver).await
     }
 
@@ -142,12 +143,12 @@ impl Device for UringDevice {
     }
 
     async fn write(&self, id: FileId, offset: u64, data: SharedBuf) -> io::Result<()> {
-        self.write_as(id, offset, (data, Durable::No)).await
+        self.write_as(id, offset, data, Durable::No).await
     }
 
     /// A single write with RWF_DSYNC (pwritev2(2)) instead of a write and a sync. It is durable when it completes.
     async fn write_durably(&self, id: FileId, offset: u64, data: SharedBuf) -> io::Result<()> {
-        self.write_as(id, offset, (data, Durable::Yes)).await
+        self.write_as(id, offset, data, Durable::Yes).await
     }
 
     async fn sync(&self, id: FileId) -> io::Result<()> {

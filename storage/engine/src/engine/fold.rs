@@ -208,7 +208,9 @@ impl Inner {
             .enumerate()
             .flat_map(|(index, candidate)| {
                 let runs = candidate.runs(windows).into_iter();
-                runs.map(move |run| async move { (index, self.write_run(candidate, run).await) })
+                runs.map(move |(first, pieces)| async move {
+                    (index, self.write_run(candidate, first, pieces).await)
+                })
             });
         let written: Vec<_> = stream::iter(writes.collect::<Vec<_>>())
             .buffer_unordered(WRITES_MAX)
@@ -241,7 +243,8 @@ impl Inner {
     async fn write_run(
         &self,
         candidate: &Candidate,
-        (first, pieces): (u32, Vec<SharedBuf>),
+        first: u32,
+        pieces: Vec<SharedBuf>,
     ) -> Result<bool, EngineError> {
         let Some(content) = &candidate.version.content else {
             return Ok(false);

@@ -48,7 +48,7 @@ impl Maintenance {
         let env = inner.env.clone();
         let guard = FailOnPanic(inner.health.clone());
         let engine = Arc::downgrade(inner);
-        let work = run(env, (engine, guard), wake.clone(), stopping.clone());
+        let work = run(env, engine, guard, wake.clone(), stopping.clone());
         let task = inner.env.spawn("engine-maintenance", work);
         Self {
             stopping,
@@ -148,7 +148,8 @@ impl Drop for Maintenance {
 /// Holds the engine only during one round of work, so that the engine can be dropped in between.
 async fn run(
     env: Env,
-    (engine, _guard): (Weak<Inner>, FailOnPanic),
+    engine: Weak<Inner>,
+    _guard: FailOnPanic,
     wake: Arc<tokio::sync::Notify>,
     stopping: Arc<AtomicBool>,
 ) {

@@ -56,7 +56,7 @@ pub(crate) async fn replay(
     for (segment, claiming) in claims(device, buffers, files, start).await? {
         let file = match &claiming[..] {
             [(file, _)] => *file,
-            _ => holder(device, buffers, (segment, &claiming), start.disk).await?,
+            _ => holder(device, buffers, segment, &claiming, start.disk).await?,
         };
         replay.segments.insert(segment, file);
     }
@@ -115,7 +115,8 @@ async fn claims(
 async fn holder(
     device: &Arc<dyn Device>,
     buffers: &BufPool,
-    (segment, claiming): (u64, &[(u32, u64)]),
+    segment: u64,
+    claiming: &[(u32, u64)],
     disk: u64,
 ) -> Result<u32, OpenError> {
     let mut holders = Vec::new();

@@ -30,7 +30,9 @@ use crate::{
 /// When it is not syncing at that version of the chain.
 async fn syncing_target(
     node: &Node,
-    (chain, named, version): (ChainId, TargetId, ChainVersion),
+    chain: ChainId,
+    named: TargetId,
+    version: ChainVersion,
     deadline: Instant,
 ) -> Result<Arc<Target>, Status> {
     let target = node.target_of(chain)?;
@@ -67,8 +69,14 @@ pub(crate) async fn list_chunks(
     request: &ListChunksRequest,
     deadline: Instant,
 ) -> Result<ListChunksReply, Status> {
-    let asked = (request.chain, request.target, request.chain_version);
-    let target = syncing_target(node, asked, deadline).await?;
+    let target = syncing_target(
+        node,
+        request.chain,
+        request.target,
+        request.chain_version,
+        deadline,
+    )
+    .await?;
     let limit = (request.limit as usize).clamp(1, PAGE);
     let mut chunks = target.disk.engine()?.list(target.id, request.from, limit)?;
     let next = next_page(&chunks, limit);
@@ -92,8 +100,14 @@ pub(crate) async fn adopt_channels(
         let why = format!("{count} channels in one request; at most {CHANNELS_LENGTH_MAX}");
         return Err(Status::new(StatusCode::InvalidArgument, why));
     }
-    let asked = (request.chain, request.target, request.chain_version);
-    let target = syncing_target(node, asked, deadline).await?;
+    let target = syncing_target(
+        node,
+        request.chain,
+        request.target,
+        request.chain_version,
+        deadline,
+    )
+    .await?;
     let _open = keep_syncing(node, &target, request.chain_version, deadline).await?;
     let engine = target.disk.engine()?;
     engine.adopt_channels(target.id, &request.channels).await?;
@@ -110,8 +124,7 @@ pub(crate) async fn finish_sync(
     deadline: Instant,
 ) -> Result<(), Status> {
     let version = request.chain_version;
-    let asked = (request.chain, request.target, version);
-    let target = syncing_target(node, asked, deadline).await?;
+    let target = syncing_target(node, request.chain, request.target, version, deadline).await?;
     let _open = keep_syncing(node, &target, version, deadline).await?;
     believe_all(node, &target).await?;
     if !target.finish_sync(version) {

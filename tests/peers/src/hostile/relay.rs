@@ -83,7 +83,8 @@ impl Handler for Relay {
         let reply = send(
             &self.endpoint,
             &self.to,
-            (&request.caller, method),
+            &request.caller,
+            method,
             &request.body,
             bulk,
             request.deadline,

@@ -26,7 +26,7 @@ pub(super) async fn inject(world: &mut World) -> Result<(), String> {
         return Ok(());
     }
     let (env, index) = (world.context.env.clone(), pick(world, world.hosts.len()));
-    let snapshot = world.hosts[index].snapshot();
+    let (device, store) = world.hosts[index].snapshot();
     env.sleep(LOST).await;
     if !is_whole(world).await {
         return Ok(());
@@ -51,7 +51,7 @@ pub(super) async fn inject(world: &mut World) -> Result<(), String> {
             .context
             .log
             .add(format_args!("disk {} loses synced writes", index + 1));
-        world.hosts[index].revert(snapshot);
+        world.hosts[index].revert(device, store);
     }
     world.hosts[index].start().await?;
     env.sleep(Duration::from_micros(

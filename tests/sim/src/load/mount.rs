@@ -6,6 +6,7 @@ use client::Client;
 use common::{env::Env, shutdown::Shutdown, sync::Mutex};
 use files::{Access, CreateOptions, FileSystem, HandleId, NewMode, OnConflict, WHOLE_FILE};
 use types::{
+    dentry::Name,
     id::{InodeId, LockOwner},
     lock::{FileLock, LockMode},
     rpc::meta::{AttrChange, RenameMode},
@@ -158,7 +159,7 @@ impl Mount {
         };
         let unlocked = self
             .files
-            .unlock(handle, OWNER, (WHOLE_FILE, WHOLE_FILE))
+            .unlock(handle, OWNER, WHOLE_FILE, WHOLE_FILE)
             .await;
         let done = done?;
         unlocked?;
@@ -210,7 +211,10 @@ impl Mount {
         let new = format!("new-{}-{value}", self.number).into_bytes();
         let bytes = cell_bytes(value).repeat(CELLS);
         self.write(&new, first * CELL_BYTES, &bytes).await?;
-        let (from, to) = ((self.files.top(), &new[..]), (self.files.top(), name));
+        let (from, to) = (
+            Name::new(self.files.top(), &new),
+            Name::new(self.files.top(), name),
+        );
         let renamed = self
             .files
             .rename(&self.root, from, to, RenameMode::Replace)

@@ -11,7 +11,7 @@ use types::{
 };
 
 use super::{Held, Holder, LockTable, LocksRecord, Table};
-use crate::tables::handles::HandleId;
+use crate::tables::{handles::HandleId, lock_table::Right};
 
 /// After another client has used locks of a file, the server manages them for this long.
 const CONTENDED: Duration = Duration::from_secs(10);
@@ -242,9 +242,9 @@ impl LockTable {
 
     /// Another client has got locks of a file that this one has managed. So the locks here are lost, unless they were stored at the server
     /// while it was asked. `right` is from before that.
-    pub(crate) fn lose(&self, inode: InodeId, right: (u64, Option<u64>), now: Instant) {
+    pub(crate) fn lose(&self, inode: InodeId, right: Right, now: Instant) {
         let table = &mut *self.table.lock();
-        if table.state(inode, right.0, right.1) != Err(LocalLock::Unsure) {
+        if table.state(inode, right.losses, right.term) != Err(LocalLock::Unsure) {
             return;
         }
         let all = (inode, LockOwner(0))..=(inode, LockOwner(u64::MAX));
@@ -307,7 +307,7 @@ impl LockTable {
         holder: Holder,
         handle: HandleId,
         lock: FileLock,
-        (losses, term): (u64, Option<u64>),
+        Right { losses, term }: Right,
     ) -> LocalLock {
         let table = &mut *self.table.lock();
         if let Err(result) = table.state(holder.0, losses, term) {
@@ -327,7 +327,7 @@ impl LockTable {
     }
 
     /// Releases locks without asking the server, if it does not know them.
-    pub(crate) fn unlock_locally(&self, holder: Holder, (first, last): (u64, u64)) -> LocalLock {
+    pub(crate) fn unlock_locally(&self, holder: Holder, first: u64, last: u64) -> LocalLock {
         let table = &mut *self.table.lock();
         if table.is_returning(holder.0) {
             return LocalLock::Returning;
@@ -352,7 +352,7 @@ impl LockTable {
         &self,
         holder: Holder,
         lock: &FileLock,
-        (losses, term): (u64, Option<u64>),
+        Right { losses, term }: Right,
     ) -> Result<Option<FileLock>, LocalLock> {
         let table = self.table.lock();
         let found = table.in_the_way(holder, lock);
@@ -475,8 +475,17 @@ mod tests {
     fn a_client_manages_locks_until_another_one_needs_them() {
         let (locks, now) = (LockTable::default(), Env::seeded(1).now());
         let holder = |owner| (FILE, LockOwner(owner));
-        let take =
-            |owner, lock| locks.lock_locally(holder(owner), HandleId(owner), lock, (0, TERM));
+        let take = |owner, lock| {
+            locks.lock_locally(
+                holder(owner),
+                HandleId(owner),
+                lock,
+                Right {
+                    losses: 0,
+                    term: TERM,
+                },
+            )
+        };
         let (shared, exclusive) = (LockMode::Shared, LockMode::Exclusive);
         assert_eq!(take(1, lock(0, 9, shared)), LocalLock::Asks);
         assert!(locks.ask_to_manage(FILE, 0, now) && !locks.ask_to_manage(FILE, 0, now));
@@ -501,26 +510,46 @@ mod tests {
             );
         }
         assert_eq!(
-            locks.find_locally(holder(2), &lock(0, 0, exclusive), (0, TERM)),
+            locks.find_locally(
+                holder(2),
+                &lock(0, 0, exclusive),
+                Right {
+                    losses: 0,
+                    term: TERM
+                }
+            ),
             Ok(Some(lock(0, 9, shared)))
         );
-        assert_eq!(locks.unlock_locally(holder(1), (0, 4)), LocalLock::Done);
+        assert_eq!(locks.unlock_locally(holder(1), 0, 4), LocalLock::Done);
         // The server knows this one.
-        assert_eq!(locks.unlock_locally(holder(3), (50, 59)), LocalLock::Asks);
+        assert_eq!(locks.unlock_locally(holder(3), 50, 59), LocalLock::Asks);
         // After this client was cut off, it must not rely on its right.
         assert!(locks.has_lost_management(FILE, 1) && !locks.has_lost_management(FILE, 0));
         assert_eq!(
-            locks.lock_locally(holder(2), HandleId(2), lock(70, 70, exclusive), (1, TERM)),
+            locks.lock_locally(
+                holder(2),
+                HandleId(2),
+                lock(70, 70, exclusive),
+                Right {
+                    losses: 1,
+                    term: TERM
+                }
+            ),
             LocalLock::Asks
         );
 
         // The server may have given the right away before a new term.
         for term in [None, Some(4)] {
-            let locked =
-                locks.lock_locally(holder(2), HandleId(2), lock(70, 70, exclusive), (0, term));
+            let locked = locks.lock_locally(
+                holder(2),
+                HandleId(2),
+                lock(70, 70, exclusive),
+                Right { losses: 0, term },
+            );
             assert_eq!(locked, LocalLock::Unsure);
             // The server does not know it yet.
-            let found = locks.find_locally(holder(2), &lock(5, 5, exclusive), (0, term));
+            let found =
+                locks.find_locally(holder(2), &lock(5, 5, exclusive), Right { losses: 0, term });
             assert_eq!(found, Ok(Some(lock(5, 9, shared))));
         }
 
@@ -532,12 +561,16 @@ mod tests {
         assert!(locks.begin_unlock(FILE).is_none());
         // The answers to questions from before that change nothing.
         locks.manages(FILE, Some(4));
-        locks.lose(FILE, (0, Some(4)), now);
-        assert_eq!(take(1, lock(30, 30, exclusive)), LocalLock::Returning);
-        assert_eq!(
-            locks.unlock_locally(holder(1), (0, 9)),
-            LocalLock::Returning
+        locks.lose(
+            FILE,
+            Right {
+                losses: 0,
+                term: Some(4),
+            },
+            now,
         );
+        assert_eq!(take(1, lock(30, 30, exclusive)), LocalLock::Returning);
+        assert_eq!(locks.unlock_locally(holder(1), 0, 9), LocalLock::Returning);
         let all = locks.all(FILE);
         assert_eq!(all.len(), 3);
         all.iter().for_each(|(holder, _)| locks.stored(*holder));
@@ -555,14 +588,28 @@ mod tests {
         assert!(locks.ask_to_manage(FILE, 0, now));
         locks.manages(FILE, TERM);
         let all = lock(0, u64::MAX, LockMode::Exclusive);
-        let take = |term| locks.lock_locally(holder, HandleId(1), all, (0, term));
+        let take = |term| locks.lock_locally(holder, HandleId(1), all, Right { losses: 0, term });
         assert_eq!(
             (take(TERM), take(Some(4))),
             (LocalLock::Done, LocalLock::Unsure)
         );
-        locks.lose(FILE, (0, TERM), now);
+        locks.lose(
+            FILE,
+            Right {
+                losses: 0,
+                term: TERM,
+            },
+            now,
+        );
         assert_eq!(take(Some(4)), LocalLock::Unsure);
-        locks.lose(FILE, (0, Some(4)), now);
+        locks.lose(
+            FILE,
+            Right {
+                losses: 0,
+                term: Some(4),
+            },
+            now,
+        );
         assert_eq!(take(Some(4)), LocalLock::Asks);
     }
 
@@ -574,7 +621,15 @@ mod tests {
         locks.manages(FILE, TERM);
         let all = lock(0, u64::MAX, LockMode::Exclusive);
         assert_eq!(
-            locks.lock_locally(holder, handle, all, (0, TERM)),
+            locks.lock_locally(
+                holder,
+                handle,
+                all,
+                Right {
+                    losses: 0,
+                    term: TERM
+                }
+            ),
             LocalLock::Done
         );
         assert_eq!(locks.end_unused(FILE), None);

@@ -81,7 +81,7 @@ impl BulkAccess for FramedBulk {
     ) -> Result<(), Status> {
         if let Some(destinations) = &self.in_memory {
             return self
-                .write(destinations, index, offset, (data, push_permit))
+                .write(destinations, index, offset, data, push_permit)
                 .await;
         }
         let mut header = Header::new(Kind::Push);
@@ -140,12 +140,13 @@ impl FramedBulk {
         destinations: &Destinations,
         index: usize,
         offset: usize,
-        data: (SharedBuf, PushPermit),
+        data: SharedBuf,
+        push_permit: PushPermit,
     ) -> Result<(), Status> {
         if !self.peer.link.is_open() {
             return Err(self.broken(&self.peer.link.closed()));
         }
-        match destinations.write(index, offset, data).await {
+        match destinations.write(index, offset, data, push_permit).await {
             Some(Ok(())) => Ok(()),
             Some(Err(error)) => {
                 self.connections.end(self.peer.id, &error.into());

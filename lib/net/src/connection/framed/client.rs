@@ -70,12 +70,12 @@ pub(crate) async fn connect(
     let stream = open(&context, host).await?;
     let (offer, again_at) = Offer::choose(&context, host, &stream, memory).await;
     let mut is_withdrawn = false;
-    let greeted = match greet(&context, stream, (lane, key), &offer).await {
+    let greeted = match greet(&context, stream, lane, key, &offer).await {
         Err(reason) if offer.may_cause(&reason) => {
             is_withdrawn = true;
             offer.log(&context, &reason);
             let stream = open(&context, host).await?;
-            greet(&context, stream, (lane, key), &Offer::Nothing).await
+            greet(&context, stream, lane, key, &Offer::Nothing).await
         }
         greeted => greeted,
     };
@@ -130,11 +130,12 @@ async fn open(context: &Context, host: &str) -> Result<TcpStream, Status> {
 async fn greet(
     context: &Context,
     stream: TcpStream,
-    to: (Lane, Option<PublicKey>),
+    lane: Lane,
+    key: Option<PublicKey>,
     offer: &Offer,
 ) -> Result<Greeted<Box<dyn OwnMemory>>, CloseReason> {
     let ms = context.config.connect_ms_max;
-    let greeting = greeting::greet_server(context, stream, to, offer);
+    let greeting = greeting::greet_server(context, stream, lane, key, offer);
     let greeted = context.env.timeout(Duration::from_millis(ms), greeting);
     greeted.await.unwrap_or(Err(CloseReason::Handshake { ms }))
 }
@@ -287,7 +288,7 @@ impl Connection for FramedConnection {
         let id = self.next_request.fetch_add(1, Ordering::Relaxed);
         let now = self.env.now();
         let memory = self.shared.memory.as_deref();
-        let prepared = prepare(&self.config, id, request, (&destinations, memory), now);
+        let prepared = prepare(&self.config, id, request, &destinations, memory, now);
         let Prepared {
             frame,
             sources,
@@ -410,7 +411,8 @@ fn prepare(
     config: &NetConfig,
     id: u64,
     request: Outgoing,
-    (destinations, memory): (&[RegisteredBuf], Option<&dyn OwnMemory>),
+    destinations: &[RegisteredBuf],
+    memory: Option<&dyn OwnMemory>,
     now: Instant,
 ) -> Result<Prepared, FrameError> {
     let sources: Vec<SharedBuf> = request.bulk.sources;

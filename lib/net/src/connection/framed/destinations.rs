@@ -56,7 +56,8 @@ impl Destinations {
         &self,
         index: usize,
         offset: usize,
-        (data, push_permit): (SharedBuf, PushPermit),
+        data: SharedBuf,
+        push_permit: PushPermit,
     ) -> Option<Result<(), MemoryError>> {
         let Destination { buffer, writes } = &self.0[index];
         let _permit = writes.acquire().await.ok()?;

@@ -77,7 +77,8 @@ impl<M> Greeted<M> {
     /// A connection over `transport`, which is `shm` or `rdma`.
     pub(super) fn with_memory(
         transport: &'static str,
-        (mut reader, socket): (FrameReader, Box<dyn WriteHalf>),
+        mut reader: FrameReader,
+        socket: Box<dyn WriteHalf>,
         hello: Hello,
         memory: M,
     ) -> Self {
@@ -118,7 +119,8 @@ pub(super) fn client_hello(context: &Context, lane: Lane) -> Hello {
 pub(super) async fn greet_server(
     context: &Context,
     stream: TcpStream,
-    (lane, key): (Lane, Option<PublicKey>),
+    lane: Lane,
+    key: Option<PublicKey>,
     offer: &Offer,
 ) -> Result<Greeted<Box<dyn OwnMemory>>, CloseReason> {
     tcp::prepare(&stream, context.config.stall())?;
@@ -243,7 +245,7 @@ pub(super) async fn greet_client(
     let key = begun.key();
     // RDMA cannot be encrypted.
     let path = path.filter(|_| !encrypts_all && (prefers_plain || key.is_none()));
-    let greeted = answer_client(context, memories, begun, path, (hello, answer)).await?;
+    let greeted = answer_client(context, memories, begun, path, hello, answer).await?;
     let depends = hello.rdma.is_some() || prefers_plain && greeted.memory.is_none();
     Ok(Greeted {
         identified,
@@ -259,13 +261,14 @@ async fn answer_client(
     memories: &PeerMemories,
     begun: Begun,
     path: Option<Path>,
-    (hello, mut answer): (Hello, Hello),
+    hello: Hello,
+    mut answer: Hello,
 ) -> Result<Greeted<Arc<dyn ClientMemory>>, CloseReason> {
     if let Some(meeting) = hello.meeting {
         match shm::connect(meeting) {
             // `begun` is open until this has ended.
             Ok(stream) => {
-                return local_socket::meet_client(context, memories, stream, (hello, answer)).await;
+                return local_socket::meet_client(context, memories, stream, hello, answer).await;
             }
             Err(error) => {
                 let reason = format!("cannot reach the Unix socket of a client: {error}");
@@ -276,7 +279,7 @@ async fn answer_client(
     if let (Some(client), Some(path), Some(_)) = (hello.rdma, path, &context.rdma) {
         match queue_pairs::answer(context, path, client, begun.seal()?).await {
             Ok(connected) => {
-                return queue_pairs::meet_client(context, begun, (hello, answer), connected).await;
+                return queue_pairs::meet_client(context, begun, hello, answer, connected).await;
             }
             Err(RdmaError::Unused(_)) => {}
             Err(error) => {

@@ -254,14 +254,15 @@ impl FrameServer {
         };
         let why = "the connection was idle, and the server needs it for another peer";
         let limit = Duration::from_millis(self.context.config.drain_ms_max);
-        self.retire(peer, (why, CloseReason::Idle), limit);
+        self.retire(peer, why, CloseReason::Idle, limit);
     }
 
     /// Sends a Goodbye, and closes the connection when its requests are answered, or after `limit`.
     fn retire(
         self: &Arc<Self>,
         peer: Arc<Peer>,
-        (why, reason): (&'static str, CloseReason),
+        why: &'static str,
+        reason: CloseReason,
         limit: Duration,
     ) {
         let server = self.clone();

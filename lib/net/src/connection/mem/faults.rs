@@ -71,7 +71,7 @@ pub(super) struct Faults {
 
 impl Faults {
     /// Decides what happens to one message. Uses no random number when there are no faults.
-    pub(super) fn draw(&self, env: &Env, (from, to): (&str, &str), leg: Leg) -> (Fate, Duration) {
+    pub(super) fn draw(&self, env: &Env, from: &str, to: &str, leg: Leg) -> (Fate, Duration) {
         if !self.cut.is_empty()
             && let Some(cut) = self.cut.get(&(from.to_owned(), to.to_owned()))
         {
@@ -119,7 +119,7 @@ mod tests {
 
     fn fates(seed: u64, faults: &Faults, leg: Leg) -> Vec<(Fate, Duration)> {
         let env = Env::seeded(seed);
-        let draws = (0..10_000).map(|_| faults.draw(&env, ("a", "b"), leg));
+        let draws = (0..10_000).map(|_| faults.draw(&env, "a", "b", leg));
         draws.collect()
     }
 
@@ -162,9 +162,9 @@ mod tests {
             .into(),
             ..Faults::default()
         };
-        let fate = |link| faults.draw(&env, link, Leg::Request).0;
-        assert_eq!(fate(("a", "b")), Fate::Lost);
-        assert_eq!(fate(("a", "d")), Fate::Reset);
-        assert_eq!([fate(("b", "a")), fate(("a", "c"))], [Fate::Arrives; 2]);
+        let fate = |from, to| faults.draw(&env, from, to, Leg::Request).0;
+        assert_eq!(fate("a", "b"), Fate::Lost);
+        assert_eq!(fate("a", "d"), Fate::Reset);
+        assert_eq!([fate("b", "a"), fate("a", "c")], [Fate::Arrives; 2]);
     }
 }

@@ -207,7 +207,8 @@ impl Queues {
     /// Posts a request. `sent` owns its memory.
     fn post(
         &mut self,
-        (operation, segments): (Operation<'_>, &[Segment]),
+        operation: Operation<'_>,
+        segments: &[Segment],
         sent: Sent,
     ) -> Result<(), RdmaError> {
         let accessed = self.accessed.as_mut().ok_or(RdmaError::Closed)?;
@@ -266,7 +267,7 @@ impl Queues {
             let segments = [segment(&accessed.messages, buf.region_offset(), whole)?];
             let operation = self.message();
             self.credits -= 1;
-            self.post((operation, &segments), Sent::Message(buf))?;
+            self.post(operation, &segments, Sent::Message(buf))?;
             sent += length;
         }
         Ok(sent)
@@ -310,7 +311,7 @@ impl Queues {
     pub(super) fn send_empty(&mut self) -> Result<(), RdmaError> {
         let operation = self.message();
         self.empty_messages += 1;
-        self.post((operation, &[]), Sent::EmptyMessage)
+        self.post(operation, &[], Sent::EmptyMessage)
     }
 
     /// Starts to write to memory of the peer. What is sent afterwards arrives after the data.
@@ -318,7 +319,8 @@ impl Queues {
         &mut self,
         to: RemoteMemory,
         data: SharedBuf,
-        (push_permit, held): (Option<PushPermit>, TransferResources),
+        push_permit: Option<PushPermit>,
+        held: TransferResources,
     ) -> Result<(), RdmaError> {
         let segments = [segment(&held.region, data.region_offset(), data.len())?];
         let sent = Sent::Write {
@@ -326,7 +328,7 @@ impl Queues {
             _push_permit: push_permit,
             _held: held,
         };
-        self.post((Operation::Write(to), &segments), sent)
+        self.post(Operation::Write(to), &segments, sent)
     }
 
     /// Starts to read memory of the peer. The receiver gets the buffer when it is filled.
@@ -343,7 +345,7 @@ impl Queues {
             done,
             _held: held,
         };
-        self.post((Operation::Read(from), &segments), sent)?;
+        self.post(Operation::Read(from), &segments, sent)?;
         Ok(receiver)
     }
 

@@ -133,8 +133,10 @@ impl Prepared {
         Ok(RdmaSocket::new(
             card.clone(),
             self.completions,
-            (queues, self.kept),
-            (TRANSFERS, transfer_bytes_max),
+            queues,
+            self.kept,
+            TRANSFERS,
+            transfer_bytes_max,
         ))
     }
 }

@@ -63,8 +63,10 @@ impl RdmaSocket {
     pub(super) fn new(
         card: Arc<Card>,
         completions: Arc<CompletionQueue>,
-        (queues, kept): (Queues, Arc<RetainedBuffers>),
-        (transfers, transfer_bytes_max): (usize, usize),
+        queues: Queues,
+        kept: Arc<RetainedBuffers>,
+        transfers: usize,
+        transfer_bytes_max: usize,
     ) -> Arc<Self> {
         Arc::new(Self {
             card,
@@ -274,7 +276,8 @@ impl RdmaSocket {
         &self,
         to: RemoteBuf,
         offset: usize,
-        (data, push_permit): (SharedBuf, PushPermit),
+        data: SharedBuf,
+        push_permit: PushPermit,
     ) -> Result<(), RdmaError> {
         let (to, mut push_permit) = (memory(to).at(offset as u64), Some(push_permit));
         let mut start = 0;
@@ -286,7 +289,7 @@ impl RdmaSocket {
             let is_last = end == data.len();
             let push_permit = if is_last { push_permit.take() } else { None };
             let mut queues = self.queues.lock();
-            let written = queues.write(to.at(start as u64), part, (push_permit, held));
+            let written = queues.write(to.at(start as u64), part, push_permit, held);
             let written = self.checked(&mut queues, written);
             drop(queues);
             written.map_err(|_| self.end())?;
@@ -364,7 +367,7 @@ impl ClientBuf for Destination {
         data: SharedBuf,
         push_permit: PushPermit,
     ) -> Result<(), MemoryError> {
-        Ok(self.0.write(self.1, offset, (data, push_permit)).await?)
+        Ok(self.0.write(self.1, offset, data, push_permit).await?)
     }
 }
 

@@ -105,7 +105,8 @@ impl Operation {
     pub(super) fn write(
         file: Arc<OpenFile>,
         offset: u64,
-        (data, durable): (SharedBuf, Durable),
+        data: SharedBuf,
+        durable: Durable,
         sender: oneshot::Sender<io::Result<()>>,
         permit: OwnedSemaphorePermit,
     ) -> Self {
@@ -588,7 +589,7 @@ mod tests {
         let permit = permits.try_acquire_owned().unwrap();
         let (sender, receiver) = oneshot::channel();
         let data = BufPool::new(0).allocate(length).freeze();
-        let operation = Operation::write(file, 65_536, (data, Durable::No), sender, permit);
+        let operation = Operation::write(file, 65_536, data, Durable::No, sender, permit);
         (operation, receiver)
     }
 

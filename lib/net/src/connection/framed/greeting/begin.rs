@@ -107,7 +107,8 @@ impl Begun {
 
     fn without_tls(context: &Context, stream: TcpStream) -> Result<Self, CloseReason> {
         let peer = stream.peer_addr()?;
-        Ok(Self::new(context, peer, tcp::split(stream), None))
+        let (reading, socket) = tcp::split(stream);
+        Ok(Self::new(context, peer, reading, socket, None))
     }
 
     async fn with_tls(
@@ -117,13 +118,15 @@ impl Begun {
     ) -> Result<Self, CloseReason> {
         let peer = stream.peer_addr()?;
         let tls = TlsSocket::open(stream, session).await?;
-        Ok(Self::new(context, peer, tls.split(), Some(tls)))
+        let (reading, socket) = tls.split();
+        Ok(Self::new(context, peer, reading, socket, Some(tls)))
     }
 
     fn new(
         context: &Context,
         peer: SocketAddr,
-        (reading, socket): (Box<dyn ReadHalf>, Box<dyn WriteHalf>),
+        reading: Box<dyn ReadHalf>,
+        socket: Box<dyn WriteHalf>,
         tls: Option<Arc<TlsSocket>>,
     ) -> Self {
         Self {

@@ -97,12 +97,7 @@ async fn meet_server(
         return Err(FrameError::Inconsistent { what }.into());
     }
     let memory = Box::new(memory.clone());
-    Ok(Greeted::with_memory(
-        "shm",
-        (reader, writing),
-        hello,
-        memory,
-    ))
+    Ok(Greeted::with_memory("shm", reader, writing, hello, memory))
 }
 
 /// Receives the memory of a client at its Unix socket.
@@ -110,7 +105,8 @@ pub(super) async fn meet_client(
     context: &Context,
     memories: &PeerMemories,
     stream: UnixStream,
-    (hello, answer): (Hello, Hello),
+    hello: Hello,
+    answer: Hello,
 ) -> Result<Greeted<Arc<dyn ClientMemory>>, CloseReason> {
     let local = Arc::new(LocalSocket::new(stream)?);
     let (reading, socket) = local.split();
@@ -129,5 +125,5 @@ pub(super) async fn meet_client(
     }
     write_all(&*socket, &CONFIRMED).await?;
     let memory = Arc::new(memory);
-    Ok(Greeted::with_memory("shm", (reader, socket), hello, memory))
+    Ok(Greeted::with_memory("shm", reader, socket, hello, memory))
 }

@@ -65,12 +65,7 @@ pub(super) async fn greet_server(
     first_message(&mut reader).await?;
     tracing::debug!(own, %peer, "connected with RDMA");
     let memory = Box::new(rdma);
-    Ok(Greeted::with_memory(
-        "rdma",
-        (reader, writer),
-        hello,
-        memory,
-    ))
+    Ok(Greeted::with_memory("rdma", reader, writer, hello, memory))
 }
 
 /// Connects a queue pair to that of a client.
@@ -98,7 +93,8 @@ pub(super) async fn answer(
 pub(super) async fn meet_client(
     context: &Context,
     begun: Begun,
-    (hello, answer): (Hello, Hello),
+    hello: Hello,
+    answer: Hello,
     (rdma, address, own): Connected,
 ) -> Result<Greeted<Arc<dyn ClientMemory>>, CloseReason> {
     let answer = Hello {
@@ -111,12 +107,7 @@ pub(super) async fn meet_client(
     write_all(&*writer, &FIRST_MESSAGE).await?;
     tracing::debug!(own, "a client has connected with RDMA");
     let memory = Arc::new(rdma);
-    Ok(Greeted::with_memory(
-        "rdma",
-        (reader, writer),
-        hello,
-        memory,
-    ))
+    Ok(Greeted::with_memory("rdma", reader, writer, hello, memory))
 }
 
 async fn first_message(reader: &mut FrameReader) -> Result<(), CloseReason> {

@@ -59,7 +59,7 @@ impl FrameServer {
             .connections
             .choose_to_retire(|peer| is_outdated(peer, protection))
         {
-            self.retire(peer, (why, CloseReason::Local), limit);
+            self.retire(peer, why, CloseReason::Local, limit);
         }
     }
 }
