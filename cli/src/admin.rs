@@ -21,84 +21,138 @@ mod trace;
 mod tree;
 mod upgrade;
 
+use clap::{Args as ClapArgs, Subcommand};
 use client::Client;
 use common::env::Env;
-use types::{id::ChainId, job::Goal};
 
 use crate::{
-    args::{AdminArgs, ChainVerb, DiskVerb, ManagerVerb, NetVerb, Noun, TableVerb, TargetVerb},
-    cluster::{self, Cluster},
+    admin::{
+        access::AccessVerb,
+        backup::BackupVerb,
+        chain::ChainVerb,
+        chain_table::TableVerb,
+        config::ConfigVerb,
+        dataset::args::DatasetVerb,
+        disk::DiskVerb,
+        file::{FileVerb, limits::QuotaVerb},
+        job::{JobVerb, RebalanceArgs},
+        manager::ManagerVerb,
+        net::NetVerb,
+        node::NodeVerb,
+        target::TargetVerb,
+        trace::TraceArgs,
+        tree::TreeVerb,
+        upgrade::UpgradeVerb,
+    },
+    cluster::{self, Cluster, ClusterArgs},
 };
+
+#[derive(Debug, ClapArgs)]
+#[command(after_help = "\
+Terms:
+  node      a server process with an id: a manager, a metadata server or a storage node
+  chain     an ordered group of targets with replicas of the same chunks; the first is the head
+  target    the replica of one chain on one disk of a storage node
+  table     a list of chains over which new files are distributed
+
+Examples:
+  penstock admin chain list                 show the targets of each chain and their states
+  penstock admin node list --json           print JSON for programs
+  penstock admin node drain 3               move all replicas off node 3
+  penstock admin job list                   show what moves, and what it waits for
+  penstock admin --cluster /etc/penstock/cluster.toml target list")]
+pub(crate) struct AdminArgs {
+    #[command(flatten)]
+    pub(crate) cluster: ClusterArgs,
+    /// Print JSON.
+    #[arg(long, global = true)]
+    pub(crate) json: bool,
+    #[command(subcommand)]
+    pub(crate) noun: Noun,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Noun {
+    /// Server processes: list, drain, remove, replace, check before a stop.
+    #[command(subcommand)]
+    Node(NodeVerb),
+    /// What moves replicas: list, wait, cancel, pause, resume.
+    #[command(subcommand)]
+    Job(JobVerb),
+    /// Spread the replicas evenly over all disks.
+    Rebalance(RebalanceArgs),
+    /// The replicas of chains on disks: list, add, remove.
+    #[command(subcommand)]
+    Target(TargetVerb),
+    /// Replication chains: list, show, create, reorder, force into service.
+    #[command(subcommand)]
+    Chain(ChainVerb),
+    /// Chain tables, over which new files are distributed: list, append, change the number of replicas.
+    #[command(subcommand)]
+    Table(TableVerb),
+    /// The members of the manager group: list, add, remove.
+    #[command(subcommand)]
+    Manager(ManagerVerb),
+    /// Settings for all servers of a role, or for one: set, unset, list.
+    #[command(subcommand)]
+    Config(ConfigVerb),
+    /// Upgrade the servers one after the other, while the cluster runs.
+    #[command(subcommand)]
+    Upgrade(UpgradeVerb),
+    /// Who may use the cluster: list, invite a server, make a key for a mount or a person, remove.
+    #[command(subcommand)]
+    Access(AccessVerb),
+    /// Directories for teams, to which keys can be limited.
+    #[command(subcommand)]
+    Tree(TreeVerb),
+    /// Limits for the bytes and files of directories.
+    #[command(subcommand)]
+    Quota(QuotaVerb),
+    /// The disks of storage nodes: list, drain, prepare a new disk, check and repair a disk.
+    #[command(subcommand)]
+    Disk(DiskVerb),
+    /// Files and directories: show and set the layout, remove a tree, find lost and orphaned files.
+    #[command(subcommand)]
+    File(FileVerb),
+    /// Data sets: directories whose files are in a bucket. Add, list, load, refresh, evict, remove.
+    #[command(subcommand)]
+    Dataset(DatasetVerb),
+    /// Backups of the namespace: create, verify, restore.
+    #[command(subcommand)]
+    Backup(BackupVerb),
+    /// The network between this machine and a server: check whether RDMA works, and measure the speed.
+    #[command(subcommand)]
+    Net(NetVerb),
+    /// Find out what a slow request waited for, from the logs of all processes.
+    Trace(TraceArgs),
+}
 
 /// Runs one command.
 pub(crate) async fn run(env: &Env, args: &AdminArgs) -> anyhow::Result<()> {
     let cluster = || Cluster::open(env, &cluster::file(&args.cluster)?);
+    let (file, json) = (&args.cluster, args.json);
     match &args.noun {
-        Noun::Node(verb) => node::run(&cluster()?, verb, args.json).await,
-        Noun::Job(verb) => job::run(&cluster()?, *verb, args.json).await,
-        Noun::Rebalance(rebalance) => job::rebalance(&cluster()?, *rebalance, args.json).await,
-        Noun::Disk(DiskVerb::List) => node::list_disks(&cluster()?, args.json).await,
-        Noun::Disk(DiskVerb::Drain(drain)) => {
-            job::start(
-                &cluster()?,
-                Goal::Drain(drain.disk),
-                drain.follow,
-                args.json,
-            )
-            .await
-        }
-        Noun::Disk(DiskVerb::Undrain { disk }) => {
-            node::undrain(&cluster()?, *disk, args.json).await
-        }
-        Noun::Target(verb) => run_target(&cluster()?, verb, args.json).await,
-        Noun::Chain(verb) => run_chain(&cluster()?, verb, args.json).await,
-        Noun::Table(TableVerb::List) => chain_table::list(&cluster()?, args.json).await,
-        Noun::Table(TableVerb::Append(append)) => {
-            chain_table::append(&cluster()?, append, args.json).await
-        }
-        Noun::Table(TableVerb::Replicas(replicas)) => {
-            chain_table::replicas(&cluster()?, *replicas, args.json).await
-        }
-        Noun::Config(verb) => config::run(cluster, verb, args.json).await,
-        Noun::Upgrade(verb) => upgrade::run(&cluster()?, *verb, args.json).await,
-        Noun::Manager(ManagerVerb::List) => manager::list(&cluster()?, args.json).await,
-        Noun::Manager(ManagerVerb::Add(add)) => manager::add(&cluster()?, add, args.json).await,
-        Noun::Manager(ManagerVerb::Remove(remove)) => {
-            manager::remove(&cluster()?, remove, args.json).await
-        }
-        Noun::Access(verb) => access::run(env, cluster, verb, args.json).await,
-        Noun::Tree(verb) => tree::run(&cluster()?, verb, args.json).await,
+        Noun::Node(verb) => node::run(&cluster()?, verb, json).await,
+        Noun::Job(verb) => job::run(&cluster()?, *verb, json).await,
+        Noun::Rebalance(rebalance) => job::rebalance(&cluster()?, *rebalance, json).await,
+        Noun::Target(verb) => target::run(&cluster()?, verb, json).await,
+        Noun::Chain(verb) => chain::run(&cluster()?, verb, json).await,
+        Noun::Table(verb) => chain_table::run(&cluster()?, verb, json).await,
+        Noun::Manager(verb) => manager::run(&cluster()?, verb, json).await,
+        Noun::Config(verb) => config::run(cluster, verb, json).await,
+        Noun::Upgrade(verb) => upgrade::run(&cluster()?, *verb, json).await,
+        Noun::Access(verb) => access::run(env, cluster, verb, json).await,
+        Noun::Tree(verb) => tree::run(&cluster()?, verb, json).await,
         Noun::Quota(verb) => {
-            let run = async |client: &Client| file::limits::quota(client, verb, args.json).await;
+            let run = async |client: &Client| file::limits::quota(client, verb, json).await;
             cluster()?.with_client(run).await
         }
-        Noun::Disk(DiskVerb::Init(init)) => disk::init(env, init, args.json).await,
-        Noun::Disk(DiskVerb::Check(check)) => disk::check(env, check, args.json).await,
-        Noun::Dataset(verb) => dataset::run(env, &args.cluster, verb, args.json).await,
-        Noun::Backup(verb) => backup::run(env, &args.cluster, verb, args.json).await,
-        Noun::File(verb) => file::run(env, &args.cluster, verb, args.json).await,
-        Noun::Net(NetVerb::Check(check)) => net::check(env, &args.cluster, check, args.json).await,
-        Noun::Trace(trace) => trace::run(env, &args.cluster, trace, args.json).await,
-    }
-}
-
-async fn run_target(cluster: &Cluster, verb: &TargetVerb, json: bool) -> anyhow::Result<()> {
-    match verb {
-        TargetVerb::List => target::list(cluster, json).await,
-        TargetVerb::Add(add) => target::add(cluster, add, json).await,
-        TargetVerb::Remove(remove) => target::remove(cluster, remove, json).await,
-    }
-}
-
-async fn run_chain(cluster: &Cluster, verb: &ChainVerb, json: bool) -> anyhow::Result<()> {
-    match verb {
-        ChainVerb::List => chain::list(cluster, json).await,
-        ChainVerb::Show { id } => chain::show::run(cluster, id.map(ChainId), json).await,
-        ChainVerb::Create(create) => chain::create(cluster, create, json).await,
-        ChainVerb::Order(order) => chain::order(cluster, order, json).await,
-        ChainVerb::Rotate(rotate) => chain::rotate(cluster, rotate, json).await,
-        ChainVerb::ForceLastServing(force) => chain::force(cluster, force, json).await,
-        ChainVerb::Losses => chain::losses(cluster, json).await,
+        Noun::Disk(verb) => disk::run(env, cluster, verb, json).await,
+        Noun::File(verb) => file::run(env, file, verb, json).await,
+        Noun::Dataset(verb) => dataset::run(env, file, verb, json).await,
+        Noun::Backup(verb) => backup::run(env, file, verb, json).await,
+        Noun::Net(verb) => net::run(env, file, verb, json).await,
+        Noun::Trace(trace) => trace::run(env, file, trace, json).await,
     }
 }
 

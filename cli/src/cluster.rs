@@ -7,6 +7,7 @@ use std::{
 };
 
 use anyhow::{Context as _, bail};
+use clap::Args as ClapArgs;
 use client::{Client, ClientOptions, MetaClient};
 use common::{
     buf::BufPool,
@@ -27,7 +28,16 @@ use types::{
     user::Identity,
 };
 
-use crate::{args::ClusterArgs, error::Usage};
+use crate::error::Usage;
+
+/// Selects the cluster.
+#[derive(Debug, Clone, ClapArgs)]
+pub(crate) struct ClusterArgs {
+    /// The cluster file, which names the managers. `dev up` writes it to DIR/cluster.toml [default: that in
+    /// ./penstock-data].
+    #[arg(long, value_name = "FILE", env = "PENSTOCK_CLUSTER", global = true)]
+    pub(crate) cluster: Option<PathBuf>,
+}
 
 /// How long a command waits for an answer.
 pub(crate) const ANSWER_LIMIT: Duration = Duration::from_secs(5);

@@ -7,16 +7,19 @@ mod admin;
 mod args;
 mod bench;
 mod cluster;
+mod command;
 mod dev;
 mod error;
 mod invitation;
 mod join;
+mod manual;
 mod mount;
 mod mount_helper;
 mod mount_log;
 mod mount_table;
 mod out;
 mod serve;
+mod units;
 
 use std::{os::unix::process::CommandExt as _, process::ExitCode};
 
@@ -25,7 +28,7 @@ use clap::Parser;
 use common::env::Env;
 
 use crate::{
-    args::{Args, Command},
+    command::{Args, Command},
     mount_helper::Call,
 };
 
@@ -110,5 +113,7 @@ async fn run(command: Command) -> anyhow::Result<()> {
         Command::Meta(args) => serve::meta(&env, &args).await,
         Command::Storage(args) => serve::storage(&env, &args).await,
         Command::Mover(args) => serve::mover(&env, &args).await,
+        Command::Completions { shell } => manual::print_completions(shell),
+        Command::Man { directory } => manual::write_pages(&directory),
     }
 }

@@ -10,7 +10,7 @@ const BYTES: &str = "client_bytes_total";
 const CORRUPT_READS: &str = "client_corrupt_reads_total";
 /// Read parts for which a second replica was asked because the first was late.
 const HEDGED_READS: &str = "client_hedged_reads_total";
-/// Those of them that the second replica answered first.
+/// Hedged read parts that the second replica answered first.
 const HEDGES_WON: &str = "client_hedged_reads_won_total";
 /// Exactly-once channels that were put to rest because the outcome of their last update is unknown.
 const RESTING_CHANNELS: &str = "client_resting_channels_total";

@@ -2,7 +2,11 @@
 
 use std::path::PathBuf;
 
-use common::{config::Config, logging::LogFormat};
+use common::{
+    config::{Config, Fields},
+    logging::LogFormat,
+};
+use documented::DocumentedFields;
 use kv::embedded::EmbeddedConfig;
 use role::StartError;
 use serde::{Deserialize, Serialize};
@@ -23,47 +27,49 @@ pub enum KvKind {
 }
 
 /// Settings of one metadata server.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, DocumentedFields)]
 #[serde(default, deny_unknown_fields)]
 pub struct MetaConfig {
-    /// The id of this node. No other node of the cluster has it, whatever its kind.
+    /// Id of this node, distinct among all nodes of the cluster of any kind.
     pub node_id: u32,
-    /// The address for requests.
+    /// Address for requests; port 0 takes a free one.
     pub listen: String,
-    /// The addresses that other processes are told.
+    /// Addresses that other processes are told, best first; empty: the one that this server listens on.
     pub advertise: Vec<String>,
-    /// The address of the admin port.
+    /// Address of the admin port: /metrics, /healthz and /workers.
     pub admin_listen: String,
-    /// The addresses of the managers.
+    /// Addresses of the managers, host:port.
     pub mgmtd: Vec<String>,
-    /// The file with the secret key of this process; empty in an open cluster.
+    /// File with the secret key of this process. If it is empty, the process belongs to an open cluster, until `penstock admin access
+    /// start` lets it make a key in its data directory.
     pub key: PathBuf,
-    /// The data directory.
+    /// Directory of this server, with the embedded store.
     pub data: PathBuf,
-    /// The kind of the store.
+    /// Key-value store of the namespace: "embedded", or "fdb" for FoundationDB.
     pub kv: KvKind,
     /// The settings of the embedded store.
     pub embedded: EmbeddedConfig,
-    /// The cluster file of FoundationDB.
+    /// Cluster file of FoundationDB.
     pub fdb_cluster_file: PathBuf,
-    /// The prefix of all keys of this file system in FoundationDB.
+    /// Prefix of the keys of this file system in FoundationDB, 1 to 64 bytes.
     pub fdb_prefix: String,
-    /// Whether mounts get leases. Without them, each mount shows changes of other mounts after up to a second, and `close` waits for the
-    /// storage nodes. With them, only one of several servers with FoundationDB serves, and the others stand by.
+    /// Whether mounts get leases; without them, a mount shows changes of other mounts after up to a second, and close waits for the
+    /// storage nodes. If several servers share a FoundationDB, only one of them serves with leases, and the others stand by. All need
+    /// the same value.
     pub leases: bool,
-    /// The chunk size of new files, in bytes.
+    /// Bytes per chunk of new files: a power of two from 65536 to 67108864.
     pub chunk_size: u32,
-    /// The number of chains over which a new file is spread.
+    /// Number of chains over which a new file is spread, if there are that many.
     pub stripe_size: u32,
-    /// The grace period before the chunks of an unlinked file are removed.
+    /// Grace period, in milliseconds, before the chunks of an unlinked file are removed; other clients may still read them.
     pub garbage_grace_ms: u64,
-    /// How often the garbage collector looks for entries that other servers have queued.
+    /// How often, in milliseconds, the garbage collector looks for entries that other servers have queued.
     pub garbage_scan_ms: u64,
-    /// How often the chains are searched for chunks without an inode.
+    /// How often, in seconds, the chains are searched for chunks without an inode.
     pub orphan_scan_s: u64,
-    /// The log filter.
+    /// Log filter, for example "meta=debug,info".
     pub log: String,
-    /// The format of log lines.
+    /// Log lines as "text" or "json".
     pub log_format: LogFormat,
 }
 
@@ -147,77 +153,7 @@ impl MetaConfig {
 }
 
 impl Config for MetaConfig {
-    fn docs() -> &'static [(&'static str, &'static str)] {
-        &[
-            (
-                "node_id",
-                "id of this node, distinct among all nodes of the cluster of any kind",
-            ),
-            ("listen", "address for requests; port 0 takes a free one"),
-            (
-                "advertise",
-                "addresses that other processes are told, best first; empty: the one that this server listens on",
-            ),
-            (
-                "admin_listen",
-                "address of the admin port: /metrics, /healthz and /workers",
-            ),
-            ("mgmtd", "addresses of the managers, host:port"),
-            ("key", role::KEY_SETTING),
-            ("data", "directory of this server, with the embedded store"),
-            (
-                "kv",
-                "key-value store of the namespace: \"embedded\", or \"fdb\" for FoundationDB",
-            ),
-            ("fdb_cluster_file", "cluster file of FoundationDB"),
-            (
-                "fdb_prefix",
-                "prefix of the keys of this file system in FoundationDB, 1 to 64 bytes",
-            ),
-            (
-                "embedded.sync",
-                "when commits reach stable storage: \"always\" (before they are acknowledged) or { interval = milliseconds }, with which a loss of power undoes acknowledged changes unless a program has synced them",
-            ),
-            (
-                "embedded.cache_bytes",
-                "memory for caches: three quarters for recently used records, the rest for blocks read from disk",
-            ),
-            (
-                "embedded.worker_threads",
-                "threads that write tables to disk and merge them",
-            ),
-            (
-                "embedded.space_reserve_bytes",
-                "free space below which changes are refused (at most 2 % of the device)",
-            ),
-            (
-                "leases",
-                "whether mounts get leases; without them, a mount shows changes of other mounts after up to a second, and close waits for the storage nodes. If several servers share a FoundationDB, only one of them serves with leases, and the others stand by. All need the same value",
-            ),
-            (
-                "chunk_size",
-                "bytes per chunk of new files: a power of two from 65536 to 67108864",
-            ),
-            (
-                "stripe_size",
-                "number of chains over which a new file is spread, if there are that many",
-            ),
-            (
-                "garbage_grace_ms",
-                "grace period, in milliseconds, before the chunks of an unlinked file are removed; other clients may still read them",
-            ),
-            (
-                "garbage_scan_ms",
-                "how often, in milliseconds, the garbage collector looks for entries that other servers have queued",
-            ),
-            (
-                "orphan_scan_s",
-                "how often, in seconds, the chains are searched for chunks without an inode",
-            ),
-            ("log", "log filter, for example \"meta=debug,info\""),
-            ("log_format", "log lines as \"text\" or \"json\""),
-        ]
-    }
+    const TABLES: &'static [Fields] = &[Fields::of::<EmbeddedConfig>("embedded")];
 }
 
 #[cfg(test)]
@@ -225,12 +161,6 @@ mod tests {
     use kv::embedded::SyncPolicy;
 
     use super::*;
-
-    #[test]
-    fn every_key_is_documented() {
-        let missing = common::config::undocumented_keys::<MetaConfig>();
-        assert!(missing.is_empty(), "{missing:?}");
-    }
 
     #[test]
     fn a_printed_configuration_can_be_read() {

@@ -18,8 +18,6 @@ pub mod limiters;
 pub mod store;
 
 pub mod backup;
-pub mod chunks;
-pub mod cluster;
 
 pub mod leases;
 pub mod ops;
@@ -27,7 +25,7 @@ pub mod ops;
 pub mod service;
 
 mod metrics;
-mod remote;
+pub mod remote;
 pub mod server;
 
 pub use kv::fdb::check_client as check_foundationdb;

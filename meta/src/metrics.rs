@@ -2,29 +2,42 @@
 
 use metrics::{counter, gauge};
 
+/// Entries that the last scan of the garbage queue has found.
+const GARBAGE_ENTRIES: &str = "penstock_meta_garbage_entries";
+/// Finished entries of the garbage queue.
+const GARBAGE_DONE: &str = "penstock_meta_garbage_done_total";
+/// Chunks that were removed for entries of the garbage queue.
+const GARBAGE_CHUNKS: &str = "penstock_meta_garbage_chunks_total";
+/// Changes of an inode that were made in the transaction of another request.
+const MERGED_CHANGES: &str = "penstock_meta_merged_changes_total";
+/// Chunks without an inode that were removed.
+const ORPHAN_CHUNKS: &str = "penstock_meta_orphan_chunks_total";
+/// File sessions of lost clients that were ended.
+const SESSIONS_PRUNED: &str = "penstock_meta_sessions_pruned_total";
+
 /// Sets the number of entries that the last scan of the garbage queue found.
 pub(crate) fn garbage_backlog(entries: usize) {
     let entries = u32::try_from(entries).unwrap_or(u32::MAX);
-    gauge!("penstock_meta_garbage_entries").set(f64::from(entries));
+    gauge!(GARBAGE_ENTRIES).set(f64::from(entries));
 }
 
 /// Counts a finished entry of the garbage queue, and the chunks that were removed for it.
 pub(crate) fn garbage_done(chunks: u64) {
-    counter!("penstock_meta_garbage_done_total").increment(1);
-    counter!("penstock_meta_garbage_chunks_total").increment(chunks);
+    counter!(GARBAGE_DONE).increment(1);
+    counter!(GARBAGE_CHUNKS).increment(chunks);
 }
 
 /// Counts changes of an inode that were made in the transaction of another request.
 pub(crate) fn merged(changes: usize) {
-    counter!("penstock_meta_merged_changes_total").increment(changes as u64);
+    counter!(MERGED_CHANGES).increment(changes as u64);
 }
 
 /// Counts orphaned chunks that were removed.
 pub(crate) fn orphan_removed(chunks: u64) {
-    counter!("penstock_meta_orphan_chunks_total").increment(chunks);
+    counter!(ORPHAN_CHUNKS).increment(chunks);
 }
 
 /// Counts write sessions of lost clients that were ended.
 pub(crate) fn session_pruned() {
-    counter!("penstock_meta_sessions_pruned_total").increment(1);
+    counter!(SESSIONS_PRUNED).increment(1);
 }

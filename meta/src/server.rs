@@ -37,7 +37,7 @@ use crate::{
     backup::snapshots::SnapshotPruner,
     config::{KvKind, MetaConfig},
     error::MetaError,
-    remote::{CHUNKS_LIMIT, RemoteCluster},
+    remote::connected::{CHUNKS_LIMIT, RemoteCluster},
     rules::chain_picker::ChainPicker,
     service,
     service::{Namespace, inode_ids::IdRecorder},
@@ -170,14 +170,8 @@ async fn start(
     if !config.leases {
         namespace.refuse_leases(!leased.is_empty()).await;
     }
-    let settling = Settling::new(
-        env,
-        kv.clone(),
-        config.store_location(),
-        &mgmtd,
-        &routing,
-        &readiness,
-    );
+    let location = config.store_location();
+    let settling = Settling::new(env, kv.clone(), location, &mgmtd, &routing, &readiness);
     let settled = settling.settled();
     let serves = match &serving {
         Some(serving) => Settled::serves(serving.clone(), shutdown.signal()),

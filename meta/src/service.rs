@@ -2,6 +2,7 @@
 //! from outside.
 
 mod admissions;
+mod attempts;
 mod capabilities;
 mod changes;
 pub mod duty;
@@ -18,10 +19,7 @@ use std::sync::{
     atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
-use common::{
-    env::{Env, Instant},
-    trace::{self, Subject},
-};
+use common::env::{Env, Instant};
 use kv::{Kv, Transaction, transact};
 use tokio::sync::Notify;
 use types::{
@@ -37,18 +35,15 @@ use types::{
 
 pub use self::routes::router;
 use self::{
-    inode_ids::InodeIds, leasing::NewWriteLease, lock_waits::LockWaits, rising_clock::RisingClock,
-    truncate::Truncates,
+    inode_ids::InodeIds, lock_waits::LockWaits, rising_clock::RisingClock, truncate::Truncates,
 };
 use crate::{
     backup::snapshots::Snapshots,
-    chunks::Chunks,
-    cluster::Cluster,
     error::{MetaError, Need},
-    leases::{Author, LeaseServer, LeasedKv, Patience, Reading},
+    leases::{Author, LeaseServer, LeasedKv, Reading},
     limiters::Limiters,
-    ops,
     ops::{AskedChains, Context, Operation, files::close},
+    remote::{chunks::Chunks, cluster::Cluster},
     rules::{chain_picker::ChainPicker, free_space},
     store,
     store::garbage::{Entry, Garbage},
@@ -149,70 +144,6 @@ impl Namespace {
     ) -> Result<M::Response, MetaError> {
         let ran = self.run_once::<M>(caller, deadline, request).await?;
         Ok(ran.response)
-    }
-
-    async fn run_once<M: Operation>(
-        &self,
-        caller: &Caller,
-        deadline: Instant,
-        request: &M::Request,
-    ) -> Result<Ran<M::Response>, MetaError> {
-        self.served.fetch_add(1, Ordering::Relaxed);
-        let fresh = match M::MAKES_INODE {
-            true => self.ids.next(deadline).await?,
-            false => InodeId(0),
-        };
-        let mut ctx = self.context(caller, fresh);
-        let author = Author {
-            expected: M::hold(request).and_then(|hold| hold.expected),
-            reading: match M::READING {
-                // A library client lists a directory for the attributes.
-                Reading::Names if !self.leases.has_term(caller.client) => Reading::Attributes,
-                reading => reading,
-            },
-            ..author_of(caller, deadline)
-        };
-        let kv = self.kv.on_behalf_of(Some(author), &ctx.open_elsewhere);
-        let leased = NewWriteLease::new(self, caller.client, fresh, M::session(request));
-        loop {
-            let result = {
-                let ctx = &ctx;
-                let _step = trace::step("transaction", Subject::None);
-                transact(&self.env, &kv, deadline, |txn| {
-                    Box::pin(ops::attempt::<M>(txn, ctx, request))
-                })
-                .await
-            };
-            match result {
-                Err(MetaError::Needs(need)) => self.satisfy(&mut ctx, need, deadline).await?,
-                result => {
-                    ctx.admissions.clear();
-                    self.wake_collector(&ctx);
-                    self.end_closed(&ctx, deadline).await;
-                    let hides_names = ctx.hides_names.load(Ordering::Relaxed);
-                    let is_new = !ctx.replayed.load(Ordering::Relaxed) && !kv.has_old();
-                    if let Err(MetaError::ProgramWritten { inode }) = &result {
-                        // Its client may have closed it, and is about to end the session. The caller asks again.
-                        let (inodes, patience) = ([*inode], Patience::Looks);
-                        self.leases.recall(caller.client, &inodes, patience).await?;
-                        // Until then, it cannot end sessions of the previous server.
-                        self.leases.until_terms_end(Some(caller.client)).await;
-                    }
-                    let mut response = result.map_err(|error| match error {
-                        MetaError::NotFound { parent } if hides_names => {
-                            MetaError::NotFoundUnlisted { parent }
-                        }
-                        error => error,
-                    })?;
-                    if author.reading == Reading::Names && kv.has_old() {
-                        M::drop_attributes(&mut response);
-                    }
-                    let is_new = is_new && !hides_names;
-                    leased.keep_if(M::written(request, &response));
-                    return Ok(Ran { response, is_new });
-                }
-            }
-        }
     }
 
     /// Sets attributes. If that truncates the file, also finishes the truncate.

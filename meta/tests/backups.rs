@@ -21,8 +21,7 @@ use meta::{
         restore::{self, Restored},
         source::Source,
     },
-    chunks::Chunks,
-    cluster::Cluster as _,
+    remote::{chunks::Chunks, cluster::Cluster as _},
     store::short_lived,
 };
 use types::{
@@ -111,7 +110,7 @@ async fn restore_backup(
     restore::restore(
         &env,
         &*world.chunks as &dyn Chunks,
-        &*map,
+        &map,
         backup,
         data,
         progress,

@@ -2,7 +2,7 @@
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
-use meta::{chunks::Step, ops::Operation, store::inode};
+use meta::{ops::Operation, remote::chunks::Step, store::inode};
 use types::{
     inode::{Inode, InodeData},
     rpc::meta::{AttrChange, GetWriters, InodeRequest, Open, OpenRequest, SetAttr},

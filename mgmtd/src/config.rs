@@ -2,7 +2,11 @@
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
-use common::{config::Config, logging::LogFormat};
+use common::{
+    config::{Config, Fields},
+    logging::LogFormat,
+};
+use documented::DocumentedFields;
 use net::protection::Principals;
 use role::StartError;
 use serde::{Deserialize, Serialize};
@@ -18,35 +22,40 @@ use crate::{
 };
 
 /// Settings of one manager.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, DocumentedFields)]
 #[serde(default, deny_unknown_fields)]
 pub struct MgmtdConfig {
-    /// The id of this node. No other node of the cluster has it, whatever its kind.
+    /// Id of this node, distinct among all nodes of the cluster of any kind.
     pub node_id: u32,
-    /// The address for requests.
+    /// Address for other processes.
     pub listen: String,
-    /// The address of the admin port.
+    /// Address of the admin port: the page of the cluster, /metrics, /healthz and /workers.
     pub admin_listen: String,
-    /// The addresses of the members by their node ids; empty for a single manager.
+    /// The manager group: node id = "host:port" of 3 or 5 members, the same table on each; empty for a single manager. `--bootstrap`
+    /// creates the group from this table. Later the group's log contains the members (`penstock admin manager`), but the addresses
+    /// given here are used.
     pub members: BTreeMap<String, String>,
-    /// The file with the secret key of this process; empty in an open cluster.
+    /// File with the secret key of this process. If it is empty, the process belongs to an open cluster, until `penstock admin access
+    /// start` lets it make a key in its data directory.
     pub key: PathBuf,
-    /// Who may connect to a new cluster, by their public keys, in addition to `members`.
+    /// Who may connect to a new cluster, in addition to `members`: "PUBLIC KEY" = { name = "ada", role = "admin" }. Later the group's
+    /// log contains the list (`penstock admin access`).
     pub access: BTreeMap<String, FirstPrincipal>,
     /// Whether to create a new cluster. This is not in the file, because it is for one start of one manager.
     #[serde(skip)]
     pub bootstrap: bool,
-    /// The data directory.
+    /// Directory of the log and the snapshot.
     pub data: PathBuf,
-    /// The log filter.
+    /// Log filter, for example "info" or "mgmtd=debug,info".
     pub log: String,
-    /// The format of log lines.
+    /// Log lines as "text" or "json".
     pub log_format: LogFormat,
-    /// The duration of the lease that a node gets with a heartbeat.
+    /// Duration of the lease that a node gets with each heartbeat.
     pub lease_ms: u64,
-    /// How long after the end of the lease a node is declared failed.
+    /// A node is declared failed when lease and margin have passed since its last heartbeat; the same on all members.
     pub margin_ms: u64,
-    /// How long a chain waits for the rest of its last serving set after the first target has returned.
+    /// After all replicas of a chain have failed together, how long the first one that returns waits for the others, in case its disk
+    /// has lost writes.
     pub last_serving_wait_ms: u64,
     /// The session of a client expires after this long without renewal.
     pub client_session_ms: u64,
@@ -70,18 +79,18 @@ pub struct FirstPrincipal {
 }
 
 /// Timing of the manager group.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, DocumentedFields)]
 #[serde(default, deny_unknown_fields)]
 pub struct RaftTimes {
-    /// The base of the interval between heartbeats of the leader, which is 3/2 of this.
+    /// The leader sends heartbeats at an interval of 3/2 of this.
     pub heartbeat_ms: u64,
-    /// The shortest time without a heartbeat after which a member starts an election.
+    /// Shortest time without a heartbeat after which a member starts an election.
     pub election_ms_min: u64,
-    /// The longest such time. Members also reject other candidates for this long after a heartbeat of the leader.
+    /// Longest such time, and how long members reject other candidates after a heartbeat.
     pub election_ms_max: u64,
-    /// The timeout for sending a part of a snapshot.
+    /// Timeout for sending a part of a snapshot.
     pub snapshot_ms: u64,
-    /// The number of log entries after which a snapshot is taken.
+    /// Number of log entries after which a snapshot is taken and older entries are removed.
     pub snapshot_entries: u64,
 }
 
@@ -261,107 +270,15 @@ impl MgmtdConfig {
 }
 
 impl Config for MgmtdConfig {
-    fn docs() -> &'static [(&'static str, &'static str)] {
-        DOCS
-    }
+    const TABLES: &'static [Fields] = &[
+        Fields::of::<JobSettings>("jobs"),
+        Fields::of::<RaftTimes>("raft"),
+    ];
 }
-
-const DOCS: &[(&str, &str)] = &[
-    (
-        "node_id",
-        "id of this node, distinct among all nodes of the cluster of any kind",
-    ),
-    ("listen", "address for other processes"),
-    (
-        "admin_listen",
-        "address of the admin port: the page of the cluster, /metrics, /healthz and /workers",
-    ),
-    (
-        "members",
-        "the manager group: node id = \"host:port\" of 3 or 5 members, the same table on each; empty for a single manager. `--bootstrap` creates the group from this table. Later the group's log contains the members (`penstock admin manager`), but the addresses given here are used",
-    ),
-    ("key", role::KEY_SETTING),
-    (
-        "access",
-        "who may connect to a new cluster, in addition to `members`: \"PUBLIC KEY\" = { name = \"ada\", role = \"admin\" }. Later the group's log contains the list (`penstock admin access`)",
-    ),
-    ("data", "directory of the log and the snapshot"),
-    (
-        "log",
-        "log filter, for example \"info\" or \"mgmtd=debug,info\"",
-    ),
-    ("log_format", "log lines as \"text\" or \"json\""),
-    (
-        "lease_ms",
-        "duration of the lease that a node gets with each heartbeat",
-    ),
-    (
-        "margin_ms",
-        "a node is declared failed when lease and margin have passed since its last heartbeat; the same on all members",
-    ),
-    (
-        "last_serving_wait_ms",
-        "after all replicas of a chain have failed together, how long the first one that returns waits for the others, in case its disk has lost writes",
-    ),
-    (
-        "client_session_ms",
-        "the session of a client expires after this long without renewal",
-    ),
-    (
-        "raft.heartbeat_ms",
-        "the leader sends heartbeats at an interval of 3/2 of this",
-    ),
-    (
-        "raft.election_ms_min",
-        "shortest time without a heartbeat after which a member starts an election",
-    ),
-    (
-        "raft.election_ms_max",
-        "longest such time, and how long members reject other candidates after a heartbeat",
-    ),
-    (
-        "raft.snapshot_ms",
-        "timeout for sending a part of a snapshot",
-    ),
-    (
-        "raft.snapshot_entries",
-        "number of log entries after which a snapshot is taken and older entries are removed",
-    ),
-    (
-        "jobs.node_away_ms",
-        "the replicas of a storage node are made elsewhere when it has been away for this long",
-    ),
-    (
-        "jobs.disk_failed_ms",
-        "the same for a disk that is broken or full",
-    ),
-    (
-        "jobs.last_replica_ms",
-        "the same for a chain that has one replica left, and for a copy that is not complete",
-    ),
-    (
-        "jobs.rebalance_after_ms",
-        "a rebalance begins when no disk has come or gone, and no chain has changed, for this long",
-    ),
-    (
-        "jobs.delete_after_ms",
-        "the data of a removed target is deleted after this long, if its chain has all replicas",
-    ),
-    (
-        "jobs.moves_max",
-        "the most copies at a time; chains that lack replicas can exceed it",
-    ),
-];
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn every_key_is_documented() {
-        let missing = common::config::undocumented_keys::<MgmtdConfig>();
-        assert!(missing.is_empty(), "{missing:?}");
-    }
 
     #[test]
     fn a_printed_configuration_can_be_read() {

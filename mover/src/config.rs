@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, path::PathBuf};
 
 use common::{config::Config, logging::LogFormat};
+use documented::DocumentedFields;
 use role::StartError;
 use serde::{Deserialize, Serialize};
 
@@ -10,32 +11,36 @@ use serde::{Deserialize, Serialize};
 const MEMORY_MIN: u64 = 64 << 20;
 
 /// Settings of one mover.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, DocumentedFields)]
 #[serde(default, deny_unknown_fields)]
 pub struct MoverConfig {
-    /// The id of this node. No other node of the cluster has it, whatever its kind.
+    /// Id of this node, distinct among all nodes of the cluster of any kind.
     pub node_id: u32,
-    /// The address for requests.
+    /// Address for requests; port 0 takes a free one.
     pub listen: String,
-    /// The addresses that other processes are told.
+    /// Addresses that other processes are told, best first; empty: the one that this server listens on.
     pub advertise: Vec<String>,
-    /// The address of the admin port.
+    /// Address of the admin port: /metrics, /healthz and /workers.
     pub admin_listen: String,
-    /// The addresses of the managers.
+    /// Addresses of the managers, host:port.
     pub mgmtd: Vec<String>,
-    /// The file with the secret key of this process; empty in an open cluster.
+    /// File with the secret key of this process. If it is empty, the process belongs to an open cluster, until `penstock admin access
+    /// start` lets it make a key in its data directory.
     pub key: PathBuf,
-    /// The directory in which a mover without `key` keeps the key that it makes later.
+    /// Directory for the key that this mover makes when its open cluster becomes protected; not needed with `key`.
     pub data: PathBuf,
-    /// Memory for chunks that are being fetched and stored. Uploads use up to a quarter as much in addition.
+    /// Memory for chunks that are being fetched and stored, at least 64 MiB; uploads use up to a quarter as much in addition.
     pub memory_bytes: u64,
-    /// A file is uploaded when it was not changed for this many seconds.
+    /// A file of an uploaded directory is finished when it was not changed for this many seconds.
     pub upload_after_s: u64,
-    /// How to reach each bucket, by its URL.
+    /// How to reach each bucket, for example { "s3://lake" = { endpoint = "https://minio:9000", region = "us-east-1", keys =
+    /// "/etc/penstock/lake.keys", profile = "default", anonymous = false, requests_max = 128, requests_per_second = 0, bytes_per_second
+    /// = 0 } }; `directory` names a directory of this machine whose files are the objects, for trying; a bucket that is not listed is
+    /// on Amazon S3, with the keys of the environment or of the machine's role.
     pub buckets: BTreeMap<String, BucketConfig>,
-    /// The log filter.
+    /// Log filter, for example "mover=debug,info".
     pub log: String,
-    /// The format of log lines.
+    /// Log lines as "text" or "json".
     pub log_format: LogFormat,
 }
 
@@ -123,57 +128,11 @@ impl MoverConfig {
     }
 }
 
-impl Config for MoverConfig {
-    fn docs() -> &'static [(&'static str, &'static str)] {
-        &[
-            (
-                "node_id",
-                "id of this node, distinct among all nodes of the cluster of any kind",
-            ),
-            ("listen", "address for requests; port 0 takes a free one"),
-            (
-                "advertise",
-                "addresses that other processes are told, best first; empty: the one that this server listens on",
-            ),
-            (
-                "admin_listen",
-                "address of the admin port: /metrics, /healthz and /workers",
-            ),
-            ("mgmtd", "addresses of the managers, host:port"),
-            ("key", role::KEY_SETTING),
-            (
-                "data",
-                "directory for the key that this mover makes when its open cluster becomes protected; not needed with `key`",
-            ),
-            (
-                "memory_bytes",
-                "memory for chunks that are being fetched and stored, at least 64 MiB; uploads use up to a quarter as much in addition",
-            ),
-            (
-                "upload_after_s",
-                "a file of an uploaded directory is finished when it was not changed for this many seconds",
-            ),
-            (
-                "buckets",
-                "how to reach each bucket, for example { \"s3://lake\" = { endpoint = \"https://minio:9000\", region = \"us-east-1\", keys = \"/etc/penstock/lake.keys\", profile = \"default\", anonymous = false, requests_max = 128, requests_per_second = 0, bytes_per_second = 0 } }; \
-                 `directory` names a directory of this machine whose files are the objects, for trying; \
-                 a bucket that is not listed is on Amazon S3, with the keys of the environment or of the machine's role",
-            ),
-            ("log", "log filter, for example \"mover=debug,info\""),
-            ("log_format", "log lines as \"text\" or \"json\""),
-        ]
-    }
-}
+impl Config for MoverConfig {}
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn every_key_is_documented() {
-        let missing = common::config::undocumented_keys::<MoverConfig>();
-        assert!(missing.is_empty(), "{missing:?}");
-    }
 
     #[test]
     fn a_printed_configuration_can_be_read() {
@@ -204,5 +163,11 @@ mod tests {
         }
         let unknown = "buckets = { \"s3://a\" = { regoin = \"x\" } }";
         assert!(common::config::parse::<MoverConfig>(unknown).is_err());
+    }
+
+    #[test]
+    fn the_manual_has_the_present_settings() {
+        let page = expect_test::expect_file!["../../docs/reference/settings/mover.md"];
+        page.assert_eq(&role::reference::<MoverConfig>());
     }
 }

@@ -229,7 +229,7 @@ impl DataSets {
         let mut token = None;
         loop {
             let listed = bucket
-                .list(set.directory, &whole_prefix, &*from, token.as_deref())
+                .list(set.directory, &whole_prefix, &from, token.as_deref())
                 .await?;
             if let Some(last) = listed.objects.last() {
                 from.clone_from(&last.key);

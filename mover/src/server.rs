@@ -155,17 +155,10 @@ async fn start(
         pages: &[],
     };
     let routes = Arc::new(fetch::router(&fetches));
-    let mut starting = Starting::listen(
-        env,
-        &client.endpoint,
-        addresses,
-        routes,
-        &readiness,
-        shutdown,
-    )
-    .await?;
-    starting.limit_tasks(TASK_LIMIT);
     let (endpoint, mgmtd) = (&client.endpoint, &client.mgmtd);
+    let mut starting =
+        Starting::listen(env, endpoint, addresses, routes, &readiness, shutdown).await?;
+    starting.limit_tasks(TASK_LIMIT);
     starting.add(follow_principals(env, endpoint, mgmtd, shutdown.signal()));
     let keys = KeyStore::new(&config.key, &config.data);
     starting.add(keys.keep(env, endpoint, mgmtd, shutdown.signal()));

@@ -6,52 +6,54 @@ use common::{
     config::{Config, RemovedKey},
     logging::LogFormat,
 };
+use documented::DocumentedFields;
 use engine::{DeviceKind, EngineConfig};
 use serde::{Deserialize, Serialize};
 
 use crate::pace::ResyncLimits;
 
 /// Settings of a storage node. Every key has a default, but `node_id` and `mgmtd` usually have to be set.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, DocumentedFields)]
 #[serde(default, deny_unknown_fields)]
 pub struct StorageConfig {
-    /// The node's identity in the cluster.
+    /// The node's identity in the cluster; no two nodes may share one.
     pub node_id: u32,
-    /// Where requests are served.
+    /// Address for requests; port 0 takes a free one.
     pub listen: String,
-    /// The addresses that other processes are told.
+    /// Addresses that other processes are told, best first; empty: the one that this node listens on.
     pub advertise: Vec<String>,
-    /// The address of the admin port.
+    /// Address of the admin port: /metrics, /healthz and /workers.
     pub admin_listen: String,
-    /// The managers.
+    /// Addresses of the managers.
     pub mgmtd: Vec<String>,
-    /// The file with the secret key of this process; empty in an open cluster.
+    /// File with the secret key of this process. If it is empty, the process belongs to an open cluster, until `penstock admin access
+    /// start` lets it make a key in its data directory.
     pub key: PathBuf,
     /// The node's directory.
     pub data: PathBuf,
-    /// The disks' directories.
+    /// One directory for each disk, in any order; empty: disk-0 in `data`.
     pub disks: Vec<PathBuf>,
-    /// Failure domains.
+    /// Failure domains from outer to inner, for example "rack=3".
     pub tags: Vec<String>,
-    /// Bytes that chunks may take on each disk.
+    /// Bytes that chunks may take on each disk; 0: what the file system has.
     pub capacity_bytes: u64,
     /// Bytes of each disk's file system that chunks never take.
     pub reserve_bytes: u64,
-    /// How disks are read and written.
+    /// "uring" (io_uring, falls back to direct) or "direct" (threads).
     pub device: DeviceKind,
-    /// Each chunk is read and verified within this many days.
+    /// Each chunk is read and verified within this many days, and repaired if needed; 0: never.
     pub scrub_days: u32,
-    /// Chunks that each disk sends at a time to resync other targets.
+    /// Chunks that each disk sends at a time to resync other targets, 1 to 256; one while clients use the disk.
     pub resync_parallel: u32,
-    /// Percent of the time that a disk works on resyncs while clients use it.
+    /// Percent of the time that a disk works on resyncs while clients use it, 1 to 100.
     pub resync_percent: u32,
     /// Bytes per second that each disk sends at most for resyncs; 0: no limit.
     pub resync_bytes_per_second: u64,
     /// Unused buffers kept for the next request.
     pub buffer_bytes: u64,
-    /// Log filter.
+    /// What is logged, for example "info" or "storage=debug,info".
     pub log: String,
-    /// Log format.
+    /// "text" or "json".
     pub log_format: LogFormat,
 }
 
@@ -126,79 +128,11 @@ impl Config for StorageConfig {
         harmless: "always",
         reason: "\"on_fsync\" lost data that programs had synced, and every write is now durable before it is acknowledged",
     }];
-
-    fn docs() -> &'static [(&'static str, &'static str)] {
-        &[
-            (
-                "node_id",
-                "the node's identity in the cluster; no two nodes may share one",
-            ),
-            ("listen", "address for requests; port 0 takes a free one"),
-            (
-                "advertise",
-                "addresses that other processes are told, best first; empty: the one that this node listens on",
-            ),
-            (
-                "admin_listen",
-                "address of the admin port: /metrics, /healthz and /workers",
-            ),
-            ("mgmtd", "addresses of the managers"),
-            ("key", role::KEY_SETTING),
-            ("data", "the node's directory"),
-            (
-                "disks",
-                "one directory for each disk, in any order; empty: disk-0 in `data`",
-            ),
-            (
-                "tags",
-                "failure domains from outer to inner, for example \"rack=3\"",
-            ),
-            (
-                "capacity_bytes",
-                "bytes that chunks may take on each disk; 0: what the file system has",
-            ),
-            (
-                "reserve_bytes",
-                "bytes of each disk's file system that chunks never take",
-            ),
-            (
-                "device",
-                "\"uring\" (io_uring, falls back to direct) or \"direct\" (threads)",
-            ),
-            (
-                "scrub_days",
-                "each chunk is read and verified within this many days, and repaired if needed; 0: never",
-            ),
-            (
-                "resync_parallel",
-                "chunks that each disk sends at a time to resync other targets, 1 to 256; one while clients use the disk",
-            ),
-            (
-                "resync_percent",
-                "percent of the time that a disk works on resyncs while clients use it, 1 to 100",
-            ),
-            (
-                "resync_bytes_per_second",
-                "bytes per second that each disk sends at most for resyncs; 0: no limit",
-            ),
-            ("buffer_bytes", "unused buffers kept for the next request"),
-            (
-                "log",
-                "what is logged, for example \"info\" or \"storage=debug,info\"",
-            ),
-            ("log_format", "\"text\" or \"json\""),
-        ]
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn every_key_is_documented() {
-        assert!(common::config::undocumented_keys::<StorageConfig>().is_empty());
-    }
 
     #[test]
     fn without_disks_there_is_one_in_the_data_directory() {

@@ -95,14 +95,8 @@ fn neighbour_routes(node: &Arc<Node>) -> Router {
         .on::<ForwardUpdate, _, _>(move |request, incoming| {
             let node = forwards.clone();
             async move {
-                neighbours::check(
-                    &node,
-                    &incoming,
-                    request.chain,
-                    request.chain_version,
-                    Sender::Predecessor,
-                )
-                .await?;
+                let (chain, version) = (request.chain, request.chain_version);
+                neighbours::check(&node, &incoming, chain, version, Sender::Predecessor).await?;
                 let payload = pull(&incoming, request.payload).await?;
                 serve_forwarded::forward(&node, request, payload, incoming.deadline).await
             }
@@ -110,56 +104,32 @@ fn neighbour_routes(node: &Arc<Node>) -> Router {
         .on::<ConfirmVersions, _, _>(move |request, incoming| {
             let node = versions.clone();
             async move {
-                neighbours::check(
-                    &node,
-                    &incoming,
-                    request.chain,
-                    request.chain_version,
-                    Sender::Member,
-                )
-                .await?;
+                let (chain, version) = (request.chain, request.chain_version);
+                neighbours::check(&node, &incoming, chain, version, Sender::Member).await?;
                 confirm::answer(&node, request, incoming.deadline).await
             }
         })
         .on::<ListChunks, _, _>(move |request, incoming| {
             let node = lists.clone();
             async move {
-                neighbours::check(
-                    &node,
-                    &incoming,
-                    request.chain,
-                    request.chain_version,
-                    Sender::Predecessor,
-                )
-                .await?;
+                let (chain, version) = (request.chain, request.chain_version);
+                neighbours::check(&node, &incoming, chain, version, Sender::Predecessor).await?;
                 resync::list_chunks(&node, &request, incoming.deadline).await
             }
         })
         .on::<AdoptChannels, _, _>(move |request, incoming| {
             let node = channels.clone();
             async move {
-                neighbours::check(
-                    &node,
-                    &incoming,
-                    request.chain,
-                    request.chain_version,
-                    Sender::Predecessor,
-                )
-                .await?;
+                let (chain, version) = (request.chain, request.chain_version);
+                neighbours::check(&node, &incoming, chain, version, Sender::Predecessor).await?;
                 resync::adopt_channels(&node, &request, incoming.deadline).await
             }
         })
         .on::<FinishSync, _, _>(move |request, incoming| {
             let node = ends.clone();
             async move {
-                neighbours::check(
-                    &node,
-                    &incoming,
-                    request.chain,
-                    request.chain_version,
-                    Sender::Predecessor,
-                )
-                .await?;
+                let (chain, version) = (request.chain, request.chain_version);
+                neighbours::check(&node, &incoming, chain, version, Sender::Predecessor).await?;
                 resync::finish_sync(&node, &request, incoming.deadline).await
             }
         })

@@ -4,6 +4,7 @@ mod dependencies;
 mod documents;
 mod files;
 mod language;
+mod metrics;
 mod modules;
 mod names;
 mod sources;

@@ -2,11 +2,12 @@
 
 use std::{
     io::{IsTerminal as _, Write as _},
-    path::Path,
+    path::{Path, PathBuf},
     time::Duration,
 };
 
 use anyhow::{Context as _, bail};
+use clap::{Args as ClapArgs, Subcommand};
 use common::{env::Env, shutdown};
 use meta::{
     backup::{
@@ -14,15 +15,12 @@ use meta::{
         inspect::{self, Inspected},
         restore,
     },
-    chunks::Chunks,
+    remote::chunks::Chunks,
 };
 use serde::Serialize;
 use types::inode::FileKind;
 
-use crate::{
-    args::{BackupVerb, ClusterArgs, RestoreArgs},
-    cluster, out,
-};
+use crate::{cluster, cluster::ClusterArgs, out};
 
 /// The interval at which progress is shown.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -30,6 +28,54 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 const CLEANUP_LIMIT: Duration = Duration::from_secs(10);
 /// The maximum number of problems that are shown.
 const PROBLEMS_SHOWN_MAX: usize = 10;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum BackupVerb {
+    /// Back up all names, attributes and the cluster map to a new directory, while the cluster is running.
+    #[command(after_help = "\
+DIR must not exist. It appears only when the backup is complete and on stable storage; until then it
+is named DIR.partial. An interrupted backup leaves no files. The backup does not contain the content
+of files, which the replicas of each chain protect.
+
+If the namespace is stored in FoundationDB, use fdbbackup instead.
+
+Example:
+  penstock admin backup create /backup/$(date +%F-%H%M)")]
+    Create {
+        /// The directory to create.
+        dir: PathBuf,
+    },
+    /// Verify that a backup is complete and undamaged, and show its content and age.
+    #[command(after_help = "\
+Works without a cluster. Exit codes: 0 the backup is good; 1 it is incomplete or damaged, or the
+namespace was already damaged when the backup was created.
+
+Example:
+  penstock admin backup verify /backup/2026-12-20-0300")]
+    Verify {
+        /// The directory of the backup.
+        dir: PathBuf,
+    },
+    /// Create the data directory of a new metadata server from a backup.
+    Restore(RestoreArgs),
+}
+
+#[derive(Debug, Clone, ClapArgs)]
+#[command(after_help = "\
+Use this when the data of the metadata server are lost. Run it on the machine of the new metadata
+server. All metadata servers and mounts must be stopped; managers and storage nodes must be running.
+Then start the metadata server with `data = DATA`, and mount the file system again. \"Backups\" in
+docs/operate/backups.md explains which changes are lost.
+
+Example:
+  penstock admin backup restore /backup/2026-12-20-0300 --to /data/meta")]
+pub(crate) struct RestoreArgs {
+    /// The directory of the backup.
+    pub(crate) dir: PathBuf,
+    /// The new data directory. It must be empty or missing.
+    #[arg(long, value_name = "DATA")]
+    pub(crate) to: PathBuf,
+}
 
 /// A backup. The JSON form is a stable interface.
 #[derive(Debug, Serialize)]

@@ -5,6 +5,7 @@ pub(super) mod show;
 use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::bail;
+use clap::{Args as ClapArgs, Subcommand};
 use serde::Serialize;
 use types::{
     id::{ChainId, ChainTableId, DiskIndex, NodeId, TargetId},
@@ -23,11 +24,7 @@ use types::{
 };
 
 use super::word;
-use crate::{
-    args::{ChainCreateArgs, ChainOrderArgs, ChainRotateArgs, ForceArgs},
-    cluster::Cluster,
-    out,
-};
+use crate::{cluster::Cluster, out};
 
 /// A node is notified with its next heartbeat and reports the change with the following one. More time than this means
 /// a fault.
@@ -38,6 +35,100 @@ const CREATE_LIMIT: Duration = Duration::from_secs(30);
 const TARGETS_PER_DISK: usize = 12;
 /// The most chains that one request creates.
 const DEFAULT_CHAINS_MAX: u32 = 4096;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum ChainVerb {
+    /// List all chains.
+    List,
+    /// Show the targets of one chain or of all chains, with the progress of resyncs.
+    Show {
+        /// The chain [default: all chains].
+        id: Option<u32>,
+    },
+    /// Create chains on the running storage nodes, and append them to a chain table.
+    Create(ChainCreateArgs),
+    /// Set the preferred order of a chain's targets, head first.
+    Order(ChainOrderArgs),
+    /// Change the order of a chain by one step towards the preferred order.
+    Rotate(ChainRotateArgs),
+    /// DATA LOSS: make an unavailable chain continue with a target that may lack acknowledged writes.
+    ForceLastServing(ForceArgs),
+    /// List what forced changes of chains have given up.
+    Losses,
+}
+
+#[derive(Debug, Clone, ClapArgs)]
+#[command(after_help = "\
+The targets of each chain are on different nodes, and in different racks if there are enough (tag
+`rack=NAME` of a storage node). Each disk gets targets by its size.
+New files use the new version of the table. Existing files keep their chains.
+
+Example:
+  penstock admin chain create --replicas 3")]
+pub(crate) struct ChainCreateArgs {
+    /// The number of chains [default: 12 targets for each disk, so that the cluster can double].
+    #[arg(long, value_name = "N")]
+    pub(crate) count: Option<u32>,
+    /// The number of replicas in each chain.
+    #[arg(long, value_name = "N")]
+    pub(crate) replicas: u32,
+    /// The table to append the chains to. It is created if it is missing.
+    #[arg(long, value_name = "ID", default_value_t = 1)]
+    pub(crate) table: u32,
+}
+
+#[derive(Debug, Clone, ClapArgs)]
+#[command(after_help = "\
+This command only stores the order. The next rebalance changes the chain, and so does
+`penstock admin chain rotate`, one step at a time.
+
+Example:
+  penstock admin chain order 4 12 10 11     target 12 should be the head, followed by 10 and 11")]
+pub(crate) struct ChainOrderArgs {
+    /// The chain.
+    pub(crate) chain: u32,
+    /// All targets of the chain, head first.
+    #[arg(required = true)]
+    pub(crate) targets: Vec<u64>,
+}
+
+#[derive(Debug, Clone, ClapArgs)]
+#[command(after_help = "\
+Each step takes one target out of service: the first one that is too early in the chain. The chain
+continues without it, resyncs it, and the target serves again at the end of the chain. When all
+targets serve again, repeat the command until it reports that the order is right. The command is
+refused while fewer targets serve than the chain should have.
+
+Example:
+  penstock admin chain rotate 4")]
+pub(crate) struct ChainRotateArgs {
+    /// The chain.
+    pub(crate) chain: u32,
+}
+
+#[derive(Debug, Clone, ClapArgs)]
+#[command(after_help = "\
+WARNING: with --accept-loss, acknowledged writes can be LOST. When all targets of a chain have
+failed, those that served last have every acknowledged write, and the chain waits for one of them.
+Start their nodes first: then nothing is lost. Only if they will never return, choose the target
+that lacks the least.
+
+Without --accept-loss, the command changes nothing and reports what may be lost. Afterwards,
+`penstock admin chain losses` lists what was given up. The record of the last updates can be lost as
+well: if a client still retries one of them, it may be executed twice.
+
+Examples:
+  penstock admin chain force-last-serving 4 12                  report what would be lost
+  penstock admin chain force-last-serving 4 12 --accept-loss    continue with target 12")]
+pub(crate) struct ForceArgs {
+    /// The chain.
+    pub(crate) chain: u32,
+    /// The target that the chain should continue with.
+    pub(crate) target: u64,
+    /// Accept that acknowledged writes may be lost.
+    #[arg(long)]
+    pub(crate) accept_loss: bool,
+}
 
 /// One chain. The JSON form is a stable interface.
 #[derive(Debug, Serialize)]
@@ -56,8 +147,21 @@ struct ChainTargetLine {
     state: PublicState,
 }
 
+/// Runs one verb.
+pub(super) async fn run(cluster: &Cluster, verb: &ChainVerb, json: bool) -> anyhow::Result<()> {
+    match verb {
+        ChainVerb::List => list(cluster, json).await,
+        ChainVerb::Create(args) => create(cluster, args, json).await,
+        ChainVerb::Order(args) => order(cluster, args, json).await,
+        ChainVerb::Rotate(args) => rotate(cluster, args, json).await,
+        ChainVerb::Losses => losses(cluster, json).await,
+        ChainVerb::Show { id } => show::run(cluster, id.map(ChainId), json).await,
+        ChainVerb::ForceLastServing(args) => force(cluster, args, json).await,
+    }
+}
+
 /// Lists chains.
-pub(super) async fn list(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
+async fn list(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
     let chains = lines(&cluster.routing().await?);
     if json {
         return out::json(&chains);
@@ -108,11 +212,7 @@ struct Created {
 }
 
 /// Creates chains.
-pub(super) async fn create(
-    cluster: &Cluster,
-    args: &ChainCreateArgs,
-    json: bool,
-) -> anyhow::Result<()> {
+async fn create(cluster: &Cluster, args: &ChainCreateArgs, json: bool) -> anyhow::Result<()> {
     let count = match args.count {
         Some(count) => count,
         None => {
@@ -197,11 +297,7 @@ struct Ordered {
 }
 
 /// Sets the preferred order of a chain.
-pub(super) async fn order(
-    cluster: &Cluster,
-    args: &ChainOrderArgs,
-    json: bool,
-) -> anyhow::Result<()> {
+async fn order(cluster: &Cluster, args: &ChainOrderArgs, json: bool) -> anyhow::Result<()> {
     let request = SetPreferredRequest {
         chain: ChainId(args.chain),
         order: args.targets.iter().copied().map(TargetId).collect(),
@@ -229,11 +325,7 @@ struct Step {
 }
 
 /// Performs one step towards the preferred order. Returns when the target has been taken out of service.
-pub(super) async fn rotate(
-    cluster: &Cluster,
-    args: &ChainRotateArgs,
-    json: bool,
-) -> anyhow::Result<()> {
+async fn rotate(cluster: &Cluster, args: &ChainRotateArgs, json: bool) -> anyhow::Result<()> {
     let chain = ChainId(args.chain);
     let reply = cluster
         .ask::<RotateChain>(&RotateChainRequest { chain })
@@ -328,7 +420,7 @@ impl From<Loss> for LossLine {
 }
 
 /// Makes a chain continue with a target that may lack acknowledged writes.
-pub(super) async fn force(cluster: &Cluster, args: &ForceArgs, json: bool) -> anyhow::Result<()> {
+async fn force(cluster: &Cluster, args: &ForceArgs, json: bool) -> anyhow::Result<()> {
     let request = ForceLastServingRequest {
         chain: ChainId(args.chain),
         target: TargetId(args.target),
@@ -351,7 +443,7 @@ pub(super) async fn force(cluster: &Cluster, args: &ForceArgs, json: bool) -> an
 }
 
 /// Lists what forced changes have given up.
-pub(super) async fn losses(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
+async fn losses(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
     let losses = cluster.ask::<ListLosses>(&()).await?;
     let lines: Vec<LossLine> = losses.into_iter().map(LossLine::from).collect();
     if json {

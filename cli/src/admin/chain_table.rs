@@ -1,5 +1,6 @@
 //! `penstock admin table`: lists chain tables, appends versions, and changes the number of replicas.
 
+use clap::{Args as ClapArgs, Subcommand};
 use serde::Serialize;
 use types::{
     id::{ChainId, ChainTableId},
@@ -9,12 +10,54 @@ use types::{
 };
 
 use super::job;
-use crate::{
-    args::{TableAppendArgs, TableReplicasArgs},
-    cluster::Cluster,
-    error::Usage,
-    out,
-};
+use crate::{cluster::Cluster, error::Usage, out};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum TableVerb {
+    /// List all versions of all tables.
+    List,
+    /// Append a version with these chains. New files use only them from now on.
+    Append(TableAppendArgs),
+    /// Give all chains of a table more or fewer replicas.
+    Replicas(TableReplicasArgs),
+}
+
+#[derive(Debug, Clone, Copy, ClapArgs)]
+#[command(after_help = "\
+Files stay available. The chains of all versions of the table are changed, so this applies to existing
+files too. Until a chain has all its new replicas, `penstock status` calls it incomplete. If the job is
+cancelled, each chain keeps the replicas that it has then.
+
+Examples:
+  penstock admin table replicas 1 3
+  penstock admin table replicas 1 2 --fewer-replicas")]
+pub(crate) struct TableReplicasArgs {
+    /// The table; see `penstock admin table list`.
+    pub(crate) table: u32,
+    /// The number of replicas of each chain.
+    pub(crate) replicas: u32,
+    /// Confirm that replicas are deleted, so that files survive fewer failures.
+    #[arg(long)]
+    pub(crate) fewer_replicas: bool,
+    #[command(flatten)]
+    pub(crate) follow: super::job::FollowArgs,
+}
+
+#[derive(Debug, Clone, ClapArgs)]
+#[command(after_help = "\
+A file keeps the version of the table with which it was created. So a chain that is not in the new
+version keeps its data, but gets no new files. The order matters: the chunks of a file are striped
+over adjacent chains in the table.
+
+Example:
+  penstock admin table append 1 2 3 5       table 1 consists of the chains 2, 3 and 5 from now on")]
+pub(crate) struct TableAppendArgs {
+    /// The table.
+    pub(crate) table: u32,
+    /// The chains of the new version, in order.
+    #[arg(required = true)]
+    pub(crate) chains: Vec<u32>,
+}
 
 /// One version of a table. The JSON form is a stable interface.
 #[derive(Debug, Serialize)]
@@ -24,8 +67,17 @@ struct TableLine {
     chains: Vec<ChainId>,
 }
 
+/// Runs one verb.
+pub(super) async fn run(cluster: &Cluster, verb: &TableVerb, json: bool) -> anyhow::Result<()> {
+    match verb {
+        TableVerb::List => list(cluster, json).await,
+        TableVerb::Append(args) => append(cluster, args, json).await,
+        TableVerb::Replicas(args) => replicas(cluster, *args, json).await,
+    }
+}
+
 /// Lists all versions of all tables.
-pub(super) async fn list(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
+async fn list(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
     let routing = cluster.routing().await?;
     let lines: Vec<TableLine> = routing
         .tables
@@ -59,11 +111,7 @@ struct Appended {
 }
 
 /// Appends a version to a table.
-pub(super) async fn append(
-    cluster: &Cluster,
-    args: &TableAppendArgs,
-    json: bool,
-) -> anyhow::Result<()> {
+async fn append(cluster: &Cluster, args: &TableAppendArgs, json: bool) -> anyhow::Result<()> {
     let request = AppendTableRequest {
         table: ChainTableId(args.table),
         chains: args.chains.iter().copied().map(ChainId).collect(),
@@ -81,11 +129,7 @@ pub(super) async fn append(
 }
 
 /// Starts the job that changes the number of replicas.
-pub(super) async fn replicas(
-    cluster: &Cluster,
-    args: TableReplicasArgs,
-    json: bool,
-) -> anyhow::Result<()> {
+async fn replicas(cluster: &Cluster, args: TableReplicasArgs, json: bool) -> anyhow::Result<()> {
     let (routing, table, count) = (
         cluster.routing().await?,
         ChainTableId(args.table),

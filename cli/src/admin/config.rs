@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::{Context as _, bail};
+use clap::{Args as ClapArgs, Subcommand};
 use meta::MetaConfig;
 use mgmtd::MgmtdConfig;
 use role::{SharedKey, check_setting, shared_keys};
@@ -15,17 +16,49 @@ use types::{
     setting::{Effect, Setting, SettingKey},
 };
 
-use crate::{
-    args::{ConfigVerb, KeyArgs},
-    cluster::Cluster,
-    error::Usage,
-    out,
-};
+use crate::{cluster::Cluster, error::Usage, out};
 
 /// How long `set` waits for the servers. They report every 2 s.
 const EFFECT_LIMIT: Duration = Duration::from_secs(8);
 /// The pause between two questions meanwhile.
 const POLL: Duration = Duration::from_millis(200);
+
+#[derive(Debug, Subcommand)]
+#[command(after_help = "\
+The managers store these settings and deliver them to the servers. If the file of a server has the
+same key, the file takes precedence.
+
+Examples:
+  penstock admin config keys
+  penstock admin config set storage.resync_percent 30
+  penstock admin config set storage.log debug --node 3
+  penstock admin config unset storage.log --node 3")]
+pub(crate) enum ConfigVerb {
+    /// List the keys that can be set, with their defaults.
+    Keys,
+    /// List the values that are set, and what the servers do with them.
+    List,
+    /// Print the value that is set for a key, or else its default.
+    Get(KeyArgs),
+    /// Set a value, and wait until the servers have got it.
+    Set {
+        #[command(flatten)]
+        key: KeyArgs,
+        /// The value, as in a configuration file. A text needs no quotes.
+        value: String,
+    },
+    /// Remove a value.
+    Unset(KeyArgs),
+}
+
+#[derive(Debug, Clone, ClapArgs)]
+pub(crate) struct KeyArgs {
+    /// The role and the key, for example storage.resync_percent.
+    pub(crate) key: String,
+    /// Only for this server. Its value takes precedence over that for all servers of the role.
+    #[arg(long)]
+    pub(crate) node: Option<u32>,
+}
 
 /// One key. The JSON form is a stable interface.
 #[derive(Debug, Serialize)]
@@ -33,7 +66,7 @@ struct KeyLine {
     key: String,
     default: String,
     needs_restart: bool,
-    meaning: &'static str,
+    meaning: String,
 }
 
 /// One value. The JSON form is a stable interface.
@@ -154,12 +187,7 @@ fn keys(json: bool) -> anyhow::Result<()> {
         } else {
             "at once"
         };
-        vec![
-            it.key,
-            it.default,
-            applies.to_owned(),
-            it.meaning.to_owned(),
-        ]
+        vec![it.key, it.default, applies.to_owned(), it.meaning.clone()]
     });
     out::table(&["KEY", "DEFAULT", "APPLIES", "MEANING"], rows.collect());
     out::say(

@@ -1,5 +1,6 @@
 //! `penstock admin dataset`: directories whose files are in a bucket. The commands only say what is wanted; the movers do the work.
 
+pub(crate) mod args;
 mod uploads;
 
 use std::time::Duration;
@@ -22,8 +23,10 @@ use types::{
 
 use super::file::{ask, find, lookup, names};
 use crate::{
-    args::{ClusterArgs, DatasetAddArgs, DatasetVerb},
-    cluster, out,
+    admin::dataset::args::{DatasetAddArgs, DatasetVerb},
+    cluster,
+    cluster::ClusterArgs,
+    out,
 };
 
 /// How often progress is looked at.

@@ -3,25 +3,114 @@
 
 use std::{
     io::{IsTerminal as _, Write as _},
-    path::Path,
+    path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
 };
 
 use anyhow::{Context as _, bail};
+use clap::{Args as ClapArgs, Subcommand};
 use common::{env::Env, shutdown};
 use serde::Serialize;
 use storage::disk_check::{CheckError, CheckProgress, DiskReport, Repair, check_disk};
-use types::id::DiskIndex;
-
-use crate::{
-    args::{DiskCheckArgs, DiskInitArgs},
-    error::Usage,
-    out,
+use types::{
+    id::DiskIndex,
+    job::{Goal, Scope},
 };
+
+use super::{job, node};
+use crate::{admin::job::FollowArgs, cluster::Cluster, error::Usage, out};
 
 /// The interval at which progress is shown.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum DiskVerb {
+    /// List the disks of the storage nodes that are alive.
+    List,
+    /// Move all replicas off a disk, and give it no new ones.
+    Drain(DiskDrainArgs),
+    /// Let a drained disk get replicas again.
+    Undrain {
+        /// The node and its disk.
+        #[arg(value_name = "NODE/DISK")]
+        disk: types::job::Scope,
+    },
+    /// Prepare an empty directory as a disk for a storage node.
+    Init(DiskInitArgs),
+    /// Check the disk of a stopped storage node. Can also repair it.
+    Check(DiskCheckArgs),
+}
+
+#[derive(Debug, Clone, ClapArgs)]
+#[command(after_help = "\
+A storage node uses only directories that were prepared as disks. This prevents it from writing into
+an empty mount point when a file system is not mounted. At its very first start, a node prepares all
+of its `disks` itself. Later disks need this command.
+
+Run it on the machine of the storage node, which may be running. DIR must be listed in the node's
+`disks`, and must be empty or missing. A node that runs takes the disk within seconds.
+
+Examples:
+  penstock admin disk init /mnt/nvme4/penstock               add a disk
+  penstock admin disk init /mnt/nvme2/penstock --replace 2   replace disk 2, which is lost
+
+With --replace, the new disk gets the number of the lost disk, and its chunks are restored from the
+other replicas. `penstock status` lists missing disks.")]
+pub(crate) struct DiskInitArgs {
+    /// The directory. It is created if it is missing.
+    pub(crate) dir: PathBuf,
+    /// The number of the lost disk of the same node that this disk replaces.
+    #[arg(long, value_name = "N")]
+    pub(crate) replace: Option<u8>,
+}
+
+#[derive(Debug, Clone, ClapArgs)]
+#[command(after_help = "\
+WARNING: --drop-damaged deletes damaged chunks from this disk. If other replicas serve, the node
+gets them back when it starts. If this disk has the last replica, the chunks are LOST, and files
+read as zeros there or are shorter. Check `penstock admin chain list` first, and make a copy of DIR.
+
+Stop the storage node first. DIR is the directory of one disk, not that of the node. It contains
+`groups`, `log` and `meta`, for example DATA/disk-0 (for `dev up`: DIR/storage-1/data/disk-0).
+
+Without --repair, nothing in DIR changes. The check reads all records, the log, and every block of
+every chunk, so it takes as long as reading the whole disk. It opens a copy of the record database
+below $TMPDIR, which needs about 100 MiB. Ctrl-C stops the check.
+
+Examples:
+  penstock admin disk check /data/disk-0                          only check
+  penstock admin disk check /data/disk-0 --json                   print JSON for programs
+  penstock admin disk check /data/disk-0 --repair                 complete interrupted work
+  penstock admin disk check /data/disk-0 --repair --drop-damaged  also drop damaged chunks
+
+Exit codes: 0 no problems, or all were repaired; 1 problems remain, or the check failed; 2 wrong
+usage.")]
+pub(crate) struct DiskCheckArgs {
+    /// The directory of the disk.
+    pub(crate) dir: PathBuf,
+    /// Repair what can be repaired without losing data: replay the log and remove unreferenced files.
+    #[arg(long)]
+    pub(crate) repair: bool,
+    /// DATA LOSS: also drop chunks that cannot be read. They are lost permanently if no other replica has them.
+    #[arg(long, requires = "repair")]
+    pub(crate) drop_damaged: bool,
+}
+
+#[derive(Debug, Clone, Copy, ClapArgs)]
+#[command(after_help = "\
+The replicas move to other nodes, because a node has at most one replica of a chain. Only those of a
+broken disk can be made on another disk of the same node.
+
+Example:
+  penstock admin disk drain 3/0")]
+pub(crate) struct DiskDrainArgs {
+    /// The node and its disk; see `penstock admin disk list`.
+    #[arg(value_name = "NODE/DISK")]
+    pub(crate) disk: Scope,
+    #[command(flatten)]
+    pub(crate) follow: FollowArgs,
+}
 
 /// The result of a check. The JSON form is a stable interface.
 #[derive(Debug, Serialize)]
@@ -39,8 +128,26 @@ struct Initialized<'a> {
     replaces: Option<u8>,
 }
 
+/// Runs one verb.
+pub(super) async fn run(
+    env: &Env,
+    cluster: impl FnOnce() -> anyhow::Result<Cluster>,
+    verb: &DiskVerb,
+    json: bool,
+) -> anyhow::Result<()> {
+    match verb {
+        DiskVerb::List => node::list_disks(&cluster()?, json).await,
+        DiskVerb::Drain(args) => {
+            job::start(&cluster()?, Goal::Drain(args.disk), args.follow, json).await
+        }
+        DiskVerb::Undrain { disk } => node::undrain(&cluster()?, *disk, json).await,
+        DiskVerb::Init(args) => init(env, args, json).await,
+        DiskVerb::Check(args) => check(env, args, json).await,
+    }
+}
+
 /// Prepares a disk.
-pub(super) async fn init(env: &Env, args: &DiskInitArgs, json: bool) -> anyhow::Result<()> {
+async fn init(env: &Env, args: &DiskInitArgs, json: bool) -> anyhow::Result<()> {
     let (dir, replaces) = (args.dir.clone(), args.replace.map(DiskIndex));
     env.blocking(move || storage::init_disk(&dir, replaces))
         .await
@@ -63,7 +170,7 @@ pub(super) async fn init(env: &Env, args: &DiskInitArgs, json: bool) -> anyhow::
 }
 
 /// Checks a disk, and repairs it if requested.
-pub(super) async fn check(env: &Env, args: &DiskCheckArgs, json: bool) -> anyhow::Result<()> {
+async fn check(env: &Env, args: &DiskCheckArgs, json: bool) -> anyhow::Result<()> {
     let repair = match (args.repair, args.drop_damaged) {
         (false, _) => Repair::No,
         (true, false) => Repair::Safe,

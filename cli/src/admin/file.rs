@@ -7,11 +7,13 @@ mod lost;
 mod orphans;
 
 use anyhow::{Context as _, bail};
+use clap::{Args as ClapArgs, Subcommand};
 use client::Client;
 use common::env::Env;
 use types::{
     id::{InodeId, ROOT_INODE},
     inode::{FileKind, Inode},
+    layout::{CHUNK_SIZE_MAX, CHUNK_SIZE_MIN},
     limit::LimitKind,
     rpc::{
         Rpc,
@@ -21,10 +23,130 @@ use types::{
     user::Identity,
 };
 
-use crate::{
-    args::{ClusterArgs, FileVerb},
-    cluster, out,
-};
+use crate::{admin::file::limits::SetCacheArgs, cluster, cluster::ClusterArgs, out, units};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum FileVerb {
+    /// Count the files that have chunks, and those among them that the metadata server does not know.
+    #[command(after_help = "\
+WARNING: unknown files can be YOUR DATA. This is the case when the metadata store was lost or was
+restored from an old copy. Nothing removes these files automatically.
+
+The command asks each chain which files it has chunks of, and asks the metadata server for each of
+these files. A file is counted once on each of its chains. Unlinked files have been deleted, but are
+still open in a program.
+
+Unknown files have no inode. Usually they were removed a moment ago, and their chunks will be
+deleted soon. A client that hung may also have written to a file after it was removed. Such chunks
+are deleted within two days, unless there are hundreds of such files.
+
+Examples:
+  penstock admin file orphans
+  penstock admin file orphans --list
+  penstock admin file orphans --json     {chains, files, unlinked, unknown}")]
+    Orphans {
+        /// Also print the inode ids of the unknown files.
+        #[arg(long)]
+        list: bool,
+    },
+    /// List the files that have lacked chunks since the namespace was restored from a backup.
+    #[command(after_help = "\
+These files were removed or emptied after the backup, or their chunks were lost. Opening them for
+reading fails with EIO. The paths are those at the time of the restore. You can remove the files,
+write them again, or accept the loss with `accept-loss`.
+
+Examples:
+  penstock admin file lost
+  penstock admin file lost --json     [{inode, path}]")]
+    Lost,
+    /// Make files readable that lack chunks. The missing data reads as zeros.
+    #[command(after_help = "\
+Paths start at the root of the file system, as `penstock admin file lost` prints them.
+
+Examples:
+  penstock admin file accept-loss /datasets/a.tar /datasets/b.tar
+  penstock admin file lost | xargs -d '\\n' penstock admin file accept-loss     accept all losses")]
+    AcceptLoss {
+        /// The paths, starting at the root of the file system.
+        #[arg(required = true)]
+        paths: Vec<String>,
+    },
+    /// Show the attributes of a file or directory, and the chains that store it.
+    #[command(after_help = "\
+The path starts at the root of the file system, not at the mount point: /datasets/a, not
+/mnt/data/datasets/a.
+
+Examples:
+  penstock admin file show /datasets/a.tar
+  penstock admin file show /datasets --json")]
+    Show {
+        /// The path, starting at the root of the file system.
+        path: String,
+    },
+    /// Set the layout of new files in a directory. New subdirectories inherit it.
+    SetLayout(SetLayoutArgs),
+    /// Make a directory a cache, from which the cluster removes the files that are not used.
+    SetCache(SetCacheArgs),
+    /// List the cache directories, with their sizes, hits and misses.
+    #[command(after_help = "\
+OLDEST is the time since the last use of the file that is removed next. If it is short, the cache
+is too small. A hit is a file that was opened for reading. Only penstock.kv counts misses.
+
+Examples:
+  penstock admin file caches
+  penstock admin file caches --json     [{id, limits, used, hits, misses, removals, oldest_seconds}]")]
+    Caches,
+    /// Remove a directory and everything in it in one step. This cannot be undone.
+    #[command(after_help = "\
+WARNING: this CANNOT BE UNDONE. The whole tree disappears immediately, however large it is.
+Permissions inside the tree are not checked.
+
+Its space becomes free in the background. Programs that have files of the tree open for writing can
+use them until they close them.
+
+Example:
+  penstock admin file remove-tree /datasets/old")]
+    RemoveTree {
+        /// The path, starting at the root of the file system.
+        path: String,
+    },
+}
+
+#[derive(Debug, Clone, ClapArgs)]
+#[command(after_help = "\
+Existing files keep their layout. Large chunks are good for large files that are read sequentially.
+A wide stripe gives a single file the speed of many disks. A narrow stripe stores a small file on
+few disks.
+
+Examples:
+  penstock admin file set-layout /datasets --chunk-size 16MiB --stripe 8
+  penstock admin file set-layout /scratch --table 2
+  penstock admin file set-layout /datasets --reset")]
+pub(crate) struct SetLayoutArgs {
+    /// The path of the directory, starting at the root of the file system.
+    pub(crate) path: String,
+    /// The size of a chunk: a power of two from 64KiB to 64MiB.
+    #[arg(long, value_name = "SIZE", value_parser = parse_chunk_size)]
+    pub(crate) chunk_size: Option<u32>,
+    /// The number of chains over which each file is striped.
+    #[arg(long, value_name = "CHAINS", value_parser = clap::value_parser!(u32).range(1..=4096))]
+    pub(crate) stripe: Option<u32>,
+    /// The chain table, which determines the chains and thereby the disks.
+    #[arg(long, value_name = "ID")]
+    pub(crate) table: Option<u32>,
+    /// Use the default layout of the metadata server.
+    #[arg(long, conflicts_with_all = ["chunk_size", "stripe", "table"], required_unless_present_any = ["chunk_size", "stripe", "table"])]
+    pub(crate) reset: bool,
+}
+
+/// Parses the size of a chunk.
+pub(crate) fn parse_chunk_size(text: &str) -> Result<u32, String> {
+    let size = units::size(text).and_then(|size| u32::try_from(size).ok());
+    let fits =
+        |size: &u32| size.is_power_of_two() && (CHUNK_SIZE_MIN..=CHUNK_SIZE_MAX).contains(size);
+    size.filter(fits)
+        .ok_or_else(|| "the chunk size must be a power of two from 64KiB to 64MiB".to_owned())
+}
 
 /// Runs one verb.
 pub(super) async fn run(
@@ -154,5 +276,15 @@ mod tests {
         assert_eq!(word(FileKind::Directory), "directory");
         let fifo = types::inode::SpecialKind::Fifo;
         assert_eq!(word(FileKind::Special(fifo)), "fifo");
+    }
+
+    #[test]
+    fn sizes_of_chunks_have_units() {
+        assert_eq!(parse_chunk_size("64KiB"), Ok(64 << 10));
+        assert_eq!(parse_chunk_size("4M"), Ok(4 << 20));
+        assert_eq!(parse_chunk_size("1048576"), Ok(1 << 20));
+        for wrong in ["", "M", "3M", "32KiB", "128MiB", "4G", "1T", "99999999M"] {
+            assert!(parse_chunk_size(wrong).is_err(), "{wrong}");
+        }
     }
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use clap::{Args as ClapArgs, Subcommand};
 use common::text;
 use serde::Serialize;
 use types::{
@@ -11,11 +12,7 @@ use types::{
     rpc::mgmtd::{ChangeJobs, GetOverview, PlanRebalance, StartJob},
 };
 
-use crate::{
-    args::{FollowArgs, JobVerb, RebalanceArgs},
-    cluster::Cluster,
-    out,
-};
+use crate::{cluster::Cluster, out};
 
 /// How often the progress of a job is requested.
 const POLL: Duration = Duration::from_millis(250);
@@ -23,6 +20,56 @@ const POLL: Duration = Duration::from_millis(250);
 const LINE_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the managers may be away while a job is followed.
 const PATIENCE: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Clone, Copy, ClapArgs)]
+pub(crate) struct FollowArgs {
+    /// Return at once, instead of showing the progress until the job has ended.
+    #[arg(long)]
+    pub(crate) no_wait: bool,
+}
+
+#[derive(Debug, Clone, Copy, ClapArgs)]
+#[command(after_help = "\
+A rebalance gives each disk replicas by its size, puts the replicas of a chain into distinct racks, and
+restores the preferred order of chains. The manager starts one by itself, 10 minutes after the last
+node or disk has joined. `penstock admin job pause` prevents that.
+
+Examples:
+  penstock admin rebalance --dry-run
+  penstock admin rebalance")]
+pub(crate) struct RebalanceArgs {
+    /// Only list the moves.
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+    #[command(flatten)]
+    pub(crate) follow: FollowArgs,
+}
+
+#[derive(Debug, Clone, Copy, Subcommand)]
+pub(crate) enum JobVerb {
+    /// List the active jobs and the last ones that have ended, with what they wait for.
+    List,
+    /// Show the progress of a job until it has ended.
+    Wait {
+        /// The job.
+        job: u64,
+    },
+    /// End a job. Copies that are not complete are given up, and a drained node or disk is used again.
+    Cancel {
+        /// The job.
+        job: u64,
+    },
+    /// Begin no more moves. Those that have begun are completed.
+    Pause {
+        /// The job [default: all present and future jobs, also those that restore lost replicas].
+        job: Option<u64>,
+    },
+    /// End a pause.
+    Resume {
+        /// The job [default: all jobs].
+        job: Option<u64>,
+    },
+}
 
 /// One job. The JSON form is a stable interface.
 #[derive(Debug, Serialize)]

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use clap::{Args as ClapArgs, Subcommand};
 use serde::Serialize;
 use types::{
     access::without_key,
@@ -13,14 +14,63 @@ use types::{
 };
 
 use super::word;
-use crate::{
-    args::{ManagerAddArgs, ManagerRemoveArgs},
-    cluster::Cluster,
-    out,
-};
+use crate::{cluster::Cluster, out};
 
 /// A new manager copies the whole log before it can vote.
 const CHANGE_LIMIT: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum ManagerVerb {
+    /// List the members of the manager group.
+    List,
+    /// Add a running manager that waits to join the group.
+    Add(ManagerAddArgs),
+    /// Remove a manager from the group permanently.
+    Remove(ManagerRemoveArgs),
+}
+
+#[derive(Debug, Clone, ClapArgs)]
+#[command(after_help = "\
+First start the new manager with `penstock mgmtd --config FILE`. Its configuration needs an unused
+`node_id`, a `listen` address that the other managers can reach, and an empty `data` directory. Then
+add it with this command. It copies the log and can vote when it has a complete copy. If a member
+has lost its data directory, remove it first and then add it again.
+
+Managers decide by majority: 3 managers tolerate the loss of one, 5 the loss of two. 2 and 4 are no
+better than 1 and 3. To replace a manager, add the new one before you remove the old one. Before you
+extend a single manager to a group of three, make sure that others can reach its `listen` address,
+or the address for it in its own `members`.
+
+Running processes learn about the new manager automatically. Add its address to `mgmtd` in the
+configuration and cluster files, for processes that are started later.
+
+Example:
+  penstock admin manager add 204 host4:7400")]
+pub(crate) struct ManagerAddArgs {
+    /// The node id of the manager.
+    pub(crate) id: u32,
+    /// The address on which it listens.
+    #[arg(value_name = "HOST:PORT")]
+    pub(crate) address: String,
+}
+
+#[derive(Debug, Clone, ClapArgs)]
+#[command(after_help = "\
+The group continues with the remaining managers. Removing the leader causes a pause of one or two
+seconds. The command is refused while another manager is away; with --force, a majority is enough. Stop
+the removed process afterwards: it does not answer clients any more, and its /healthz reports this.
+Remove its address from `mgmtd` in the configuration and cluster files.
+
+Example:
+  penstock admin manager remove 203")]
+pub(crate) struct ManagerRemoveArgs {
+    /// The node id of the manager; see `penstock admin manager list`.
+    pub(crate) id: u32,
+    /// Remove it although another manager is away. An attacker with the key of the removed manager can take over the cluster
+    /// through that one, until it has reached the leader or was removed too.
+    #[arg(long)]
+    pub(crate) force: bool,
+}
 
 /// The role of a member in the group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -40,8 +90,17 @@ struct ManagerLine {
     part: Part,
 }
 
+/// Runs one verb.
+pub(super) async fn run(cluster: &Cluster, verb: &ManagerVerb, json: bool) -> anyhow::Result<()> {
+    match verb {
+        ManagerVerb::List => list(cluster, json).await,
+        ManagerVerb::Add(args) => add(cluster, args, json).await,
+        ManagerVerb::Remove(args) => remove(cluster, args, json).await,
+    }
+}
+
 /// Lists the members.
-pub(super) async fn list(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
+async fn list(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
     say(lines(cluster.ask::<GetManagers>(&()).await?), json)
 }
 
@@ -80,11 +139,7 @@ fn say(lines: Vec<ManagerLine>, json: bool) -> anyhow::Result<()> {
 }
 
 /// Adds a manager and lists the resulting group.
-pub(super) async fn add(
-    cluster: &Cluster,
-    args: &ManagerAddArgs,
-    json: bool,
-) -> anyhow::Result<()> {
+async fn add(cluster: &Cluster, args: &ManagerAddArgs, json: bool) -> anyhow::Result<()> {
     let request = AddManagerRequest {
         id: NodeId(args.id),
         address: args.address.clone(),
@@ -101,11 +156,7 @@ pub(super) async fn add(
 }
 
 /// Removes a manager and lists the resulting group.
-pub(super) async fn remove(
-    cluster: &Cluster,
-    args: &ManagerRemoveArgs,
-    json: bool,
-) -> anyhow::Result<()> {
+async fn remove(cluster: &Cluster, args: &ManagerRemoveArgs, json: bool) -> anyhow::Result<()> {
     let request = RemoveManagerRequest {
         id: NodeId(args.id),
         force: args.force,

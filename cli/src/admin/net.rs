@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use clap::{Args as ClapArgs, Subcommand};
 use common::{env::Env, logging::LogFormat};
 use net::{Endpoint, NetConfig, Transports, probe};
 use serde::Serialize;
 use types::{access::without_key, node::NodeKind, routing::RoutingInfo};
 
 use crate::{
-    args::{ClusterArgs, NetCheckArgs},
-    cluster::{self, Cluster},
+    cluster::{self, Cluster, ClusterArgs},
     out, serve,
 };
 
@@ -18,6 +18,28 @@ use crate::{
 const DURATION: Duration = Duration::from_secs(2);
 /// Unused buffers that are kept between requests.
 const BUFFER_BYTES: usize = 64 << 20;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum NetVerb {
+    /// Connect to a server, say which transport is used and why, and measure the speed.
+    Check(NetCheckArgs),
+}
+
+#[derive(Debug, Clone, ClapArgs)]
+#[command(after_help = "\
+The check uses RDMA if both machines have a card. If it does not work, the reason is printed, or it is in
+the log of the server. PENSTOCK_RDMA=DEVICE:PORT:GID selects an address of a card, as `rdma link` and
+`ibv_devinfo -v` list them.
+
+Examples:
+  penstock admin net check 10.0.0.7             the storage node on this machine
+  penstock admin net check 10.0.0.7:7101        any server
+
+Exit codes: 0 the server was reached, with RDMA if this machine has a card; 1 otherwise.")]
+pub(crate) struct NetCheckArgs {
+    /// The address of a server, or of a machine with a storage node.
+    pub(crate) host: String,
+}
 
 /// The result. The JSON form is a stable interface.
 #[derive(Debug, Serialize)]
@@ -33,8 +55,20 @@ struct Report {
     write_bytes_per_second: f64,
 }
 
+/// Runs one verb.
+pub(super) async fn run(
+    env: &Env,
+    cluster: &ClusterArgs,
+    verb: &NetVerb,
+    json: bool,
+) -> anyhow::Result<()> {
+    match verb {
+        NetVerb::Check(args) => check(env, cluster, args, json).await,
+    }
+}
+
 /// Runs `penstock admin net check`.
-pub(super) async fn check(
+async fn check(
     env: &Env,
     cluster: &ClusterArgs,
     args: &NetCheckArgs,

@@ -1,6 +1,7 @@
 //! `penstock admin node`: lists the registered processes and their disks, and says what is to happen to them.
 
 use anyhow::bail;
+use clap::Subcommand;
 use serde::Serialize;
 use types::{
     access::without_key,
@@ -14,7 +15,90 @@ use types::{
 };
 
 use super::{job, word};
-use crate::{args::NodeVerb, cluster::Cluster, out};
+use crate::{admin::job::FollowArgs, cluster::Cluster, out, units::parse_time};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum NodeVerb {
+    /// List all server processes.
+    List,
+    /// Move all replicas off a storage node, and give it no new ones.
+    #[command(after_help = "\
+Each replica is copied before the old one leaves its chain, so files stay available and have at least
+as many replicas as before. The node may also be dead. Afterwards it can be switched off. It stays
+drained until `penstock admin node undrain`.
+
+Example:
+  penstock admin node drain 3")]
+    Drain {
+        /// The node; see `penstock admin node list`.
+        node: u32,
+        #[command(flatten)]
+        follow: FollowArgs,
+    },
+    /// Let a drained node get replicas again. A rebalance then fills it.
+    Undrain {
+        /// The node.
+        node: u32,
+    },
+    /// Drain a node, and then forget it and its key. Also for a node that is dead.
+    #[command(after_help = "\
+The id of a removed storage node cannot be used again. Its disks are not erased. A metadata server or
+mover must be stopped first. For a manager, use `penstock admin manager remove`.
+
+Example:
+  penstock admin node remove 3")]
+    Remove {
+        /// The node; see `penstock admin node list`.
+        node: u32,
+        #[command(flatten)]
+        follow: FollowArgs,
+    },
+    /// Move the replicas of a storage node to another one, and then forget the old node.
+    #[command(after_help = "\
+Start the new node first. The old one may be dead.
+
+Example:
+  penstock admin node replace 3 7")]
+    Replace {
+        /// The node that is removed.
+        old: u32,
+        /// The node that gets its replicas.
+        new: u32,
+        #[command(flatten)]
+        follow: FollowArgs,
+    },
+    /// Say whether all files stay available if these nodes are stopped now. Exits with 1 if not.
+    #[command(after_help = "\
+Only the chains of these nodes count, so a broken disk elsewhere blocks nothing.
+
+Example:
+  until penstock admin node ok-to-stop 3 --complete; do sleep 1; done; ssh host3 reboot")]
+    OkToStop {
+        /// The nodes.
+        #[arg(required = true)]
+        nodes: Vec<u32>,
+        /// Also require that all targets of their chains serve, so that no chain loses a second replica.
+        #[arg(long)]
+        complete: bool,
+    },
+    /// Announce that a storage node will be away, so that its replicas are not made elsewhere.
+    #[command(after_help = "\
+The command is refused if `penstock admin node ok-to-stop` says no. Stop the node afterwards.
+
+Examples:
+  penstock admin node maintenance 3 --for 2h
+  penstock admin node maintenance 3 --end")]
+    Maintenance {
+        /// The node.
+        node: u32,
+        /// For how long, for example 30min or 2h.
+        #[arg(long = "for", value_name = "TIME", value_parser = parse_time, required_unless_present = "end")]
+        seconds: Option<u64>,
+        /// End the maintenance now.
+        #[arg(long, conflicts_with = "seconds")]
+        end: bool,
+    },
+}
 
 /// One node. The JSON form is a stable interface.
 #[derive(Debug, Serialize)]

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use clap::Args as ClapArgs;
 use common::env::Env;
 use serde::Serialize;
 use types::{
     data_set::{DataSet, DataSetUse},
-    health::{ChainCount, Check, Overview, Severity},
+    health::{ChainCount, Check, Kind, Overview, Severity},
     id::NodeId,
     node::{Node, NodeKind, NodeStatus},
     routing::RoutingInfo,
@@ -19,8 +20,7 @@ use types::{
 
 use super::word;
 use crate::{
-    args::StatusArgs,
-    cluster::{self, Cluster},
+    cluster::{self, Cluster, ClusterArgs},
     error::{FAILED, SaidElsewhere},
     out,
 };
@@ -29,6 +29,15 @@ use crate::{
 const BACKUP_LIMIT: Duration = Duration::from_secs(2);
 /// A daily backup is overdue after this many seconds.
 const BACKUP_AGE_MAX: u64 = 26 * 3600;
+
+#[derive(Debug, ClapArgs)]
+pub(crate) struct StatusArgs {
+    #[command(flatten)]
+    pub(crate) cluster: ClusterArgs,
+    /// Print JSON.
+    #[arg(long)]
+    pub(crate) json: bool,
+}
 
 /// The status. The JSON form is a stable interface.
 #[derive(Debug, Serialize)]
@@ -131,9 +140,9 @@ fn check_namespace(
     sets: &[(DataSet, DataSetUse)],
 ) -> Vec<Check> {
     let mut checks = Vec::new();
-    let mut warn = |id: &str, subject: &str, text: String, remedy: &str| {
-        let [id, subject, remedy] = [id, subject, remedy].map(str::to_owned);
-        let severity = Severity::Warning;
+    let mut warn = |kind: Kind, subject: &str, text: String, remedy: &str| {
+        let [id, subject, remedy] = [kind.id(), subject, remedy].map(str::to_owned);
+        let severity = kind.severity();
         checks.push(Check {
             id,
             severity,
@@ -146,7 +155,7 @@ fn check_namespace(
         if let Some(failure) = &set.failure {
             let subject = format!("data set {}", set.path);
             warn(
-                "dataset-failing",
+                Kind::DatasetFailing,
                 &subject,
                 format!("{subject}: {failure}"),
                 "penstock admin dataset show PATH",
@@ -159,7 +168,7 @@ fn check_namespace(
             out::duration(last.age_seconds)
         );
         warn(
-            "backup-old",
+            Kind::BackupOld,
             "backup",
             text,
             "penstock admin backup create --help",
@@ -168,7 +177,7 @@ fn check_namespace(
     if let Err(status) = backup {
         let text = format!("no metadata server answers: {}", status.message);
         checks.push(Check {
-            id: "meta-unreachable".to_owned(),
+            id: Kind::MetaUnreachable.id().to_owned(),
             severity: Severity::Error,
             subject: "meta".to_owned(),
             text,

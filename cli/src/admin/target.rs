@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use clap::{Args as ClapArgs, Subcommand};
 use serde::Serialize;
 use types::{
     id::{ChainId, DiskIndex, NodeId, TargetId},
@@ -13,11 +14,59 @@ use types::{
 };
 
 use super::word;
-use crate::{
-    args::{TargetAddArgs, TargetRemoveArgs},
-    cluster::Cluster,
-    out,
-};
+use crate::{cluster::Cluster, out};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum TargetVerb {
+    /// List all targets.
+    List,
+    /// Add a target to a chain. This creates another replica, on a disk of a node that the chain does not use yet.
+    Add(TargetAddArgs),
+    /// Remove an offline target from its chain permanently.
+    Remove(TargetRemoveArgs),
+}
+
+#[derive(Debug, Clone, ClapArgs)]
+#[command(after_help = "\
+The new target is offline at first, at the end of the chain. Its chunks are copied in the background
+(resync), and then it serves. `penstock admin chain list` shows the state `syncing`, then `serving`.
+Reads and writes continue in the meantime.
+
+This is rarely needed: `penstock admin node drain`, `disk drain` and `rebalance` move replicas.
+
+Example:
+  penstock admin target add --chain 4 --node 7 --disk 0")]
+pub(crate) struct TargetAddArgs {
+    /// The chain; see `penstock admin chain list`.
+    #[arg(long, value_name = "ID")]
+    pub(crate) chain: u32,
+    /// The storage node; see `penstock admin node list`.
+    #[arg(long, value_name = "ID")]
+    pub(crate) node: u32,
+    /// The number of the node's disk. The file `DISK` in the disk's directory contains it.
+    #[arg(long, value_name = "INDEX")]
+    pub(crate) disk: u8,
+}
+
+#[derive(Debug, Clone, ClapArgs)]
+#[command(after_help = "\
+Only an offline target can be removed: its node must be stopped, or its disk out of service. The
+node DELETES the data of the target after 10 minutes, if the chain has all its replicas then.
+
+A chain remembers the number of replicas that it was created with. While fewer targets serve,
+removing a target is refused, because the chain could remain incomplete. With --fewer-replicas, the
+target is removed, and the chain needs fewer replicas from then on.
+
+Examples:
+  penstock admin target remove 12
+  penstock admin target remove 12 --fewer-replicas")]
+pub(crate) struct TargetRemoveArgs {
+    /// The target; see `penstock admin target list`.
+    pub(crate) target: u64,
+    /// Permanently reduce the number of replicas that the chain should have.
+    #[arg(long)]
+    pub(crate) fewer_replicas: bool,
+}
 
 /// One target. The JSON form is a stable interface.
 #[derive(Debug, Serialize)]
@@ -32,8 +81,17 @@ struct TargetLine {
     local_state: Option<LocalState>,
 }
 
+/// Runs one verb.
+pub(super) async fn run(cluster: &Cluster, verb: &TargetVerb, json: bool) -> anyhow::Result<()> {
+    match verb {
+        TargetVerb::List => list(cluster, json).await,
+        TargetVerb::Add(args) => add(cluster, args, json).await,
+        TargetVerb::Remove(args) => remove(cluster, args, json).await,
+    }
+}
+
 /// Lists the targets.
-pub(super) async fn list(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
+async fn list(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
     let routing = cluster.routing().await?;
     let space = cluster.ask::<GetSpace>(&()).await?;
     let local: BTreeMap<TargetId, LocalState> = space.targets.into_iter().collect();
@@ -84,7 +142,7 @@ struct TargetChange {
 }
 
 /// Adds a target to a chain.
-pub(super) async fn add(cluster: &Cluster, args: &TargetAddArgs, json: bool) -> anyhow::Result<()> {
+async fn add(cluster: &Cluster, args: &TargetAddArgs, json: bool) -> anyhow::Result<()> {
     let request = AddTargetRequest {
         chain: ChainId(args.chain),
         node: NodeId(args.node),
@@ -105,11 +163,7 @@ pub(super) async fn add(cluster: &Cluster, args: &TargetAddArgs, json: bool) -> 
 }
 
 /// Removes a target from its chain.
-pub(super) async fn remove(
-    cluster: &Cluster,
-    args: &TargetRemoveArgs,
-    json: bool,
-) -> anyhow::Result<()> {
+async fn remove(cluster: &Cluster, args: &TargetRemoveArgs, json: bool) -> anyhow::Result<()> {
     let request = RemoveTargetRequest {
         target: TargetId(args.target),
         replicas: if args.fewer_replicas {

@@ -13,6 +13,7 @@ use std::{
 };
 
 use anyhow::{Context as _, bail};
+use clap::Args as ClapArgs;
 use common::{env::Env, trace::TraceId};
 use rustix::io::Errno;
 use serde::Serialize;
@@ -20,8 +21,7 @@ use types::access::without_key;
 
 use super::word;
 use crate::{
-    args::{ClusterArgs, TraceArgs},
-    cluster::{self, Cluster},
+    cluster::{self, Cluster, ClusterArgs},
     out,
 };
 
@@ -33,6 +33,25 @@ const LATEST: usize = 20;
 const LINE_BYTES_MAX: u64 = 64 << 10;
 /// How long the managers may take to return the addresses of the servers.
 const NAMES_LIMIT: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Clone, ClapArgs)]
+#[command(after_help = "\
+Every process logs a request that takes longer than 1 s (PENSTOCK_SLOW_MS), with an id that is the same in all processes. The last line
+of a request names the server that did not answer.
+
+Logs of `dev up` are found through the cluster file. On a real cluster, copy the logs of the machines into one directory first.
+
+Examples:
+  penstock admin trace                             the latest slow requests
+  penstock admin trace 5f0c9a27e1b3d846            one request, from the mount to the last server
+  penstock admin trace 5f0c9a27e1b3d846 --logs ./collected")]
+pub(crate) struct TraceArgs {
+    /// The trace id of a request. Without an id, the latest slow requests are listed.
+    pub(crate) id: Option<common::trace::TraceId>,
+    /// Log files, or directories with log files. Default: the directory `logs` beside the cluster file.
+    #[arg(long, value_name = "PATH", num_args = 1..)]
+    pub(crate) logs: Vec<PathBuf>,
+}
 
 /// A line about a slow request. The JSON form is a stable interface.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]

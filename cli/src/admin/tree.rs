@@ -1,9 +1,10 @@
 //! `penstock admin tree`: directories to which the keys of a team can be limited (protocol AU21).
 
 use anyhow::{Context as _, bail};
+use clap::{Args as ClapArgs, Subcommand};
 use client::Client;
 use types::{
-    grant::Tree,
+    grant::{Account, Tree},
     inode::Inode,
     rpc::meta::{
         AttrChange, CreateTree, InodeRequest, Mkdir, MkdirRequest, SetAttr, SetAttrRequest,
@@ -12,11 +13,29 @@ use types::{
 };
 
 use super::file::{ask, find};
-use crate::{
-    args::{TreeCreateArgs, TreeVerb},
-    cluster::Cluster,
-    out,
-};
+use crate::{cluster::Cluster, out};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum TreeVerb {
+    /// Make a new or empty directory the top of a tree.
+    Create(TreeCreateArgs),
+}
+
+#[derive(Debug, Clone, ClapArgs)]
+#[command(after_help = "\
+A key that is limited to a tree sees it as the root, and can reach nothing else. Files cannot be renamed or
+linked into another tree; `mv` copies them.
+
+Example:
+  penstock admin tree create /vision --owner 1000:1000
+  penstock admin access invite client --name gpu-7 --tree /vision")]
+pub(crate) struct TreeCreateArgs {
+    /// The directory, from the root of the file system.
+    pub(crate) path: String,
+    /// The user and group that the directory will belong to [default: unchanged, or root for a new one].
+    #[arg(long, value_name = "UID:GID")]
+    pub(crate) owner: Option<Account>,
+}
 
 /// Runs one command.
 pub(super) async fn run(cluster: &Cluster, verb: &TreeVerb, json: bool) -> anyhow::Result<()> {

@@ -5,6 +5,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::bail;
+use clap::Subcommand;
 use futures::{StreamExt as _, stream};
 use serde::Serialize;
 use types::{
@@ -17,12 +18,37 @@ use types::{
     target::PublicState,
 };
 
-use crate::{args::UpgradeVerb, cluster::Cluster, out};
+use crate::{cluster::Cluster, out};
 
 /// How many servers are asked at a time.
 const PARALLEL: usize = 64;
 /// The pause between two looks at the cluster.
 const POLL: Duration = Duration::from_millis(250);
+
+#[derive(Debug, Clone, Copy, Subcommand)]
+#[command(after_help = "\
+Install the new release on this machine first: these commands upgrade to the release of this program.
+Until `upgrade finish`, each server can go back to the previous release.
+
+Example, in bash:
+  while read -r node role host < <(penstock admin upgrade next --wait); do
+    ssh $host \"apt install -y /tmp/penstock.deb && systemctl restart penstock@$role\" || break
+  done
+  penstock admin upgrade finish
+
+Mounts come last: `penstock mount --replace DIR` upgrades one while programs use it.")]
+pub(crate) enum UpgradeVerb {
+    /// List the release of each server.
+    List,
+    /// Print the id, role and host of a server that can be restarted with the new release now. Prints nothing if none is left.
+    Next {
+        /// Wait until there is one, instead of failing.
+        #[arg(long)]
+        wait: bool,
+    },
+    /// Let the cluster use what the new release has added. Servers cannot go back afterwards.
+    Finish,
+}
 
 /// The release of each server that has answered.
 type Releases = BTreeMap<NodeId, String>;

@@ -173,8 +173,17 @@ async fn measure(
                 pids: [vec![std::process::id()], servers.storage_pids()].concat(),
             });
         }
-        for load in [(SMALL_BYTES, SMALL_DEPTH), (LARGE_BYTES, LARGE_DEPTH)] {
-            figures.extend(compare(env, &operator, &subjects, transport, load, args.rounds).await?);
+        for (bytes, depth) in [(SMALL_BYTES, SMALL_DEPTH), (LARGE_BYTES, LARGE_DEPTH)] {
+            let compared = compare(
+                env,
+                &operator,
+                &subjects,
+                transport,
+                bytes,
+                depth,
+                args.rounds,
+            );
+            figures.extend(compared.await?);
         }
     }
     end.trigger();
@@ -259,10 +268,11 @@ async fn compare(
     operator: &Cluster,
     subjects: &[Subject],
     transport: Transport,
-    load: (u32, u32),
+    bytes: u32,
+    depth: u32,
     rounds: u32,
 ) -> anyhow::Result<Vec<Figure>> {
-    let (bytes, count) = (load.0, subjects.len());
+    let count = subjects.len();
     out::progress(&format!(
         "reads of {} over {}",
         out::bytes(bytes.into()),
@@ -280,8 +290,8 @@ async fn compare(
             operator
                 .change::<SetEncryption>(&encryption, PREPARE_LIMIT)
                 .await?;
-            subject.read(env, load.0, load.1, WARM_UP).await?;
-            results[index].push(subject.read(env, load.0, load.1, READ_TIME).await?);
+            subject.read(env, bytes, depth, WARM_UP).await?;
+            results[index].push(subject.read(env, bytes, depth, READ_TIME).await?);
         }
     }
     let middle = |values: Vec<f64>| median(&values).unwrap_or_default();

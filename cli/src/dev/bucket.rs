@@ -5,7 +5,10 @@ use std::{fs, path::Path};
 use anyhow::Context as _;
 use common::{env::Env, private};
 
-use crate::{admin::dataset, args::DatasetAddArgs, cluster, out};
+use crate::{
+    admin::{dataset, dataset::args::DatasetAddArgs},
+    cluster, out,
+};
 
 /// The URL of the bucket for the mover.
 pub(crate) const URL: &str = "s3://local";

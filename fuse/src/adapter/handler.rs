@@ -228,8 +228,7 @@ impl Adapter {
         let (identity, inode) = (self.identity(header), self.inode(header.inode));
         let (name, value) = (name.to_vec(), value.to_vec());
         let work = move |core: Arc<Core>| async move {
-            core.set_xattr(&identity, inode, &*name, &*value, flags)
-                .await
+            core.set_xattr(&identity, inode, &name, &value, flags).await
         };
         self.run_empty(header, Needs::Metadata, "setxattr", reply, work);
     }

@@ -114,7 +114,7 @@ pub(super) fn attributes(
         });
         let mode = attr::file_type(entry.kind);
         if !entries.add_with_attributes(
-            &*entry.name,
+            &entry.name,
             entry.inode.0,
             mode,
             about.as_ref(),

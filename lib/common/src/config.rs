@@ -1,9 +1,8 @@
 //! Configuration files in TOML. Every key has a default. An unknown key is refused, and the error suggests the most
 //! similar one. `--print-config` prints all keys with comments.
 //!
-//! A configuration is a serde struct with `#[serde(default, deny_unknown_fields)]` that implements `Config`, which
-//! lists one line of documentation for each key. A test in the struct's crate calls `undocumented_keys` to find missing
-//! ones.
+//! A configuration is a serde struct with `#[serde(default, deny_unknown_fields)]` that implements `Config`. The comments of its fields
+//! are what users read.
 
 use std::{
     fmt::Write as _,
@@ -11,16 +10,76 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use documented::DocumentedFields;
 use serde::{Serialize, de::DeserializeOwned};
 
 /// The settings of a role.
-pub trait Config: Serialize + DeserializeOwned + Default {
+pub trait Config: Serialize + DeserializeOwned + Default + DocumentedFields {
     /// The keys that earlier releases had.
     const REMOVED: &'static [RemovedKey] = &[];
+    /// The fields that are tables with keys of their own.
+    const TABLES: &'static [Fields] = &[];
+}
 
-    /// One line of documentation for each key, given by its path with dots: `("device.queue_depth", "I/Os in flight per
-    /// disk")`.
-    fn docs() -> &'static [(&'static str, &'static str)];
+/// The fields of a struct, with their comments.
+#[derive(Clone, Copy, Debug)]
+pub struct Fields {
+    table: &'static str,
+    names: &'static [&'static str],
+    comments: &'static [&'static str],
+}
+
+impl Fields {
+    /// Those of the type of the field with this name.
+    pub const fn of<T: DocumentedFields>(table: &'static str) -> Self {
+        Self {
+            table,
+            names: T::FIELD_NAMES,
+            comments: T::FIELD_DOCS,
+        }
+    }
+
+    /// Leaves out the fields that are not in the file.
+    fn keys(self, prefix: &str, defaults: &toml::Table, tables: &[Self]) -> Vec<Key> {
+        let mut keys = Vec::new();
+        for (name, comment) in self.names.iter().zip(self.comments) {
+            match (
+                defaults.get(*name),
+                tables.iter().find(|it| it.table == *name),
+            ) {
+                (Some(toml::Value::Table(inner)), Some(fields)) => {
+                    keys.extend(fields.keys(&format!("{name}."), inner, &[]))
+                }
+                (Some(default), _) => keys.push(Key {
+                    name: format!("{prefix}{name}"),
+                    default: default.to_string(),
+                    meaning: comment.replace('\n', " "),
+                }),
+                (None, _) => {}
+            }
+        }
+        keys
+    }
+}
+
+/// A key of a configuration.
+#[derive(Clone, Debug)]
+pub struct Key {
+    /// Its path, with dots: `embedded.sync`.
+    pub name: String,
+    /// Its default value, in TOML.
+    pub default: String,
+    /// Its documentation, in one line.
+    pub meaning: String,
+}
+
+/// All keys of a configuration.
+///
+/// # Panics
+/// When the struct cannot be converted to TOML, which is a bug in its definition.
+pub fn keys<C: Config>() -> Vec<Key> {
+    let defaults = toml::Table::try_from(C::default()).expect("configurations are TOML tables");
+    Fields::of::<C>("").keys("", &defaults, C::TABLES)
 }
 
 /// A key that does not exist any more.
@@ -113,29 +172,25 @@ pub fn from_table<C: Config>(mut given: toml::Table) -> Result<C, ConfigError> {
             return Err(ConfigError::Removed { key, reason });
         }
     }
-    check_keys(&given, C::docs(), "")?;
+    check_keys(&given, &keys::<C>(), "")?;
     Ok(given.try_into()?)
 }
 
-fn check_keys(
-    given: &toml::Table,
-    docs: &[(&'static str, &'static str)],
-    prefix: &str,
-) -> Result<(), ConfigError> {
+fn check_keys(given: &toml::Table, docs: &[Key], prefix: &str) -> Result<(), ConfigError> {
     for (name, value) in given {
         let key = format!("{prefix}{name}");
-        if docs.iter().any(|(documented, _)| *documented == key) {
+        if docs.iter().any(|it| it.name == key) {
             continue;
         }
         let below = format!("{key}.");
         match value {
-            toml::Value::Table(table) if docs.iter().any(|(k, _)| k.starts_with(&below)) => {
+            toml::Value::Table(table) if docs.iter().any(|it| it.name.starts_with(&below)) => {
                 check_keys(table, docs, &below)?;
             }
             _ => {
                 let nearest = docs
                     .iter()
-                    .map(|(candidate, _)| *candidate)
+                    .map(|it| it.name.as_str())
                     .min_by_key(|candidate| strsim::damerau_levenshtein(candidate, &key))
                     .map(str::to_owned);
                 return Err(ConfigError::UnknownKey { key, nearest });
@@ -152,54 +207,26 @@ fn check_keys(
 pub fn print<C: Config>(config: &C) -> String {
     let table = toml::Table::try_from(config).expect("configurations are TOML tables");
     let mut text = String::new();
-    print_table(&mut text, &table, C::docs(), "");
+    print_table(&mut text, &table, &keys::<C>(), "");
     text
 }
 
-fn print_table(out: &mut String, table: &toml::Table, docs: &[(&str, &str)], prefix: &str) {
+fn print_table(out: &mut String, table: &toml::Table, docs: &[Key], prefix: &str) {
     // Plain values come first, because in TOML all values after a [header] belong to it.
     for (name, value) in table {
         let key = format!("{prefix}{name}");
-        let documented = docs.iter().find(|(candidate, _)| *candidate == key);
-        if let Some((_, comment)) = documented {
-            writeln!(out, "# {comment}\n{name} = {value}").expect("writing to a String");
+        let documented = docs.iter().find(|it| it.name == key);
+        if let Some(Key { meaning, .. }) = documented {
+            writeln!(out, "# {meaning}\n{name} = {value}").expect("writing to a String");
         }
     }
     for (name, value) in table {
         let key = format!("{prefix}{name}");
         if let toml::Value::Table(inner) = value
-            && !docs.iter().any(|(candidate, _)| *candidate == key)
+            && !docs.iter().any(|it| it.name == key)
         {
             writeln!(out, "\n[{key}]").expect("writing to a String");
             print_table(out, inner, docs, &format!("{key}."));
-        }
-    }
-}
-
-/// Keys without documentation, and documentation for missing keys. A test in the configuration's crate checks that
-/// there are none.
-pub fn undocumented_keys<C: Config>() -> Vec<String> {
-    let table = toml::Table::try_from(C::default()).expect("configurations are TOML tables");
-    let mut keys = Vec::new();
-    collect_keys(&table, C::docs(), "", &mut keys);
-    let documented: Vec<String> = C::docs().iter().map(|(key, _)| (*key).to_owned()).collect();
-    let mut wrong: Vec<String> = keys
-        .iter()
-        .filter(|k| !documented.contains(k))
-        .cloned()
-        .collect();
-    wrong.extend(documented.into_iter().filter(|k| !keys.contains(k)));
-    wrong
-}
-
-fn collect_keys(table: &toml::Table, docs: &[(&str, &str)], prefix: &str, keys: &mut Vec<String>) {
-    for (name, value) in table {
-        let key = format!("{prefix}{name}");
-        match value {
-            toml::Value::Table(inner) if !docs.iter().any(|(k, _)| *k == key) => {
-                collect_keys(inner, docs, &format!("{key}."), keys);
-            }
-            _ => keys.push(key),
         }
     }
 }
@@ -210,16 +237,19 @@ mod tests {
 
     use super::*;
 
-    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    #[derive(Debug, PartialEq, Serialize, Deserialize, DocumentedFields)]
     #[serde(default, deny_unknown_fields)]
     struct Example {
+        /// The address.
         listen: String,
+        /// The disk.
         disk: Disk,
     }
 
-    #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+    #[derive(Debug, Default, PartialEq, Serialize, Deserialize, DocumentedFields)]
     #[serde(default, deny_unknown_fields)]
     struct Disk {
+        /// I/Os in flight
         queue_depth: u32,
     }
 
@@ -233,12 +263,7 @@ mod tests {
     }
 
     impl Config for Example {
-        fn docs() -> &'static [(&'static str, &'static str)] {
-            &[
-                ("listen", "address to listen on"),
-                ("disk.queue_depth", "I/Os in flight"),
-            ]
-        }
+        const TABLES: &'static [Fields] = &[Fields::of::<Disk>("disk")];
     }
 
     #[test]
@@ -249,7 +274,6 @@ mod tests {
             "{text}"
         );
         assert_eq!(parse::<Example>(&text).unwrap(), Example::default());
-        assert!(undocumented_keys::<Example>().is_empty());
     }
 
     #[test]

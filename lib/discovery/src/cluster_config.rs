@@ -10,6 +10,7 @@ use common::{
     config::{self, Config, ConfigError},
     private,
 };
+use documented::DocumentedFields;
 use net::protection::{Afterwards, Protection, SecretKey};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 use types::{
@@ -18,13 +19,12 @@ use types::{
 };
 
 /// The addresses of the managers, and the key of a client.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, DocumentedFields)]
 #[serde(default, deny_unknown_fields)]
 pub struct ClusterConfig {
-    /// Addresses of the members of the manager group, `host:port`, in a protected cluster `host:port#KEY`. One that answers
-    /// is enough.
+    /// Addresses of the managers, host:port, or host:port#KEY in a protected cluster.
     pub mgmtd: Vec<String>,
-    /// The secret key of the client. **Everyone who can read the file can use the cluster like its owner.**
+    /// Secret key of the client; everyone who can read this file can use the cluster like its owner.
     pub key: ClientKey,
 }
 
@@ -63,20 +63,7 @@ impl<'de> Deserialize<'de> for ClientKey {
     }
 }
 
-impl Config for ClusterConfig {
-    fn docs() -> &'static [(&'static str, &'static str)] {
-        &[
-            (
-                "mgmtd",
-                "addresses of the managers, host:port, or host:port#KEY in a protected cluster",
-            ),
-            (
-                "key",
-                "secret key of the client; everyone who can read this file can use the cluster like its owner",
-            ),
-        ]
-    }
-}
+impl Config for ClusterConfig {}
 
 impl ClusterConfig {
     /// Reads a cluster file.
@@ -133,7 +120,6 @@ mod tests {
         };
         config.save(&path).unwrap();
         assert_eq!(ClusterConfig::load(&path).unwrap(), config);
-        assert!(common::config::undocumented_keys::<ClusterConfig>().is_empty());
     }
 
     #[test]

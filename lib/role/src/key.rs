@@ -11,10 +11,6 @@ use net::protection::SecretKey;
 
 use crate::error::StartError;
 
-/// What the setting `key` of every server means.
-pub const KEY_SETTING: &str = "file with the secret key of this process. If it is empty, the process belongs to an open cluster, until \
-                               `penstock admin access start` lets it make a key in its data directory";
-
 /// A longer file is certainly something else.
 const FILE_BYTES_MAX: u64 = 1024;
 

@@ -50,13 +50,13 @@ pub struct Settings<R> {
 #[derive(Clone, Debug)]
 pub struct SharedKey {
     /// The key, with dots.
-    pub name: &'static str,
+    pub name: String,
     /// Its default value, as TOML.
     pub default: String,
     /// Whether a change applies without a restart.
     pub is_live: bool,
     /// Its meaning.
-    pub meaning: &'static str,
+    pub meaning: String,
 }
 
 fn is_among(name: &str, keys: &[&str]) -> bool {
@@ -74,17 +74,36 @@ fn is_shared<R: Role>(name: &str) -> bool {
 
 /// The keys of a role that the managers may set.
 pub fn shared_keys<R: Role>() -> Vec<SharedKey> {
-    let defaults = Table::try_from(R::default()).unwrap_or_default();
-    let shared = R::docs().iter().filter(|(name, _)| is_shared::<R>(name));
-    let describe = |&(name, meaning): &(&'static str, &'static str)| SharedKey {
-        name,
-        default: find(&defaults, name)
-            .map(Value::to_string)
-            .unwrap_or_default(),
-        is_live: is_live::<R>(name),
-        meaning,
+    let keys = config::keys::<R>().into_iter();
+    let shared = keys.filter(|key| is_shared::<R>(&key.name));
+    let describe = |key: config::Key| SharedKey {
+        is_live: is_live::<R>(&key.name),
+        name: key.name,
+        default: key.default,
+        meaning: key.meaning,
     };
     shared.map(describe).collect()
+}
+
+/// The page of the manual with all keys of a role, in Markdown.
+pub fn reference<R: Role>() -> String {
+    let row = |key: &config::Key| {
+        let applies = match (is_live::<R>(&key.name), is_shared::<R>(&key.name)) {
+            (true, _) => "at once",
+            (false, true) => "after a restart",
+            (false, false) => "only from the file",
+        };
+        format!(
+            "| `{}` | `{}` | {applies} | {} |\n",
+            key.name, key.default, key.meaning
+        )
+    };
+    let rows = String::from_iter(config::keys::<R>().iter().map(row));
+    format!(
+        "# Settings of `penstock {}`\n\nThis page is generated from the program. [Settings](../../operate/settings.md) says how to change \
+         them.\n\n| key | default | applies | meaning |\n| --- | --- | --- | --- |\n{rows}",
+        R::NAME
+    )
 }
 
 /// Checks a value for a server that has the default values otherwise.
@@ -122,8 +141,8 @@ fn check<R: Role>(table: &Table) -> Result<(), String> {
 
 /// A configuration with one more value, if that is valid.
 fn with<R: Role>(table: &Table, name: &str, value: &str) -> Result<Table, String> {
-    let mut keys = R::docs().iter();
-    if !is_shared::<R>(name) && keys.any(|(key, _)| name.split('.').next() == key.split('.').next())
+    let mut keys = config::keys::<R>().into_iter();
+    if !is_shared::<R>(name) && keys.any(|key| name.split('.').next() == key.name.split('.').next())
     {
         return Err(format!(
             "`{name}` can only be set in the file of the server"

@@ -27,10 +27,112 @@ impl Severity {
     }
 }
 
+macro_rules! kinds {
+    ($($(#[doc = $doc:literal])* $name:ident = $id:literal, $severity:ident;)*) => {
+        /// What a check is about.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum Kind { $($(#[doc = $doc])* $name),* }
+
+        impl Kind {
+            const ALL: &[Self] = &[$(Self::$name),*];
+
+            /// Its name in JSON and in metrics.
+            pub fn id(self) -> &'static str {
+                match self { $(Self::$name => $id),* }
+            }
+
+            /// How urgent such a check is.
+            pub fn severity(self) -> Severity {
+                match self { $(Self::$name => Severity::$severity),* }
+            }
+
+            #[cfg(test)]
+            fn meaning(self) -> &'static str {
+                match self { $(Self::$name => concat!($($doc),*).trim()),* }
+            }
+        }
+    };
+}
+
+kinds! {
+    /// The managers have an older map than the storage nodes. No other check of the managers is shown then.
+    MapBehind = "map-behind", Error;
+    /// No target of a chain serves. Programs that use its files wait. If only some of the nodes that served last have returned, they
+    /// wait 30 s for the others.
+    ChainUnavailable = "chain-unavailable", Error;
+    /// No metadata server is alive.
+    MetaUnavailable = "meta-unavailable", Error;
+    /// A disk has refused data, and still has no space for it. Other programs may have filled its file system. Or a metadata server
+    /// refuses changes for lack of space.
+    DiskRefusing = "disk-refusing", Error;
+    /// A read or the scrub has found a damaged chunk, and no other replica could repair it. A restart of the node forgets this until it
+    /// is found again.
+    DataDamaged = "data-damaged", Warning;
+    /// There are no chains.
+    ChainsNone = "chains-none", Warning;
+    /// A chain has fewer replicas than it should have.
+    ChainIncomplete = "chain-incomplete", Warning;
+    /// A server sends no heartbeats.
+    NodeAway = "node-away", Warning;
+    /// A server has missed some heartbeats.
+    NodeLate = "node-late", Warning;
+    /// A disk has had an I/O error, or is not mounted.
+    DiskFailed = "disk-failed", Warning;
+    /// The operations of a disk take five times as long as on the typical disk and more than 20 ms, or one has run for 2 s.
+    DiskSlow = "disk-slow", Warning;
+    /// The fullest disk is above 85 %.
+    DiskNearlyFull = "disk-nearly-full", Warning;
+    /// The fullest disk is above 95 %.
+    DiskFull = "disk-full", Warning;
+    /// The disk of a manager or metadata server is above 95 %.
+    ServerDiskFull = "server-disk-full", Warning;
+    /// A storage node cannot write the file `MAP` into its data directory.
+    MapNotStored = "map-not-stored", Warning;
+    /// A storage node cannot reach one that it should resync, or for 10 to 20 s a client has not reached a server that is alive.
+    LinkCut = "link-cut", Warning;
+    /// For 10 s, each round trip between two storage nodes has taken five times as long as is typical, and more than 20 ms.
+    LinkSlow = "link-slow", Warning;
+    /// A server has refused a setting.
+    SettingRefused = "setting-refused", Warning;
+    /// An upgrade has not been finished for 7 days.
+    ReleaseMixed = "release-mixed", Warning;
+    /// A job needs an operator.
+    JobWaits = "job-waits", Warning;
+    /// Two replicas of a chain are in one rack, although there are enough racks.
+    RacksShared = "racks-shared", Warning;
+    /// There are fewer than three managers.
+    ManagersFew = "managers-few", Note;
+    /// An upgrade is not finished.
+    Upgrading = "upgrading", Note;
+    /// An operator has drained a node or a disk.
+    Drained = "drained", Note;
+    /// An operator has announced the maintenance of a node.
+    Maintenance = "maintenance", Note;
+    /// An operator has paused the jobs.
+    JobsPaused = "jobs-paused", Note;
+    /// No metadata server answers.
+    MetaUnreachable = "meta-unreachable", Error;
+    /// The last backup of the namespace is older than 26 hours.
+    BackupOld = "backup-old", Warning;
+    /// The bucket of a data set fails.
+    DatasetFailing = "dataset-failing", Warning;
+}
+
+impl Kind {
+    /// Those that the managers check. Only `penstock status` checks the others, because it asks the metadata servers.
+    pub fn of_managers() -> impl Iterator<Item = Self> {
+        let others = [Self::MetaUnreachable, Self::BackupOld, Self::DatasetFailing];
+        Self::ALL
+            .iter()
+            .copied()
+            .filter(move |it| !others.contains(it))
+    }
+}
+
 /// Something that an operator should know. It disappears with its cause. The JSON form is a stable interface.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Check {
-    /// The kind, for example `node-away`. `docs/operate/monitoring.md` lists all.
+    /// The kind, for example `node-away`. See [`Kind`].
     pub id: String,
     /// How urgent it is.
     pub severity: Severity,
@@ -64,4 +166,29 @@ pub struct Overview {
     pub chains: ChainCount,
     /// The active jobs and the last ones that have ended, oldest first.
     pub jobs: Vec<JobProgress>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_book_has_the_present_checks() {
+        let row = |kind: &Kind| {
+            let by = match Kind::of_managers().any(|it| it == *kind) {
+                true => "managers",
+                false => "only `penstock status`",
+            };
+            format!(
+                "| `{}` | {} | {by} | {} |\n",
+                kind.id(),
+                kind.severity().word(),
+                kind.meaning()
+            )
+        };
+        let head = "# Health checks\n\nThis page is generated from the program. [Monitoring](../operate/monitoring.md) says where the \
+                    checks are shown.\n\n| check | severity | checked by | meaning |\n| --- | --- | --- | --- |\n";
+        let page = head.to_owned() + &String::from_iter(Kind::ALL.iter().map(row));
+        expect_test::expect_file!["../../../docs/reference/health-checks.md"].assert_eq(&page);
+    }
 }

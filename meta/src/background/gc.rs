@@ -40,10 +40,10 @@ use types::{
 
 use self::ages::Ages;
 use crate::{
-    chunks::chains_of,
     error::MetaError,
     metrics,
     ops::trees::remove_tree,
+    remote::chunks::chains_of,
     service::Namespace,
     store,
     store::garbage::{Entry, Garbage, SHARDS},

@@ -24,7 +24,7 @@ use super::{
     source::Source,
     sync_dir,
 };
-use crate::chunks::Chunks;
+use crate::remote::chunks::Chunks;
 
 /// The part of the managers' map that a backup contains, as JSON: it says where the chunks of the files are.
 #[derive(Debug, Serialize)]

@@ -10,7 +10,7 @@ use types::{
     status::Status,
 };
 
-use crate::chunks::Chunks;
+use crate::remote::chunks::Chunks;
 
 /// The files that have chunks, in the order of their inode ids. One page of each chain is in memory.
 #[derive(Debug)]

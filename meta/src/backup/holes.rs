@@ -16,7 +16,7 @@ use super::{
     records::{RecordReader, RecordWriter, Sum},
     source::Source,
 };
-use crate::chunks::Chunks;
+use crate::remote::chunks::Chunks;
 
 /// The number of concurrent requests.
 const PARALLEL: usize = 64;

@@ -24,7 +24,7 @@ use super::{
     rewrite::Rewriter,
     sync_dir,
 };
-use crate::{chunks::Chunks, error::MetaError, store};
+use crate::{error::MetaError, remote::chunks::Chunks, store};
 
 const RESTORING: &str = "restoring";
 /// The file that marks a data directory.

@@ -9,7 +9,7 @@ use types::{
     limit::{Amount, LimitId, LimitKind},
 };
 
-use super::{Context, resizing::Resize};
+use super::Context;
 use crate::{
     error::{MetaError, Need},
     limiters::Growth,
@@ -375,6 +375,17 @@ pub(super) async fn keep_directory(
         limit::replace(txn, directory.id, &old, &new);
     }
     Ok(())
+}
+
+/// Why the data of a file may have changed. A quota refuses none of them: the data is written already, and a truncate adds none.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Resize {
+    /// A writer has reported it.
+    Report,
+    /// The same at the end of a session. The last one releases the reserved space.
+    Close,
+    /// A truncate. It releases the reserved space too.
+    Truncate,
 }
 
 /// Counts the data that a file has now.

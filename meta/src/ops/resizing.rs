@@ -7,6 +7,7 @@ use types::{
     rpc::meta::LengthReport,
 };
 
+pub(super) use super::counting::Resize;
 use super::{Context, counting};
 use crate::{
     error::{MetaError, Need},
@@ -16,17 +17,6 @@ use crate::{
     },
     store,
 };
-
-/// Why the data of a file may have changed. A quota refuses none of them: the data is written already, and a truncate adds none.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Resize {
-    /// A writer has reported it.
-    Report,
-    /// The same at the end of a session. The last one releases the reserved space.
-    Close,
-    /// A truncate. It releases the reserved space too.
-    Truncate,
-}
 
 /// Raises the length of a file to that of a report.
 ///

@@ -21,7 +21,7 @@ use types::{
     status::{Status, StatusCode},
 };
 
-use crate::{cluster::Cluster, error::MetaError, store::server::id_block};
+use crate::{error::MetaError, remote::cluster::Cluster, store::server::id_block};
 
 /// The bits of the index in an id. A server that creates 10,000 files per second needs a new block every 100 s. With
 /// larger blocks, the ids of small clusters would soon be too large for old 32-bit programs.

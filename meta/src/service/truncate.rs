@@ -33,9 +33,9 @@ use types::{
 };
 
 use crate::{
-    chunks::Chunks,
     error::MetaError,
     leases::{Author, LeasedKv},
+    remote::chunks::Chunks,
     store,
     store::garbage::Entry,
 };

@@ -9,6 +9,7 @@ use std::{
 };
 
 use common::env::Instant;
+use documented::DocumentedFields;
 use serde::{Deserialize, Serialize};
 use types::{
     id::{DiskIndex, NodeId, TargetId},
@@ -27,10 +28,10 @@ use super::{
 use crate::state::{cluster::Cluster, command::Location, lineage::Behind, placement::Space};
 
 /// What the manager does by itself, and when (protocol section 16). The values of the leader count.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, DocumentedFields)]
 #[serde(default, deny_unknown_fields)]
 pub struct JobSettings {
-    /// The replicas of a node are made elsewhere when it has been away for this long.
+    /// The replicas of a storage node are made elsewhere when it has been away for this long.
     pub node_away_ms: u64,
     /// The same for a disk that is broken or full.
     pub disk_failed_ms: u64,
@@ -38,9 +39,9 @@ pub struct JobSettings {
     pub last_replica_ms: u64,
     /// A rebalance begins when no disk has come or gone, and no chain has changed, for this long.
     pub rebalance_after_ms: u64,
-    /// The data of a removed target is deleted after this long.
+    /// The data of a removed target is deleted after this long, if its chain has all replicas.
     pub delete_after_ms: u64,
-    /// The most copies at a time. Chains that lack replicas can exceed it.
+    /// The most copies at a time; chains that lack replicas can exceed it.
     pub moves_max: u32,
 }
 

@@ -12,7 +12,7 @@ use std::{collections::BTreeSet, time::Duration};
 use common::text;
 use types::{
     chain::Chain,
-    health::{ChainCount, Check, Overview, Severity},
+    health::{ChainCount, Check, Kind, Overview},
     id::NodeId,
     job::{JobProgress, Scope},
     node::{Node, NodeKind},
@@ -31,55 +31,6 @@ use crate::state::{
 
 /// The most chains that a check names. The rest is only counted.
 const NAMED_MAX: usize = 5;
-
-macro_rules! kinds {
-    ($($name:ident = $id:literal, $severity:ident;)*) => {
-        /// What a check is about.
-        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-        pub(crate) enum Kind { $($name),* }
-
-        impl Kind {
-            pub(crate) const ALL: &[Self] = &[$(Self::$name),*];
-
-            pub(crate) fn id(self) -> &'static str {
-                match self { $(Self::$name => $id),* }
-            }
-
-            pub(crate) fn severity(self) -> Severity {
-                match self { $(Self::$name => Severity::$severity),* }
-            }
-        }
-    };
-}
-
-kinds! {
-    MapBehind = "map-behind", Error;
-    ChainUnavailable = "chain-unavailable", Error;
-    MetaUnavailable = "meta-unavailable", Error;
-    DiskRefusing = "disk-refusing", Error;
-    DataDamaged = "data-damaged", Warning;
-    ChainsNone = "chains-none", Warning;
-    ChainIncomplete = "chain-incomplete", Warning;
-    NodeAway = "node-away", Warning;
-    NodeLate = "node-late", Warning;
-    DiskFailed = "disk-failed", Warning;
-    DiskSlow = "disk-slow", Warning;
-    DiskNearlyFull = "disk-nearly-full", Warning;
-    DiskFull = "disk-full", Warning;
-    ServerDiskFull = "server-disk-full", Warning;
-    MapNotStored = "map-not-stored", Warning;
-    LinkCut = "link-cut", Warning;
-    LinkSlow = "link-slow", Warning;
-    SettingRefused = "setting-refused", Warning;
-    ReleaseMixed = "release-mixed", Warning;
-    JobWaits = "job-waits", Warning;
-    RacksShared = "racks-shared", Warning;
-    ManagersFew = "managers-few", Note;
-    Upgrading = "upgrading", Note;
-    Drained = "drained", Note;
-    Maintenance = "maintenance", Note;
-    JobsPaused = "jobs-paused", Note;
-}
 
 struct Judge<'a> {
     cluster: &'a Cluster,

@@ -4,12 +4,13 @@ use std::{collections::VecDeque, fmt::Write as _, sync::Arc};
 
 use common::env::WallTime;
 use types::{
-    health::{Check, Overview, Severity},
+    health::{Check, Kind, Overview, Severity},
     routing::RoutingInfo,
     rpc::mgmtd::DiskSpace,
 };
 
-use super::{facts::Facts, health::Kind};
+use super::facts::Facts;
+use crate::metrics;
 
 /// The most events that are kept.
 const EVENTS_MAX: usize = 500;
@@ -76,7 +77,7 @@ impl View {
     pub(crate) fn metrics(&self) -> String {
         let (mut text, overview) = (String::new(), &self.overview);
         let mut gauge = |name: &str, values| add_gauge(&mut text, name, values);
-        let checks = Kind::ALL.iter().map(|kind| {
+        let checks = Kind::of_managers().map(|kind| {
             let count = overview
                 .checks
                 .iter()
@@ -91,7 +92,7 @@ impl View {
                 count as f64,
             )
         });
-        gauge("penstock_cluster_check", checks.collect());
+        gauge(metrics::CLUSTER_CHECK, checks.collect());
         let chains = overview.chains;
         let states = [
             ("complete", chains.complete),
@@ -99,14 +100,14 @@ impl View {
             ("unavailable", chains.unavailable),
         ];
         gauge(
-            "penstock_cluster_chains",
+            metrics::CLUSTER_CHAINS,
             states
                 .map(|(state, count)| (format!(r#"state="{state}""#), count.into()))
                 .into(),
         );
         let active = overview.jobs.iter().filter(|it| it.job.state.is_active());
         let left = active.map(|it| (format!(r#"id="{}""#, it.job.id), it.left_bytes as f64));
-        gauge("penstock_cluster_job_left_bytes", left.collect());
+        gauge(metrics::CLUSTER_JOB_LEFT_BYTES, left.collect());
         let reports = || self.facts.reports.values();
         // The name of a release comes from another machine.
         let plain = |name: &str| name.replace(['"', '\\'], "");
@@ -116,13 +117,13 @@ impl View {
                 1.0,
             )
         });
-        gauge("penstock_cluster_node_release", releases.collect());
+        gauge(metrics::CLUSTER_NODE_RELEASE, releases.collect());
         let age = reports()
             .filter_map(|it| it.measured.backup_age_seconds)
             .min();
         let age = age.map(|age| (String::new(), age as f64));
         gauge(
-            "penstock_cluster_backup_age_seconds",
+            metrics::CLUSTER_BACKUP_AGE_SECONDS,
             age.into_iter().collect(),
         );
         self.add_disk_metrics(&mut text);
@@ -143,15 +144,15 @@ impl View {
                 .collect()
         };
         gauge(
-            "penstock_cluster_disk_used_bytes",
+            metrics::CLUSTER_DISK_USED_BYTES,
             of_disks(|disk| Some(disk.used_bytes as f64)),
         );
         gauge(
-            "penstock_cluster_disk_capacity_bytes",
+            metrics::CLUSTER_DISK_CAPACITY_BYTES,
             of_disks(|disk| Some(disk.capacity_bytes as f64)),
         );
         gauge(
-            "penstock_cluster_disk_operation_seconds",
+            metrics::CLUSTER_DISK_OPERATION_SECONDS,
             of_disks(|disk| Some(disk.times.median_micros? as f64 / 1e6)),
         );
     }

@@ -36,9 +36,7 @@ impl Manager {
     pub(super) fn facts(&self) -> Result<(Arc<Cluster>, Facts), Status> {
         let settings = *self.job_settings.lock();
         self.lead(|memory, cluster, now| {
-            let mut facts = memory
-                .timers
-                .facts(now, &memory.leases, &**cluster, settings);
+            let mut facts = memory.timers.facts(now, &memory.leases, cluster, settings);
             facts.behind = memory.behind;
             facts.mistake = MISTAKES
                 .into_iter()

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use common::config::Config;
+use documented::DocumentedFields;
 use serde::{Deserialize, Serialize};
 
 /// How the disk's files are read and written.
@@ -16,22 +17,22 @@ pub enum DeviceKind {
 }
 
 /// Settings of one disk. Every field has a default.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, DocumentedFields)]
 #[serde(default, deny_unknown_fields)]
 pub struct EngineConfig {
-    /// Bytes that all chunks together may take; 0 means the size of the file system.
+    /// Bytes that chunks may take on this disk; 0: the size of the file system.
     pub capacity_bytes: u64,
-    /// How files are read and written.
+    /// "uring" (io_uring, falls back to direct) or "direct" (threads).
     pub device: DeviceKind,
-    /// The maximum number of reads and writes in flight on the device.
+    /// Maximum number of reads and writes in flight.
     pub queue_depth: u32,
     /// Memory for cached blocks of the record store.
     pub cache_bytes: u64,
-    /// Memory for cached checksums of blocks. The record store has them as well.
+    /// Memory for cached checksums of blocks: 1 KiB for each MiB of chunks in use.
     pub sums_cache_bytes: u64,
-    /// Size of the log. Small updates are written there first and folded into their slots later.
+    /// Size of the log; when half of it is in use, small updates are folded into their slots.
     pub log_bytes: u64,
-    /// Updates that change at most this many bytes are written into the log together with their data; 0 disables this.
+    /// Updates that change at most this many bytes are written into the log first; 0 disables this.
     pub small_update_bytes: u32,
     /// Group files grow by this much, or by one slot when that is more.
     pub preallocate_bytes: u64,
@@ -65,59 +66,7 @@ impl EngineConfig {
     }
 }
 
-impl Config for EngineConfig {
-    fn docs() -> &'static [(&'static str, &'static str)] {
-        &[
-            (
-                "capacity_bytes",
-                "bytes that chunks may take on this disk; 0: the size of the file system",
-            ),
-            (
-                "device",
-                "\"uring\" (io_uring, falls back to direct) or \"direct\" (threads)",
-            ),
-            (
-                "queue_depth",
-                "maximum number of reads and writes in flight",
-            ),
-            (
-                "cache_bytes",
-                "memory for cached blocks of the record store",
-            ),
-            (
-                "sums_cache_bytes",
-                "memory for cached checksums of blocks: 1 KiB for each MiB of chunks in use",
-            ),
-            (
-                "log_bytes",
-                "size of the log; when half of it is in use, small updates are folded into their slots",
-            ),
-            (
-                "small_update_bytes",
-                "updates that change at most this many bytes are written into the log first; 0 disables this",
-            ),
-            (
-                "preallocate_bytes",
-                "group files grow by this much, or by one slot when that is more",
-            ),
-            (
-                "reserve_bytes",
-                "bytes of the file system that chunks never use, so that records can always be written",
-            ),
-            (
-                "hang_seconds",
-                "the disk is taken out of service when a device operation takes longer than this",
-            ),
-        ]
-    }
-}
+impl Config for EngineConfig {}
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_key_is_documented() {
-        assert!(common::config::undocumented_keys::<EngineConfig>().is_empty());
-    }
-}
+mod tests {}

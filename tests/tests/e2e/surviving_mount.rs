@@ -128,7 +128,7 @@ fn a_mount_whose_processes_are_dead_can_be_mounted_again() {
 
 #[test]
 fn the_unit_for_systemd_is_valid() {
-    const UNIT: &str = include_str!("../../../docs/examples/penstock-mount@.service");
+    const UNIT: &str = include_str!("../../../deploy/systemd/penstock-mount@.service");
     if !run::installed("systemd-analyze") {
         return;
     }

@@ -137,11 +137,10 @@ fn signatures(text: &str) -> impl Iterator<Item = (&str, String)> {
         let is_test = previous.trim_start().starts_with("#[") && previous.contains("test");
         let name = first_name(&text[at + 3..]);
         let rest = &text[at + 3 + name.len()..];
-        let rest = rest[..rest
-            .find(" {\n")
-            .into_iter()
-            .chain(rest.find(";\n"))
-            .min()?]
+        // A pattern of a struct can open a brace too.
+        let mut ends = rest.match_indices(['{', ';']).map(|(end, _)| &rest[..end]);
+        let rest = ends
+            .find(|it| it.matches('(').count() == it.matches(')').count())?
             .split_whitespace();
         let is_function = start.split_whitespace().all(is_keyword) && !is_test;
         is_function.then(|| (name, Vec::from_iter(rest).join(" ")))

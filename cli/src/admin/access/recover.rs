@@ -13,7 +13,7 @@ use types::{
     },
 };
 
-use crate::{args::AccessRecoverArgs, cluster::Cluster, join, out};
+use crate::{admin::access::AccessRecoverArgs, cluster::Cluster, join, out};
 
 /// Runs the command.
 pub(super) async fn run(env: &Env, args: &AccessRecoverArgs, json: bool) -> anyhow::Result<()> {

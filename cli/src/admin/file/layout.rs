@@ -11,7 +11,7 @@ use types::{
 };
 
 use super::{ask, find, word};
-use crate::{args::SetLayoutArgs, out};
+use crate::{admin::file::SetLayoutArgs, out};
 
 /// An inode as it is shown to operators. The JSON form is a stable interface.
 #[derive(Debug, Serialize)]

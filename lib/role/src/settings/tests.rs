@@ -1,25 +1,25 @@
 //! Settings of a role that exists only here.
 
 use common::{config::Config, data_dir::DataDir, env::Env, logging::LogFormat, shutdown::Shutdown};
+use documented::DocumentedFields;
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
 use super::*;
 use crate::{error::StartError, running::Running};
 
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize, DocumentedFields)]
 #[serde(default, deny_unknown_fields)]
 struct Example {
+    /// Only in the file.
     data: PathBuf,
+    /// Applies at once.
     percent: u32,
+    /// Applies at a start.
     bytes: u32,
 }
 
-impl Config for Example {
-    fn docs() -> &'static [(&'static str, &'static str)] {
-        &[("data", ""), ("percent", ""), ("bytes", "")]
-    }
-}
+impl Config for Example {}
 
 impl Role for Example {
     const NAME: &'static str = "example";

@@ -1,5 +1,6 @@
 //! The settings of the embedded store.
 
+use documented::DocumentedFields;
 use serde::{Deserialize, Serialize};
 
 use crate::key::KeyRange;
@@ -17,18 +18,17 @@ pub enum SyncPolicy {
 }
 
 /// The settings. All of them have defaults.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, DocumentedFields)]
 #[serde(default, deny_unknown_fields)]
 pub struct EmbeddedConfig {
-    /// `"always"` or `{ interval = milliseconds }`.
+    /// When commits reach stable storage: "always" (before they are acknowledged) or { interval = milliseconds }, with which a loss of
+    /// power undoes acknowledged changes unless a program has synced them.
     pub sync: SyncPolicy,
-    /// Memory for caches: three quarters for recently used records, the rest for blocks read from disk. At most 1 TiB.
+    /// Memory for caches: three quarters for recently used records, the rest for blocks read from disk.
     pub cache_bytes: u64,
-    /// Threads that flush memtables and merge files.
+    /// Threads that write tables to disk and merge them.
     pub worker_threads: usize,
-    /// Commits are refused when less than this is free on the device. 0 means 2 % of the device, but at least 128 MiB
-    /// and at most 256 MiB (a quarter of a small device). Transactions that remove something are accepted until a
-    /// quarter of the reserve is left.
+    /// Free space below which changes are refused (at most 2 % of the device).
     pub space_reserve_bytes: u64,
     /// Ranges of keys whose records are removed soon. The program sets them, not the operator. When a store is opened
     /// again, ranges can be added but not removed.

@@ -406,7 +406,7 @@ impl<'a> Import<'a> {
         self.write_name(txn, parent, name, &inode);
         let file = ObjectFile {
             inode: inode.id,
-            parent: parent,
+            parent,
             length: object.length,
             chunk_size: self.layout.chunk_size,
             etag: object.etag.clone(),

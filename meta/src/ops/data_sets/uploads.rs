@@ -153,8 +153,8 @@ impl Operation for ListUploaded {
         let listed = store::upload::list_files(
             txn,
             request.directory,
-            &*request.below,
-            &*request.after,
+            &request.below,
+            &request.after,
             LISTED_MAX,
         );
         let (files, more) = listed.await?;

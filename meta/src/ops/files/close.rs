@@ -19,13 +19,13 @@ use types::{
 };
 
 use crate::{
-    chunks::chains_of,
     error::{MetaError, Need},
     ops::{
         AskedChains, Context, Operation,
         resizing::{self, Resize},
         shown,
     },
+    remote::chunks::chains_of,
     rules::{grant, grant::Use, permission, permission::Access},
     store,
 };

@@ -182,7 +182,7 @@ async fn replace(
             None
         }
         [false, false] => {
-            let name = Name::new(request.new_parent, &*request.new_name);
+            let name = Name::new(request.new_parent, &request.new_name);
             unlink::drop_link(txn, ctx, new.inode, name, request.hold.as_ref()).await?
         }
     };

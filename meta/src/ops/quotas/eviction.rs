@@ -464,7 +464,7 @@ impl Eviction<'_> {
         if more {
             walk.levels.push(Level { directory, after });
         } else if let Some(above) = walk.levels.last().filter(|_| removes) {
-            let name = Name::new(above.directory, &*above.after);
+            let name = Name::new(above.directory, &above.after);
             self.remove_directory(directory, name).await?;
         }
         Ok(true)

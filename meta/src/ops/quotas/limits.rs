@@ -165,7 +165,7 @@ impl Operation for Recount {
             if is_top || is_foreign && kind == LimitKind::Cache && above.is_some() {
                 continue;
             }
-            let location = Name::new(directory.id, &*name);
+            let location = Name::new(directory.id, &name);
             recount(txn, ctx, &mut inode, &old, kind, above, location).await?;
             reply.directories.extend(is_directory.then_some(inode.id));
         }

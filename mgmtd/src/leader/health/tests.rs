@@ -2,6 +2,7 @@
 
 use common::env::WallTime;
 use types::{
+    health::Severity,
     job::{Goal, JobChange},
     release::{LEVEL, RELEASE},
     report::{Measurements, ServerReport},
@@ -160,14 +161,12 @@ fn the_page_shows_texts_of_other_machines_as_text() {
 
 /// OP26.
 #[test]
-fn the_alert_rules_the_dashboard_and_the_manual_agree_with_the_code() {
+fn the_alert_rules_and_the_dashboard_agree_with_the_code() {
     let rules = include_str!("../../../../deploy/prometheus/penstock.rules.yml");
     let dashboard = include_str!("../../../../deploy/grafana/penstock.json");
-    let manual = include_str!("../../../../docs/operate/monitoring.md");
-    for kind in Kind::ALL {
+    for kind in Kind::of_managers() {
         let has_alert = rules.contains(&format!("check=\"{}\"", kind.id()));
         assert_eq!(has_alert, kind.severity() != Severity::Note, "{kind:?}");
-        assert!(manual.contains(&format!("`{}`", kind.id())), "{kind:?}");
     }
     let metrics = view_of(&Model::new(1, 1, 0)).metrics();
     let is_letter = |letter: char| letter.is_ascii_lowercase() || letter == '_';

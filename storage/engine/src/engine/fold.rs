@@ -208,8 +208,8 @@ impl Inner {
             .enumerate()
             .flat_map(|(index, candidate)| {
                 let runs = candidate.runs(windows).into_iter();
-                runs.map(move |(first, pieces)| async move {
-                    (index, self.write_run(candidate, first, pieces).await)
+                runs.map(move |(first, parts)| async move {
+                    (index, self.write_run(candidate, first, parts).await)
                 })
             });
         let written: Vec<_> = stream::iter(writes.collect::<Vec<_>>())
@@ -244,14 +244,14 @@ impl Inner {
         &self,
         candidate: &Candidate,
         first: u32,
-        pieces: Vec<SharedBuf>,
+        parts: Vec<SharedBuf>,
     ) -> Result<bool, EngineError> {
         let Some(content) = &candidate.version.content else {
             return Ok(false);
         };
         let length = candidate.version.head.length;
-        let mut whole = Vec::with_capacity(pieces.len());
-        for (block, piece) in (first..).zip(pieces) {
+        let mut whole = Vec::with_capacity(parts.len());
+        for (block, piece) in (first..).zip(parts) {
             let start = block * BLOCK_BYTES;
             let rest = length.saturating_sub(start).min(BLOCK_BYTES) as usize;
             let expected = candidate.detail.sums.get(block as usize);
@@ -340,12 +340,12 @@ impl Inner {
     ) -> Result<(), EngineError> {
         for (data, from) in segments.iter().flat_map(|segment| segment.live_data()) {
             // The blocks are not verified here, because readers compare them with their checksums wherever they are.
-            let pieces = (0..data.blocks).map(|block| windows.block(from.plus(block)));
-            let Some(pieces) = pieces.collect::<Option<Vec<_>>>() else {
+            let parts = (0..data.blocks).map(|block| windows.block(from.plus(block)));
+            let Some(parts) = parts.collect::<Option<Vec<_>>>() else {
                 continue;
             };
             folded.moved += u64::from(data.blocks);
-            self.move_data(data, from, self.concatenate(pieces));
+            self.move_data(data, from, self.concatenate(parts));
         }
         self.committer.flush().wait(&self.health).await
     }
@@ -438,8 +438,8 @@ impl Candidate {
                 continue;
             };
             match runs.last_mut() {
-                Some((first, pieces)) if *first as usize + pieces.len() == block.index as usize => {
-                    pieces.push(bytes);
+                Some((first, parts)) if *first as usize + parts.len() == block.index as usize => {
+                    parts.push(bytes);
                 }
                 _ => runs.push((block.index, vec![bytes])),
             }

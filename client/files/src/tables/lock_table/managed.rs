@@ -462,6 +462,10 @@ mod tests {
     const FILE: InodeId = InodeId(5);
     const TERM: Option<u64> = Some(3);
 
+    fn right(losses: u64, term: Option<u64>) -> Right {
+        Right { losses, term }
+    }
+
     fn lock(first: u64, last: u64, mode: LockMode) -> FileLock {
         FileLock {
             first,
@@ -475,17 +479,8 @@ mod tests {
     fn a_client_manages_locks_until_another_one_needs_them() {
         let (locks, now) = (LockTable::default(), Env::seeded(1).now());
         let holder = |owner| (FILE, LockOwner(owner));
-        let take = |owner, lock| {
-            locks.lock_locally(
-                holder(owner),
-                HandleId(owner),
-                lock,
-                Right {
-                    losses: 0,
-                    term: TERM,
-                },
-            )
-        };
+        let take =
+            |owner, lock| locks.lock_locally(holder(owner), HandleId(owner), lock, right(0, TERM));
         let (shared, exclusive) = (LockMode::Shared, LockMode::Exclusive);
         assert_eq!(take(1, lock(0, 9, shared)), LocalLock::Asks);
         assert!(locks.ask_to_manage(FILE, 0, now) && !locks.ask_to_manage(FILE, 0, now));
@@ -503,21 +498,12 @@ mod tests {
         );
         assert_eq!(take(1, lock(0, 9, shared)), LocalLock::Done);
         assert_eq!(take(2, lock(5, 5, shared)), LocalLock::Done);
-        for range in [(9, 20), (50, 50)] {
-            assert_eq!(
-                take(2, lock(range.0, range.1, exclusive)),
-                LocalLock::InTheWay
-            );
+        for (first, last) in [(9, 20), (50, 50)] {
+            let taken = take(2, lock(first, last, exclusive));
+            assert_eq!(taken, LocalLock::InTheWay);
         }
         assert_eq!(
-            locks.find_locally(
-                holder(2),
-                &lock(0, 0, exclusive),
-                Right {
-                    losses: 0,
-                    term: TERM
-                }
-            ),
+            locks.find_locally(holder(2), &lock(0, 0, exclusive), right(0, TERM)),
             Ok(Some(lock(0, 9, shared)))
         );
         assert_eq!(locks.unlock_locally(holder(1), 0, 4), LocalLock::Done);
@@ -530,10 +516,7 @@ mod tests {
                 holder(2),
                 HandleId(2),
                 lock(70, 70, exclusive),
-                Right {
-                    losses: 1,
-                    term: TERM
-                }
+                right(1, TERM)
             ),
             LocalLock::Asks
         );
@@ -544,12 +527,11 @@ mod tests {
                 holder(2),
                 HandleId(2),
                 lock(70, 70, exclusive),
-                Right { losses: 0, term },
+                right(0, term),
             );
             assert_eq!(locked, LocalLock::Unsure);
             // The server does not know it yet.
-            let found =
-                locks.find_locally(holder(2), &lock(5, 5, exclusive), Right { losses: 0, term });
+            let found = locks.find_locally(holder(2), &lock(5, 5, exclusive), right(0, term));
             assert_eq!(found, Ok(Some(lock(5, 9, shared))));
         }
 
@@ -561,14 +543,7 @@ mod tests {
         assert!(locks.begin_unlock(FILE).is_none());
         // The answers to questions from before that change nothing.
         locks.manages(FILE, Some(4));
-        locks.lose(
-            FILE,
-            Right {
-                losses: 0,
-                term: Some(4),
-            },
-            now,
-        );
+        locks.lose(FILE, right(0, Some(4)), now);
         assert_eq!(take(1, lock(30, 30, exclusive)), LocalLock::Returning);
         assert_eq!(locks.unlock_locally(holder(1), 0, 9), LocalLock::Returning);
         let all = locks.all(FILE);
@@ -588,28 +563,14 @@ mod tests {
         assert!(locks.ask_to_manage(FILE, 0, now));
         locks.manages(FILE, TERM);
         let all = lock(0, u64::MAX, LockMode::Exclusive);
-        let take = |term| locks.lock_locally(holder, HandleId(1), all, Right { losses: 0, term });
+        let take = |term| locks.lock_locally(holder, HandleId(1), all, right(0, term));
         assert_eq!(
             (take(TERM), take(Some(4))),
             (LocalLock::Done, LocalLock::Unsure)
         );
-        locks.lose(
-            FILE,
-            Right {
-                losses: 0,
-                term: TERM,
-            },
-            now,
-        );
+        locks.lose(FILE, right(0, TERM), now);
         assert_eq!(take(Some(4)), LocalLock::Unsure);
-        locks.lose(
-            FILE,
-            Right {
-                losses: 0,
-                term: Some(4),
-            },
-            now,
-        );
+        locks.lose(FILE, right(0, Some(4)), now);
         assert_eq!(take(Some(4)), LocalLock::Asks);
     }
 
@@ -621,15 +582,7 @@ mod tests {
         locks.manages(FILE, TERM);
         let all = lock(0, u64::MAX, LockMode::Exclusive);
         assert_eq!(
-            locks.lock_locally(
-                holder,
-                handle,
-                all,
-                Right {
-                    losses: 0,
-                    term: TERM
-                }
-            ),
+            locks.lock_locally(holder, handle, all, right(0, TERM)),
             LocalLock::Done
         );
         assert_eq!(locks.end_unused(FILE), None);

@@ -3,7 +3,7 @@
 # The mount belongs to systemd on the node and not to this pod. So other pods keep it when this one restarts. If its image has a newer
 # version of the program, that version takes the mount over while the other pods use it.
 #
-# IMAGE must have the program at /usr/local/bin/penstock, a shell, and nsenter (util-linux). Before the first use:
+# Build IMAGE with the Containerfile beside this file. Before the first use:
 #
 #   penstock admin access create kubernetes cluster.toml
 #   kubectl -n kube-system create secret generic penstock \

@@ -28,7 +28,7 @@ pub(crate) fn seconds(text: &str) -> Option<u64> {
 }
 
 /// The same for clap.
-pub(super) fn parse_time(text: &str) -> Result<u64, String> {
+pub(crate) fn parse_time(text: &str) -> Result<u64, String> {
     seconds(text).ok_or_else(|| "write a time like 30min, 1h or 1d".to_owned())
 }
 

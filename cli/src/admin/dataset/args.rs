@@ -1,8 +1,8 @@
-//! The arguments of `admin dataset`.
+//! The arguments of `penstock admin dataset`.
 
-use clap::{Args, Subcommand};
+use clap::{Args as ClapArgs, Subcommand};
 
-use super::{file::parse_chunk_size, units};
+use crate::{admin::file::parse_chunk_size, units};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum DatasetVerb {
@@ -86,7 +86,7 @@ Examples:
     },
 }
 
-#[derive(Debug, Clone, Args)]
+#[derive(Debug, Clone, ClapArgs)]
 #[command(after_help = "\
 The bucket is listed once. When the command returns, all files are there. Each byte is fetched when the first
 program on any machine reads it, and then comes from the disks of the cluster.
