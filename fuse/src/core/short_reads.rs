@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use common::buf::RegisteredBuf;
+use discovery::OPERATION_LIMIT;
 use types::{id::InodeId, user::Identity};
 
 use super::Core;
@@ -35,11 +36,14 @@ impl Core {
         thread: u32,
     ) -> Result<(Option<RegisteredBuf>, Option<Shortening<'_>>), i32> {
         let (range, received) = (offset..offset.saturating_add(size.into()), self.env().now());
-        for attempt in 0..ATTEMPTS_MAX {
-            if self.cache.has_pending_write(file.inode, &range) {
-                self.env().sleep(PAUSE).await;
-                continue;
+        // Such a write can wait for the chains as long as any operation. No other one begins while this read has the pages.
+        while self.cache.has_pending_write(file.inode, &range) {
+            if self.env().now() >= received + OPERATION_LIMIT {
+                return Err(libc::EIO);
             }
+            self.env().sleep(PAUSE).await;
+        }
+        for attempt in 0..ATTEMPTS_MAX {
             let buf = self.read(file, offset, size, flags).await;
             let buf = buf.map_err(|status| errno::of("read", &status))?;
             let content = buf.as_deref().unwrap_or_default();
