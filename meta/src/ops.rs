@@ -175,7 +175,7 @@ pub struct Context<'a> {
     pub picker: &'a ChainPicker,
     /// The answer to `Need::AskChains`.
     pub asked: Option<AskedChains>,
-    /// The answers to `Need::GrowthPermit`.
+    /// The answers to `Need::Permit`.
     pub admissions: Vec<Arc<GrowthPermit>>,
     /// Set when chunks or a directory were queued for removal, so that the collector is woken.
     pub queued: AtomicBool,

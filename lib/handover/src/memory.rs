@@ -236,7 +236,7 @@ impl Memory {
         Ok(first)
     }
 
-    /// Makes a record valid, with its content and its first note.
+    /// Makes a record valid, with its content and its first field.
     pub(crate) fn publish(&self, slot: Slot, label: Label, first: u64, content: &[u8]) {
         self.write(slot, content);
         self.validate(slot, label, first, content.len());

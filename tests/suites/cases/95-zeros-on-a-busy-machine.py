@@ -26,6 +26,7 @@ def read(number):
         sent = os.pread(copy, os.sendfile(copy, file, 0, 1 << 18), 0)
         reads[number] += 1
         wrong[number] += 0 in data + sent
+        # This waits for nothing. It makes the reader ask for a processor again, which is where it stalls.
         time.sleep(0.0005)
 
 

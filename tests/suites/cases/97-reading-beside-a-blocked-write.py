@@ -6,12 +6,13 @@ import os
 import signal
 import tempfile
 import threading
-import time
+from pathlib import Path
 
-from case import FACTOR, MIB, PROGRAM, end, run, start_cluster, undo
+from case import MIB, PROGRAM, end, run, start_cluster, undo
+from suite import until
 
-# More than a mount buffers for one file.
-BLOCKS, BLOCK = 160, MIB // 2
+# A mount buffers 64 MiB of one file.
+BLOCKS, BUFFERED, BLOCK = 160, 128, MIB // 2
 data = tempfile.mkdtemp()
 start_cluster(data)
 undo.append(lambda: run(PROGRAM, "dev", "down", "--data", data))
@@ -34,14 +35,13 @@ def write():
 undo.append(lambda: send(signal.SIGCONT))
 send(signal.SIGSTOP)
 (writer := threading.Thread(target=write)).start()
-# Nothing but the lack of progress shows that the writer waits.
-count = -1
-while count != (count := len(written)):
-    time.sleep(0.4 * FACTOR)
+# While a thread waits in a system call, this file has its arguments.
+call, count = Path(f"/proc/self/task/{writer.native_id}/syscall"), BUFFERED
+until("the blocked write", lambda: call.read_text().split()[3:5] == [hex(BLOCK), hex(count * BLOCK)])
 os.posix_fadvise(file, count * BLOCK, BLOCK, os.POSIX_FADV_DONTNEED)
 threading.Timer(4, send, [signal.SIGCONT]).start()
 # Python would repeat the call after EINTR.
 found, libc = ctypes.create_string_buffer(4), ctypes.CDLL(None, use_errno=True)
 result = libc.pread(file, found, 4, ctypes.c_long(count * BLOCK + 8192))
 writer.join()
-end(count < BLOCKS and found.raw == b"xxxx", f"beside write {count}, the read got {found.raw if result > 0 else os.strerror(ctypes.get_errno())}")
+end(len(written) == BLOCKS and found.raw == b"xxxx", f"beside write {count}, the read got {found.raw if result > 0 else os.strerror(ctypes.get_errno())}")

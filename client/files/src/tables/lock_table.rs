@@ -77,7 +77,7 @@ impl LocksRecord {
 
 #[derive(Debug, Default)]
 struct HeldLocks {
-    /// The first note is 1 when the locks have to be released.
+    /// See `LocksRecord`.
     kept: HandoverRecord,
     /// The handles through which the holder locked.
     handles: BTreeSet<HandleId>,

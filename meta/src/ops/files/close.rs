@@ -65,9 +65,14 @@ impl Operation for Close {
             let inode = end(txn, ctx, inode, request.session, Ending::Lost).await?;
             return shown(txn, inode).await;
         }
-        let ending = request
-            .length
-            .map_or(Ending::NothingWritten, Ending::Report);
+        let ending = match request.length {
+            Some(report) => {
+                // Also if the report changes nothing, which `resizing` would accept.
+                permission::check_mutable(&inode)?;
+                Ending::Report(report)
+            }
+            None => Ending::NothingWritten,
+        };
         if let Some(report) = request.length
             && request.keeps_removed
             && report.truncate_version != inode.truncate_version()
