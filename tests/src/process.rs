@@ -2,25 +2,8 @@
 
 use std::{fs, time::Duration};
 
+pub use measure::process::{child_of, is_alive, parent_of};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
-
-/// Clock ticks in a second, as /proc counts them on every Linux.
-const TICKS_PER_SECOND: u64 = 100;
-
-/// Whether a process is running. A zombie is not.
-pub fn is_alive(pid: u32) -> bool {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    let state = stat.rsplit_once(") ").map(|(_, rest)| &rest[..1]);
-    state.is_some_and(|state| state != "Z" && state != "X")
-}
-
-/// The first child of a process.
-pub fn child_of(parent: u32) -> Option<u32> {
-    let processes = fs::read_dir("/proc").ok()?.flatten();
-    let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    let mut children = pids.filter(|pid| parent_of(*pid) == Some(parent));
-    children.find(|pid| is_alive(*pid))
-}
 
 /// Sends a signal to a process, directly.
 ///
@@ -37,13 +20,6 @@ pub fn kill_group(leader: u32) {
     kill_process_group(pid.expect("a pid"), Signal::KILL).expect("our own processes can be killed");
 }
 
-/// The parent of a process.
-pub fn parent_of(pid: u32) -> Option<u32> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    let (_, fields) = stat.rsplit_once(") ")?;
-    fields.split(' ').nth(1)?.parse().ok()
-}
-
 /// The memory that only this process uses, plus its share of memory that it shares with others.
 pub fn memory_bytes(pid: u32) -> u64 {
     let text = fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).unwrap_or_default();
@@ -54,21 +30,23 @@ pub fn memory_bytes(pid: u32) -> u64 {
         * 1024
 }
 
-/// The processor time that a process has used.
+/// The processor time that a running process has used.
 pub fn cpu_time(pid: u32) -> Duration {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    let fields = stat.rsplit_once(") ").map(|(_, rest)| rest.split(' '));
-    // User and system time are fields 14 and 15. The fields after the name start at 3.
-    let ticks: u64 = fields
-        .map(|fields| {
-            fields
-                .skip(11)
-                .take(2)
-                .filter_map(|field| field.parse::<u64>().ok())
-                .sum()
-        })
-        .unwrap_or_default();
-    Duration::from_millis(ticks * 1000 / TICKS_PER_SECOND)
+    measure::process::cpu_time(pid).expect("the process runs")
+}
+
+/// How often the threads that a process has now have waited for something.
+pub fn wake_ups(pid: u32) -> u64 {
+    let threads = fs::read_dir(format!("/proc/{pid}/task"))
+        .into_iter()
+        .flatten();
+    let of_thread = |thread: fs::DirEntry| {
+        let status = fs::read_to_string(thread.path().join("status")).ok()?;
+        let mut lines = status.lines();
+        let count = lines.find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"))?;
+        count.trim().parse::<u64>().ok()
+    };
+    threads.flatten().filter_map(of_thread).sum()
 }
 
 #[cfg(test)]

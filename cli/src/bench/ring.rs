@@ -144,9 +144,9 @@ impl Access for RingAccess {
         }
     }
 
-    /// The program and the mount.
+    /// The program and both processes of the mount.
     fn client_pids(&self) -> Vec<u32> {
-        vec![std::process::id(), self.mount.pid()]
+        [&[std::process::id()], self.mount.pids()].concat()
     }
 
     async fn read(&self, operations: Operations) -> Result<Done, Failure> {

@@ -9,11 +9,7 @@ use std::sync::Arc;
 
 use client::Found;
 use common::buf::RegisteredBuf;
-use types::{
-    inode::Inode,
-    rpc::meta::GetWriters,
-    status::{Status, StatusCode},
-};
+use types::status::{Status, StatusCode};
 
 use crate::{
     context::Context,
@@ -115,7 +111,7 @@ impl Reads {
     ) -> Result<Attempt, Status> {
         let (file, mut before) = (&handle.file, None);
         for _ in 0..READS_MAX {
-            let (inode, is_written) = self.fetch_writers(handle).await?;
+            let (inode, is_written) = self.ctx.fetch_writers(&handle.identity, file).await?;
             if is_written || !inode.is_dense() || !file.seems_dense() {
                 return Ok(read.within(left(file, offset)));
             }
@@ -141,14 +137,6 @@ impl Reads {
              the file, or run `penstock admin file accept-loss` to read zeros there"
         );
         Err(Status::new(StatusCode::DataLost, message))
-    }
-
-    /// The inode when no truncate of it is under way, and whether other clients have it open for writing.
-    async fn fetch_writers(&self, handle: &FileHandle) -> Result<(Inode, bool), Status> {
-        let (identity, file) = (&handle.identity, &handle.file);
-        self.ctx
-            .fetch_by::<GetWriters>(identity, file, |(inode, _)| inode)
-            .await
     }
 
     /// Bytes that were missing while the file was truncated can be inside it again by now, without ever having been zeros.
@@ -196,7 +184,7 @@ impl Reads {
         if found != Found::All {
             // Missing bytes can be a hole only if the file still exists with this length. Otherwise they were cut off, and
             // they were not zeros.
-            Box::pin(self.fetch_writers(handle)).await?;
+            Box::pin(self.ctx.fetch_writers(&handle.identity, file)).await?;
         } else if file.was_changed(self.ctx.leases(), began) {
             // Another client may have cut the file, and a third one may be writing it again. Bytes behind the end are not in the file before
             // their length was reported.

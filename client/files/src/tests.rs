@@ -1,5 +1,6 @@
 //! The operations on open files: what they ask of the servers, in which order, and what they return.
 
+mod appends;
 mod buffered;
 mod duplicate;
 mod failures;

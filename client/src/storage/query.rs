@@ -49,7 +49,7 @@ fn files_from(chain: &Chain, from: ChunkId) -> ListFilesRequest {
 }
 
 impl StorageClient {
-    /// The highest chunk of a file over all chains of its stripe; the file's length is
+    /// The highest chunk of a file that has bytes, over all chains of its stripe; the file's length is
     /// `index * chunk_size + length`.
     ///
     /// # Errors

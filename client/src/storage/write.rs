@@ -11,10 +11,9 @@ use common::{buf::SharedBuf, env::Instant};
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use types::{
     capability::Right,
-    checksum::Checksum,
     chunk::{ChunkId, Update, UpdateTag},
     id::InodeId,
-    layout::Layout,
+    layout::{ChunkRange, Layout},
     rpc::storage::{Guard, UpdateDone},
     status::{Outcome, Status, StatusCode},
 };
@@ -45,6 +44,18 @@ pub struct WriteRange<'a> {
     pub offset: u64,
     /// The bytes.
     pub data: SharedBuf,
+}
+
+impl WriteRange<'_> {
+    /// The part that belongs to the first chunk.
+    fn first_part(&self) -> Result<ChunkRange, Status> {
+        check_range(self.layout, self.offset, self.data.len())?;
+        let mut parts = self
+            .layout
+            .split(self.inode, self.offset, self.data.len() as u64);
+        let empty = || Status::new(StatusCode::InvalidArgument, "an append has no bytes").refused();
+        parts.next().ok_or_else(empty)
+    }
 }
 
 /// The result of writing a range.
@@ -119,38 +130,48 @@ impl StorageClient {
         done.expect("one range has one end").result
     }
 
-    /// Writes `data` at `offset`, where the caller expects the end of the file, if the chunk holds no bytes there or
-    /// behind it. Writes one chunk after the other, and also returns how many bytes were written. `record` counts them.
+    /// Writes as much of `data` at `offset` as belongs to one chunk, if `guard` holds there. Returns how many bytes that
+    /// were. `record` counts them.
     ///
     /// # Errors
-    /// NotAtEnd when another client has written there before; else as `write`.
+    /// Those of the guard; else as `write`.
     pub async fn append(
         &self,
-        inode: InodeId,
-        layout: &Layout,
-        offset: u64,
-        data: &SharedBuf,
+        range: WriteRange<'_>,
+        guard: Guard,
         mut record: AppendRecord<'_>,
-    ) -> (usize, Result<(), Status>) {
-        if let Err(status) = check_range(layout, offset, data.len()) {
-            return (0, Err(status));
+    ) -> Result<usize, Status> {
+        let first = range.first_part()?;
+        let length = first.length as usize;
+        let job = Job {
+            guard,
+            ..Job::write(range.layout, first, range.data.slice(0..length))
+        };
+        let updated = self
+            .shared
+            .update(&job, Some(&mut record), None, self.deadline());
+        updated.await?;
+        metrics::bytes_written(length);
+        Ok(length)
+    }
+
+    /// Creates the first chunk of a range without bytes, unless it exists. Returns a guard for `append` that holds until
+    /// the chunk is changed or removed (protocol L8).
+    ///
+    /// # Errors
+    /// `NotAtEnd` if the chunk has bytes in the range or behind it; else as `write`.
+    pub async fn prepare_append(&self, range: &WriteRange<'_>) -> Result<Guard, Status> {
+        let first = range.first_part()?;
+        let job = Job::without_payload(range.layout, first.chunk, Update::Extend { length: 0 });
+        let found = self
+            .shared
+            .update(&job, None, None, self.deadline())
+            .await?;
+        if found.length > first.offset {
+            let why = "another client has written where the append was to begin";
+            return Err(Status::new(StatusCode::NotAtEnd, why).refused());
         }
-        let deadline = self.deadline();
-        let mut written = 0;
-        for range in layout.split(inode, offset, data.len() as u64) {
-            let end = written + range.length as usize;
-            let job = Job {
-                guard: Guard::AtEnd,
-                ..Job::write(layout, range, data.slice(written..end))
-            };
-            let updated = self.shared.update(&job, Some(&mut record), None, deadline);
-            if let Err(status) = updated.await {
-                return (written, Err(status));
-            }
-            metrics::bytes_written(end - written);
-            written = end;
-        }
-        (written, Ok(()))
+        Ok(Guard::Until(found.commit_version))
     }
 
     /// Writes many ranges of many files, each as `write` does. They have no order: each range starts and ends as soon
@@ -175,14 +196,7 @@ impl StorageClient {
         length: u32,
     ) -> Result<(), Status> {
         stripe::check_layout(layout).map_err(Status::refused)?;
-        let job = Job {
-            layout,
-            chunk,
-            update: Update::Truncate { length },
-            payload: None,
-            checksum: Checksum::default(),
-            guard: Guard::None,
-        };
+        let job = Job::without_payload(layout, chunk, Update::Truncate { length });
         match self.shared.update(&job, None, None, self.deadline()).await {
             Ok(_) => Ok(()),
             Err(status) if status.code == StatusCode::ChunkNotFound => Ok(()),
@@ -320,12 +334,8 @@ impl Shared {
     ) -> Result<u64, Status> {
         let count = changes.len();
         let jobs = changes.into_iter().map(|(chunk, update, guard)| Job {
-            layout,
-            chunk,
-            update,
-            payload: None,
-            checksum: Checksum::default(),
             guard,
+            ..Job::without_payload(layout, chunk, update)
         });
         let mut changing = Writes::new(self, deadline);
         changing.ranges.push(Unfinished {

@@ -43,6 +43,17 @@ pub(super) struct Job<'a> {
 }
 
 impl<'a> Job<'a> {
+    pub(super) fn without_payload(layout: &'a Layout, chunk: ChunkId, update: Update) -> Self {
+        Self {
+            layout,
+            chunk,
+            update,
+            payload: None,
+            checksum: Checksum::default(),
+            guard: Guard::None,
+        }
+    }
+
     /// Writes one range of a chunk.
     pub(super) fn write(layout: &'a Layout, range: ChunkRange, payload: SharedBuf) -> Self {
         Self {

@@ -14,6 +14,28 @@ use crate::Failure;
 /// `USER_HZ`, the unit of times in /proc. It is the same on all architectures that Penstock supports.
 const TICKS_PER_SECOND: u64 = 100;
 
+/// Whether a process is running. A zombie is not.
+pub fn is_alive(pid: u32) -> bool {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+    let state = stat.rsplit_once(") ").map(|(_, rest)| &rest[..1]);
+    state.is_some_and(|state| state != "Z" && state != "X")
+}
+
+/// The first child of a process.
+pub fn child_of(parent: u32) -> Option<u32> {
+    let processes = fs::read_dir("/proc").ok()?.flatten();
+    let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    let mut children = pids.filter(|pid| parent_of(*pid) == Some(parent));
+    children.find(|pid| is_alive(*pid))
+}
+
+/// The parent of a process.
+pub fn parent_of(pid: u32) -> Option<u32> {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    let (_, fields) = stat.rsplit_once(") ")?;
+    fields.split(' ').nth(1)?.parse().ok()
+}
+
 /// The processor time of all threads of a process, in user and kernel mode, like getrusage(2).
 ///
 /// # Errors

@@ -388,7 +388,7 @@ impl Engine {
         Ok(chunks.map(|(id, record)| record.meta(id)).collect())
     }
 
-    /// Index and length of the highest committed chunk of a file.
+    /// Index and length of the highest committed chunk of a file that has bytes. An empty one says nothing about the length of the file.
     ///
     /// # Errors
     /// `UnknownTarget`, `Failed`.
@@ -402,7 +402,7 @@ impl Engine {
         let mut chunks = state.target(target)?.of_inode(inode);
         let existing = chunks.find_map(|(id, record)| {
             let head = record.committed.as_ref()?.head;
-            head.exists().then_some((id.index, head.length))
+            (head.exists() && head.length > 0).then_some((id.index, head.length))
         });
         Ok(existing)
     }

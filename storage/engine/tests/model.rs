@@ -235,7 +235,7 @@ impl Model {
             .filter(|(_, chunk)| chunk.committed.is_some() || chunk.pending.is_some());
         assert_eq!(listed, known.map(|(&index, _)| index).collect::<Vec<_>>());
         let last = self.chunks.iter().rev().find_map(|(&index, chunk)| {
-            let content = chunk.content();
+            let content = chunk.content().filter(|content| !content.is_empty());
             content.map(|content| (index, content.len() as u32))
         });
         assert_eq!(engine.last_chunk(TARGET, InodeId(7)).unwrap(), last);

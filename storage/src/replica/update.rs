@@ -192,9 +192,8 @@ fn find(item: &UpdateItem, meta: Option<&ChunkMeta>) -> Found {
 /// Whether the chunk is as the update requires it. Updates that came before have committed by now.
 fn check_guard(item: &UpdateItem, meta: Option<&ChunkMeta>) -> Result<(), Status> {
     let refused = |code, why: String| Err(Status::new(code, why).refused());
-    let length = meta
-        .filter(|meta| meta.exists)
-        .map_or(0, |meta| meta.length);
+    let existing = meta.filter(|meta| meta.exists);
+    let length = existing.map_or(0, |meta| meta.length);
     let version = meta.map_or(ChunkVersion(0), |meta| meta.commit_version);
     match (item.guard, item.update) {
         (_, Update::Write { .. } | Update::Extend { .. }) if length > item.chunk_size => {
@@ -204,9 +203,12 @@ fn check_guard(item: &UpdateItem, meta: Option<&ChunkMeta>) -> Result<(), Status
             );
             refused(StatusCode::OutOfRange, why)
         }
-        (Guard::AtEnd, Update::Write { offset, .. }) if offset < length => {
+        (Guard::AtEnd, Update::Write { offset, .. }) if offset != length => {
             let why = format!("an append at byte {offset}, but the chunk has {length} bytes");
             refused(StatusCode::NotAtEnd, why)
+        }
+        (Guard::Until(_), Update::Write { .. }) if existing.is_none() => {
+            refused(StatusCode::ChunkChanged, "the chunk was removed".to_owned())
         }
         (Guard::Until(seen), _) if version > seen => {
             let why = format!("the chunk has version {version} by now, not {seen}");
@@ -328,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn an_append_needs_a_place_behind_all_bytes() {
+    fn an_append_begins_exactly_at_the_end_of_its_chunk() {
         let at = |offset, meta| {
             let update = Update::Write { offset, length: 1 };
             assert_eq!(guarded(Guard::None, update, None), Ok(()));
@@ -337,7 +339,19 @@ mod tests {
         assert_eq!(at(0, None), Ok(()));
         assert_eq!(at(9, Some(meta(None))), Err(StatusCode::NotAtEnd));
         assert_eq!(at(10, Some(meta(None))), Ok(()));
-        assert_eq!(at(300, Some(meta(None))), Ok(()));
+        assert_eq!(at(11, Some(meta(None))), Err(StatusCode::NotAtEnd));
+        assert_eq!(at(1, None), Err(StatusCode::NotAtEnd));
+    }
+
+    #[test]
+    fn a_write_for_one_version_does_not_create_its_chunk() {
+        let guard = Guard::Until(meta(None).commit_version);
+        let update = Update::Write {
+            offset: 0,
+            length: 1,
+        };
+        assert_eq!(guarded(guard, update, Some(meta(None))), Ok(()));
+        assert_eq!(guarded(guard, update, None), Err(StatusCode::ChunkChanged));
     }
 
     #[test]

@@ -100,6 +100,9 @@ pub(crate) async fn measure_files(
         let page = engine.list(target.id, start, PAGE)?;
         for meta in page.iter().filter(|meta| exists(meta)) {
             let FoundChunk { index, length, .. } = describe(meta);
+            if length == 0 {
+                continue;
+            }
             let last = LastChunk { index, length };
             let is_full = files.len() == limit;
             match files.last_mut() {

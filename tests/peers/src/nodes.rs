@@ -14,7 +14,7 @@ use types::{
     chunk::{ChunkId, Update, UpdateTag},
     id::{ChainId, InodeId, NodeId},
     rpc::storage::{
-        FoundChunk, LastChunk, ListFiles, ListFilesReply, ListFilesRequest, QueryChunks,
+        FoundChunk, Guard, LastChunk, ListFiles, ListFilesReply, ListFilesRequest, QueryChunks,
         QueryChunksReply, QueryChunksRequest, QueryLastChunk, QueryLastChunkRequest, ReadChunks,
         ReadDone, ReadItem, ReadReply, ReadRequest, UpdateChunks, UpdateDone, UpdateItem,
         UpdateReply, UpdateRequest,
@@ -40,6 +40,10 @@ pub enum Fault {
 #[derive(Debug, Default)]
 pub struct Disk {
     pub chunks: BTreeMap<ChunkId, Vec<u8>>,
+    /// How often a chunk has changed. A test that changes `chunks` under a guard counts that here.
+    pub changes: BTreeMap<ChunkId, u32>,
+    /// How long an update is under way before it runs.
+    pub update_takes: Duration,
     /// Every update that arrived, including those that failed.
     pub arrived: Vec<(NodeId, UpdateTag, Vec<u8>)>,
     pub read_from: Vec<NodeId>,
@@ -85,6 +89,10 @@ async fn update(
 ) -> Result<UpdateReply, Status> {
     let (mut results, mut lost) = (Vec::new(), false);
     disk.lock().update_requests.push(request.updates.len());
+    let takes = disk.lock().update_takes;
+    if !takes.is_zero() {
+        env.sleep(takes).await;
+    }
     for item in &request.updates {
         let payload = match item.payload {
             Some(source) => incoming.pull(source).await?.to_vec(),
@@ -111,6 +119,19 @@ async fn update(
 }
 
 fn apply(disk: &mut Disk, item: &UpdateItem, payload: &[u8]) -> Result<UpdateDone, Status> {
+    let length = disk.chunks.get(&item.chunk).map(Vec::len);
+    let changes = disk.changes.entry(item.chunk).or_default();
+    let refused = |code| Err(Status::new(code, "the guard does not hold").refused());
+    match (item.guard, item.update) {
+        (Guard::AtEnd, Update::Write { offset, .. }) if length.unwrap_or(0) != offset as usize => {
+            return refused(StatusCode::NotAtEnd);
+        }
+        (Guard::Until(seen), Update::Write { .. }) if length.is_none() || seen.0 != *changes => {
+            return refused(StatusCode::ChunkChanged);
+        }
+        _ => *changes += 1,
+    }
+    let commit_version = ChunkVersion(*changes);
     let content = match item.update {
         Update::Write { offset, .. } => {
             let content = disk.chunks.entry(item.chunk).or_default();
@@ -132,11 +153,15 @@ fn apply(disk: &mut Disk, item: &UpdateItem, payload: &[u8]) -> Result<UpdateDon
             disk.chunks.remove(&item.chunk);
             &mut Vec::new()
         }
-        Update::Extend { .. } => unreachable!("not sent by this client"),
+        Update::Extend { length } => {
+            let content = disk.chunks.entry(item.chunk).or_default();
+            content.resize(content.len().max(length as usize), 0);
+            content
+        }
     };
     Ok(UpdateDone {
         length: u32::try_from(content.len()).expect("chunks of tests are small"),
-        commit_version: ChunkVersion(1),
+        commit_version,
         chain_version: item.chain_version,
         checksum: Checksum::of(content),
     })
@@ -206,7 +231,7 @@ fn last(disk: &Mutex<Disk>, request: &QueryLastChunkRequest) -> Option<LastChunk
     let mut mine = disk
         .chunks
         .iter()
-        .filter(|(id, _)| chain_of(**id) == request.chain);
+        .filter(|(id, content)| chain_of(**id) == request.chain && !content.is_empty());
     mine.next_back().map(|(id, content)| LastChunk {
         index: id.index,
         length: u32::try_from(content.len()).expect("chunks of tests are small"),

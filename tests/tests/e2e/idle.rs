@@ -5,7 +5,10 @@ use std::time::Duration;
 use tests::{cluster::Cluster, process, run, wait};
 
 const MEMORY_LIMIT: u64 = 400 << 20;
-const CPU_PERCENT_LIMIT: f64 = 3.0;
+/// Of all threads together, in a second. There are 175, for heartbeats and timers. What each costs depends on the machine.
+const WAKE_UPS_LIMIT: f64 = 200.0;
+/// A thread that spins is never woken. It would use several times as much as this.
+const CPU_PERCENT_LIMIT: f64 = 10.0;
 const WINDOW: Duration = Duration::from_secs(10);
 
 #[test]
@@ -14,20 +17,27 @@ fn an_idle_cluster_is_cheap() {
     cluster.wait_all_serving();
     let mut pids = cluster.pids();
     pids.push(cluster.serving_pid());
-    let used = || {
+    let cpu = || {
         pids.iter()
-            .map(|pid| process::cpu_time(*pid))
+            .copied()
+            .map(process::cpu_time)
             .sum::<Duration>()
     };
-    let (begin, before) = (wait::now(), used());
+    let wake_ups = || pids.iter().copied().map(process::wake_ups).sum::<u64>();
+    let (begin, cpu_before, wake_ups_before) = (wait::now(), cpu(), wake_ups());
     wait::pause(WINDOW);
     let elapsed = wait::now().duration_since(begin).as_secs_f64();
-    let percent = (used() - before).as_secs_f64() * 100.0 / elapsed;
-    let memory: u64 = pids.iter().map(|pid| process::memory_bytes(*pid)).sum();
+    let percent = (cpu() - cpu_before).as_secs_f64() * 100.0 / elapsed;
+    let rate = wake_ups().saturating_sub(wake_ups_before) as f64 / elapsed;
+    let memory: u64 = pids.iter().copied().map(process::memory_bytes).sum();
     run::note(&format!(
-        "idle: {} MiB, {percent:.1} % of one core",
+        "idle: {} MiB, {rate:.0} wake-ups per second, {percent:.1} % of one core",
         memory >> 20
     ));
     assert!(memory <= MEMORY_LIMIT, "{} MiB of memory", memory >> 20);
+    assert!(
+        rate > 0.0 && rate <= WAKE_UPS_LIMIT,
+        "{rate:.0} wake-ups per second"
+    );
     assert!(percent <= CPU_PERCENT_LIMIT, "{percent:.1} % of a core");
 }

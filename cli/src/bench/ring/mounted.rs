@@ -23,6 +23,7 @@ const END_LIMIT: Duration = Duration::from_secs(30);
 pub(super) struct Mounted {
     point: PathBuf,
     pid: Pid,
+    pids: Vec<u32>,
     process: Child,
 }
 
@@ -59,27 +60,35 @@ impl Mounted {
         let pid = process
             .id()
             .and_then(|pid| Pid::from_raw(pid.cast_signed()));
-        let mounted = Self {
+        let mut mounted = Self {
             point,
             pid: pid.context("the mount process has ended")?,
+            pids: Vec::new(),
             process,
         };
         // The process prints one line: `ready`, or the reason why it cannot mount.
         let mut line = String::new();
         let read = BufReader::new(stdout).read_line(&mut line).await;
         read.context("read from the mount process")?;
-        match line.trim() {
-            "ready" => Ok(mounted),
-            reason => bail!("the mount process has failed: {reason}"),
+        if line.trim() != "ready" {
+            bail!("the mount process has failed: {}", line.trim());
         }
+        let holder = mounted.pid.as_raw_nonzero().get().unsigned_abs();
+        let server = measure::process::child_of(holder);
+        mounted.pids = vec![
+            holder,
+            server.context("find the process that serves the mount")?,
+        ];
+        Ok(mounted)
     }
 
     pub(super) fn point(&self) -> &Path {
         &self.point
     }
 
-    pub(super) fn pid(&self) -> u32 {
-        self.pid.as_raw_nonzero().get().unsigned_abs()
+    /// The process that holds the mount, and its child, which serves it.
+    pub(super) fn pids(&self) -> &[u32] {
+        &self.pids
     }
 
     /// Unmounts.

@@ -360,7 +360,9 @@ impl InodeState {
         (self.end, self.sure_end) = (left.end, left.end);
         (self.modified, self.has_holes) = (left.modified, left.has_holes);
         self.is_unsure = left.is_unsure || left.truncate_version < self.truncate_version;
-        if left.truncate_version > self.truncate_version {
+        if left.truncate_version < self.truncate_version {
+            self.sure_end = 0;
+        } else if left.truncate_version > self.truncate_version {
             // The file was cut after it was opened, so the length from then is not a lower bound any more.
             (self.truncate_version, self.length) = (left.truncate_version, 0);
         }
@@ -454,6 +456,11 @@ impl InodeState {
     /// The end of what is on the chains, for reads in this process.
     pub(crate) fn length(&self) -> u64 {
         self.length.max(self.end)
+    }
+
+    /// The same without writes that a truncate may have cut.
+    pub(crate) fn sure_length(&self) -> u64 {
+        self.length.max(self.sure_end)
     }
 
     /// A write reads this before it begins, and passes it to `wrote`.

@@ -8,7 +8,7 @@ use types::{
     inode::Inode,
     rpc::{
         Rpc,
-        meta::{GetAttr, InodeRequest, Lookup, NameRequest},
+        meta::{GetAttr, GetWriters, InodeRequest, Lookup, NameRequest},
     },
     status::{Status, StatusCode},
     user::Identity,
@@ -153,8 +153,17 @@ impl Context {
             .await
     }
 
-    /// The same with a request whose response contains the inode.
-    pub(crate) async fn fetch_by<M: Rpc<Request = InodeRequest>>(
+    /// The same when no truncate of the file is under way. Also returns whether other clients have it open for writing.
+    pub(crate) async fn fetch_writers(
+        &self,
+        identity: &Identity,
+        file: &OpenFile,
+    ) -> Result<(Inode, bool), Status> {
+        self.fetch_by::<GetWriters>(identity, file, |(inode, _)| inode)
+            .await
+    }
+
+    async fn fetch_by<M: Rpc<Request = InodeRequest>>(
         &self,
         identity: &Identity,
         file: &OpenFile,

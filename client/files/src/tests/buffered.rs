@@ -19,7 +19,7 @@ const MILLISECOND: Duration = Duration::from_millis(1);
 const STORAGE: NodeId = NodeId(2);
 
 /// A storage node that keeps what is written.
-async fn stored() -> (Fixture, Arc<Mutex<Disk>>) {
+pub(super) async fn stored() -> (Fixture, Arc<Mutex<Disk>>) {
     let disk = Arc::new(Mutex::new(Disk::default()));
     let fixture = fixture_over(|env, _| nodes::router(env, STORAGE, &disk)).await;
     fixture.world.lock().length = 0;
@@ -27,10 +27,10 @@ async fn stored() -> (Fixture, Arc<Mutex<Disk>>) {
 }
 
 /// The content of the file on the chains.
-fn content(disk: &Mutex<Disk>) -> Vec<u8> {
+pub(super) fn content(disk: &Mutex<Disk>) -> Vec<u8> {
     let chunks: BTreeMap<ChunkId, Vec<u8>> = disk.lock().chunks.clone();
     let mut content = Vec::new();
-    for (id, bytes) in chunks {
+    for (id, bytes) in chunks.into_iter().filter(|(_, bytes)| !bytes.is_empty()) {
         content.resize(id.index as usize * (1 << 20), 0);
         content.extend(bytes);
     }

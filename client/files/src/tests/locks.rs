@@ -143,9 +143,10 @@ async fn an_append_across_a_border_is_alone() {
         asked.iter().any(border) && asked.last() == Some(&released),
         "{asked:?}"
     );
+    // Both parts, and the update that prepares the second chunk.
     assert_eq!(
         asked.iter().filter(|asked| **asked == Asked::Write).count(),
-        2
+        3
     );
     // The client that has the lock has died.
     fixture.world.lock().other_locks = 1;

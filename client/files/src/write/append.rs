@@ -1,16 +1,26 @@
-//! Appends: writes at the end of a file, wherever that is when the chains take the data.
+//! Appends: writes at the end of a file, wherever that is when the chains take the data (protocol L8).
+//!
+//! Other clients may append or truncate at any time, and this client may be paused at any point. So the chain checks each part. Inside a
+//! chunk it is enough that the chunk ends where the part begins. At the start of a chunk, or behind a hole, that says nothing about the
+//! bytes before. There the client first makes sure that the chunk exists, and then that no truncate has begun since it found the end.
+//! A later truncate finds the chunk and removes it, and the chain refuses the part.
 
-use client::AppendRecord;
+use client::{AppendRecord, WriteRange};
 use common::buf::SharedBuf;
 use types::{
+    rpc::storage::Guard,
     status::{Outcome, Status, StatusCode},
     user::Identity,
+    version::TruncateVersion,
 };
 
 use crate::{
     cache::inode::InodeState,
     tables::open_file::OpenFile,
-    write::{Writes, append_border::Border},
+    write::{
+        Writes,
+        append_border::{Border, is_border},
+    },
 };
 
 /// The result of an append.
@@ -24,8 +34,18 @@ pub(crate) struct Appended {
     pub(crate) result: Result<(), Status>,
 }
 
-/// The maximum number of attempts for an append while other clients append to the same file.
+/// How often an append tries again while other clients append to the same file.
 const APPENDS_MAX: u32 = 1000;
+
+/// Where a file ends, unless another client has changed it since.
+#[derive(Clone, Copy, Debug)]
+struct End {
+    offset: u64,
+    /// The file had this version before the offset was found.
+    version: TruncateVersion,
+    /// No chunk holds the byte before the offset.
+    follows_hole: bool,
+}
 
 impl Writes {
     /// Writes at the current end of the file, all in one piece unless a chain refuses a part of it. `record` counts the
@@ -61,49 +81,130 @@ impl Writes {
         border: &mut Border<'_>,
     ) -> Result<(), Status> {
         let file = border.file;
-        let storage = self.ctx.storage().map_err(Status::refused)?;
-        self.ctx
-            .fetch(identity, file)
+        let mut at = self
+            .known_end(identity, file)
             .await
             .map_err(Status::refused)?;
-        if file.draft().is_some_and(|draft| draft.report.ask_chains) {
-            // Another client has truncated the file, so earlier writes of this client may be gone.
-            let reported = self.reports.reported(identity, file).await;
-            reported.map_err(Status::refused)?;
-        }
-        *end = file.length();
-        for _ in 0..APPENDS_MAX {
-            let began = file.truncate_version();
-            let rest = data.slice(*done..data.len());
+        let mut refusals = 0;
+        while *done < data.len() {
+            *end = at.offset;
+            let (began, rest) = (file.truncate_version(), data.slice(*done..data.len()));
             border
-                .lock(*end, rest.len())
+                .lock(at.offset, rest.len())
                 .await
                 .map_err(Status::refused)?;
-            let record = record.after(*done);
-            let appended = storage.append(file.inode, &file.layout, *end, &rest, record);
-            let (written, result) = appended.await;
-            (*end, *done) = (*end + written as u64, *done + written);
-            if written > 0 {
-                if file.append_changes_holes() {
-                    file.state.apply(InodeState::changed_holes);
+            match self
+                .append_part(identity, file, at, rest, record.after(*done))
+                .await
+            {
+                Ok(written) => {
+                    (*end, *done) = (*end + written as u64, *done + written);
+                    (at.offset, at.follows_hole) = (*end, false);
+                    if file.append_changes_holes() {
+                        file.state.apply(InodeState::changed_holes);
+                    }
+                    file.state.apply(|it| it.wrote(*end, began));
                 }
-                file.state.apply(|it| it.wrote(*end, began));
-            }
-            match result {
-                // Another client was faster. The metadata server may not know its length yet, but the chains do.
-                Err(status) if status.code == StatusCode::NotAtEnd => {
-                    let last = storage.last_chunk(file.inode, &file.layout).await;
-                    let last = last.map_err(Status::refused)?;
-                    *end = (*end).max(last.map_or(0, |last| last.file_length(&file.layout)));
+                Err(status)
+                    if !matches!(status.code, StatusCode::NotAtEnd | StatusCode::ChunkChanged) =>
+                {
+                    return Err(status);
                 }
-                result => return result,
+                Err(_) if refusals == APPENDS_MAX => {
+                    let message = format!(
+                        "other clients were faster in {APPENDS_MAX} attempts to append to inode {}",
+                        file.inode
+                    );
+                    return Err(Status::new(StatusCode::TransactionConflict, message).refused());
+                }
+                Err(_) => {
+                    refusals += 1;
+                    at = self
+                        .find_end(identity, file, at)
+                        .await
+                        .map_err(Status::refused)?;
+                }
             }
         }
-        let message = format!(
-            "other clients were faster in {APPENDS_MAX} attempts to append to inode {}",
-            file.inode
-        );
-        Err(Status::new(StatusCode::TransactionConflict, message).refused())
+        Ok(())
+    }
+
+    /// Writes the bytes that belong to one chunk, and returns their number.
+    ///
+    /// # Errors
+    /// `NotAtEnd` or `ChunkChanged` if the file may end elsewhere.
+    async fn append_part(
+        &self,
+        identity: &Identity,
+        file: &OpenFile,
+        at: End,
+        data: SharedBuf,
+        record: AppendRecord<'_>,
+    ) -> Result<usize, Status> {
+        let storage = self.ctx.storage().map_err(Status::refused)?;
+        let range = WriteRange {
+            inode: file.inode,
+            layout: &file.layout,
+            offset: at.offset,
+            data,
+        };
+        let mut guard = Guard::AtEnd;
+        if at.follows_hole || is_border(at.offset, file.layout.chunk_size) {
+            guard = storage
+                .prepare_append(&range)
+                .await
+                .map_err(Status::refused)?;
+            self.ctx
+                .fetch_writers(identity, file)
+                .await
+                .map_err(Status::refused)?;
+            if file.truncate_version() != at.version {
+                return Err(Status::new(StatusCode::NotAtEnd, "the file was truncated").refused());
+            }
+        }
+        storage.append(range, guard, record).await
+    }
+
+    /// The end according to the metadata server and the writes of this client. Waits for a truncate that is under way.
+    async fn known_end(&self, identity: &Identity, file: &OpenFile) -> Result<End, Status> {
+        self.ctx.fetch_writers(identity, file).await?;
+        if file.draft().is_some_and(|draft| draft.report.ask_chains) {
+            // Another client has truncated the file, so earlier writes of this client may be gone.
+            self.reports.reported(identity, file).await?;
+        }
+        Ok(file.state.get(|state| End {
+            offset: state.sure_length(),
+            version: state.truncate_version(),
+            follows_hole: false,
+        }))
+    }
+
+    /// The end after a part was refused at `tried`.
+    async fn find_end(
+        &self,
+        identity: &Identity,
+        file: &OpenFile,
+        tried: End,
+    ) -> Result<End, Status> {
+        let storage = self.ctx.storage()?;
+        let last = storage.last_chunk(file.inode, &file.layout).await?;
+        let held = last.map_or(0, |last| last.file_length(&file.layout));
+        if held > tried.offset {
+            // Another client was faster. The metadata server may not know its length yet.
+            return Ok(End {
+                offset: held,
+                follows_hole: false,
+                ..tried
+            });
+        }
+        let known = self.known_end(identity, file).await?;
+        Ok(match known.version == tried.version {
+            true => End {
+                follows_hole: true,
+                ..tried
+            },
+            false => known,
+        })
     }
 }
 

@@ -113,11 +113,15 @@ impl Drop for Border<'_> {
     }
 }
 
+/// Whether one chunk ends at this offset and the next one begins.
+pub(crate) fn is_border(offset: u64, chunk_size: u32) -> bool {
+    offset > 0 && offset.is_multiple_of(u64::from(chunk_size.max(1)))
+}
+
 /// Whether an append touches the border between two chunks.
 fn needs_lock(end: u64, length: usize, chunk_size: u32) -> bool {
     let size = u64::from(chunk_size.max(1));
-    let is_at_border = end > 0 && end.is_multiple_of(size);
-    is_at_border || end % size + length as u64 > size
+    is_border(end, chunk_size) || end % size + length as u64 > size
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 //! Retries of changes with the same `Caller::request` take effect only once (protocol N2).
 
 mod data_sets;
+mod leases;
 mod limits;
 mod publishing;
 
@@ -13,6 +14,7 @@ pub use self::{
         IMPORTED_MAX, ImportRequest, LISTED_MAX, ListObjectsReply, ListObjectsRequest,
         ListUploadedReply, ListUploadedRequest, ListedObject, NoteUploadRequest, inodes_needed,
     },
+    leases::{Away, GiveBackRequest, PollReply, PollRequest, ReclaimRequest, StillOpen},
     limits::{
         CacheUse, RecountReply, RecountRequest, ReserveRequest, Reserved, SetLimitsRequest,
         USES_MAX,
@@ -27,7 +29,6 @@ use crate::{
         dentry::Dentry,
         inode::{Inode, InodeFlags, Modified, SpecialKind},
         layout::Layout,
-        lease::Fact,
         limit::{LimitId, LimitedDirectory},
         lock::FileLock,
         upload::Upload,
@@ -175,68 +176,6 @@ methods! { Meta:
     Unreserve = 82, "meta.unreserve", ReserveRequest => (), by CLIENTS;
     /// Says that the client has done what the notice `Fact::Unused` with this number asks for (protocol LE14).
     Answer = 83, "meta.answer", u64 => (), by CLIENTS;
-}
-
-/// Confirms notices and asks for the next ones. A client sends one after the other.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PollRequest {
-    /// The client's term, as the last reply has named it. 0 if there was none.
-    pub term: u64,
-    /// The client uses nothing any more that the notices up to this number have named.
-    pub confirmed: u64,
-    /// The files that the notices have named and that the client has open.
-    pub open: Vec<StillOpen>,
-    /// The client asks for no further term: it uses nothing any more that it knows.
-    pub ends: bool,
-    /// The server knows of everything that the client had written when this term began. So a new server need not assume any more that the
-    /// client has write leases of its predecessor (protocol DU1).
-    pub has_reported: bool,
-}
-
-/// A file that a client has open. If it is about to be removed, a new session keeps its content. Without a session, the notice has ended
-/// the lease to which the file belongs, and the client still has to be told before the file is removed (protocol LE5).
-pub type StillOpen = (InodeId, Option<SessionId>);
-
-/// Gives back a write lease.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GiveBackRequest {
-    /// The file.
-    pub inode: InodeId,
-    /// The session with which the client has got the lease.
-    pub session: SessionId,
-}
-
-/// Asks for a write lease that may have ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReclaimRequest {
-    /// The file.
-    pub inode: InodeId,
-    /// A new session. The lease ends with it.
-    pub session: SessionId,
-    /// No other client may have changed the file since this time, in nanoseconds since 1970.
-    pub since_ns: u64,
-}
-
-/// Notices of changes.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PollReply {
-    /// The client's term. If it is another one than before, the client must not use what it knew before this request.
-    pub term: u64,
-    /// What is about to change. The client must not use any of it when it sends the confirmation.
-    pub notices: Vec<Fact>,
-    /// The number of the last notice.
-    pub last: u64,
-    /// Set in the first reply of a term if the client was cut off or suspended before, or if the server cannot know that (protocol LE12).
-    pub away: Option<Away>,
-}
-
-/// How long a metadata server had heard nothing from a client. If the server was restarted meanwhile, this is the time since its start.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Away {
-    /// The time in milliseconds.
-    pub ms: u64,
-    /// The present time of the server, in nanoseconds since 1970.
-    pub now_ns: u64,
 }
 
 /// Refers to a name in a directory.
