@@ -2,7 +2,11 @@
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
-use meta::{ops::Operation, remote::chunks::Step, store::inode};
+use meta::{
+    ops::Operation,
+    remote::chunks::{Chunks as _, Step},
+    store::inode,
+};
 use types::{
     inode::{Inode, InodeData},
     rpc::meta::{AttrChange, GetWriters, InodeRequest, Open, OpenRequest, SetAttr},
@@ -51,6 +55,29 @@ fn is_pending(inode: &Inode) -> bool {
         InodeData::File { truncating, .. } => truncating.is_some(),
         _ => false,
     }
+}
+
+/// An append that waits behind the hole is valid for the old version of the chunk (protocol L8).
+#[tokio::test]
+async fn a_truncate_inside_a_hole_changes_its_chunk_only_if_the_file_shrinks() {
+    let world = World::new().await;
+    let file = written(&world, "file", 100).await;
+    let version = async || {
+        let found = world.chunks.behind(file.id, file.layout().unwrap(), 0);
+        found.await.unwrap().0[0].version
+    };
+    let before = version().await;
+    let open = OpenRequest {
+        inode: file.id,
+        read: false,
+        session: Some(world.session()),
+    };
+    world.run::<Open>(open).await.unwrap();
+    world.truncate(file.id, 200).await.unwrap();
+    assert_eq!(version().await, before);
+    world.truncate(file.id, 150).await.unwrap();
+    assert!(version().await > before);
+    assert_eq!(world.chunks.bytes_of(file.id), 100);
 }
 
 #[tokio::test]

@@ -118,7 +118,7 @@ impl StorageClient {
             length: u32::try_from(length).unwrap_or(u32::MAX),
         };
         let job = Job {
-            guard: Guard::AtEnd,
+            guard: Guard::Unwritten,
             ..Job::write(layout, range, data)
         };
         let stored = self.shared.update(&job, None, None, self.deadline()).await;

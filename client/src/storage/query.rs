@@ -103,7 +103,7 @@ impl StorageClient {
         })
     }
 
-    /// Chunks of a file that hold bytes behind its first `length`, and whether there may be more.
+    /// Chunks of a file from the one that would hold the byte at offset `length`, and whether there may be more.
     ///
     /// # Errors
     /// When a chain did not answer before the deadline.
@@ -117,7 +117,7 @@ impl StorageClient {
             let shared = &self.shared;
             let columns = &self.columns(layout).await?;
             let chains: BTreeSet<ChainId> = columns.iter().copied().collect();
-            let Some((first, kept)) = boundary(layout, length) else {
+            let Some((first, _)) = boundary(layout, length) else {
                 return Ok((Vec::new(), false));
             };
             let deadline = self.deadline();
@@ -133,9 +133,7 @@ impl StorageClient {
                 .await?;
             let more = pages.iter().any(|page| page.next.is_some());
             let found = pages.into_iter().flat_map(|page| page.chunks);
-            let behind =
-                found.filter(|chunk| chunk.index > first || kept == 0 || chunk.length > kept);
-            Ok((behind.collect(), more))
+            Ok((found.collect(), more))
         })
     }
 

@@ -331,7 +331,7 @@ fn storage_messages() {
                 payload: Some(BulkIndex(0)),
                 checksum: Checksum(0xe306_9283),
                 tag: tag(),
-                guard: storage::Guard::AtEnd,
+                guard: storage::Guard::Unwritten,
                 capability: None,
             }],
         },

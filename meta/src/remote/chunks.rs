@@ -25,7 +25,7 @@ pub trait Chunks: Send + Sync + fmt::Debug + 'static {
     /// Removes the chunks of a file that has no writers any more; returns how many there were.
     async fn remove(&self, inode: InodeId, layout: &Layout) -> Result<u64, Status>;
 
-    /// Finds the chunks of a file that hold bytes beyond its first `length`. Also returns whether there may be more.
+    /// Finds the chunks of a file from the one that would hold the byte at offset `length`. Also returns whether there may be more.
     async fn behind(
         &self,
         inode: InodeId,
@@ -240,7 +240,7 @@ impl Chunks for MemChunks {
     ) -> Result<(Vec<FoundChunk>, bool), Status> {
         self.check()?;
         self.wait(Step::Find).await;
-        let Some((first, kept)) = boundary(layout, length) else {
+        let Some((first, _)) = boundary(layout, length) else {
             return Ok((Vec::new(), false));
         };
         let found = self.of(inode, first).into_iter();
@@ -249,9 +249,7 @@ impl Chunks for MemChunks {
             version: chunk.version,
             length: chunk.length,
         });
-        let mut found: Vec<_> = found
-            .filter(|chunk| chunk.index > first || chunk.length > kept)
-            .collect();
+        let mut found: Vec<_> = found.collect();
         let more = found.len() > FOUND_MAX;
         found.truncate(FOUND_MAX);
         Ok((found, more))

@@ -61,6 +61,7 @@ pub struct Truncates {
 #[derive(Clone, PartialEq, Eq)]
 struct Pending {
     intent: TruncateIntent,
+    old_length: u64,
     version: TruncateVersion,
     layout: Layout,
 }
@@ -94,7 +95,12 @@ impl Truncates {
         while let Some(wanted) = &pending {
             let length = wanted.intent.length;
             let behind = self.chunks.behind(inode, &wanted.layout, length).await?;
-            let (chunks, more) = behind;
+            let (mut chunks, more) = behind;
+            // If the file gets shorter, the chunk at the new end is cut even if it ends in a hole before that (protocol L8).
+            if length >= wanted.old_length {
+                let size = u64::from(wanted.layout.chunk_size);
+                chunks.retain(|it| u64::from(it.index) * size + u64::from(it.length) > length);
+            }
             if chunks.is_empty() && !more {
                 break;
             }
@@ -162,11 +168,13 @@ fn pending_of(inode: &Inode) -> Option<Pending> {
     match &inode.data {
         InodeData::File {
             truncating: Some(intent),
+            length,
             truncate_version,
             layout,
             ..
         } => Some(Pending {
             intent: *intent,
+            old_length: *length,
             version: *truncate_version,
             layout: layout.clone(),
         }),

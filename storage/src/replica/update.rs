@@ -178,6 +178,8 @@ fn find(item: &UpdateItem, meta: Option<&ChunkMeta>) -> Found {
     }
     let nothing_to_do = match update {
         Update::Remove => !meta.exists,
+        // The new version stops an append behind a hole that the truncate has shortened (protocol L8).
+        Update::Truncate { .. } if item.guard != Guard::None => !meta.exists,
         Update::Truncate { length } => !meta.exists || meta.length <= length,
         Update::Extend { length } => meta.exists && meta.length >= length,
         Update::Write { .. } => false,
@@ -203,8 +205,10 @@ fn check_guard(item: &UpdateItem, meta: Option<&ChunkMeta>) -> Result<(), Status
             );
             refused(StatusCode::OutOfRange, why)
         }
-        (Guard::AtEnd, Update::Write { offset, .. }) if offset != length => {
-            let why = format!("an append at byte {offset}, but the chunk has {length} bytes");
+        (Guard::Unwritten | Guard::AtEnd, Update::Write { offset, .. })
+            if offset < length || offset > length && item.guard == Guard::AtEnd =>
+        {
+            let why = format!("a write at byte {offset}, but the chunk has {length} bytes");
             refused(StatusCode::NotAtEnd, why)
         }
         (Guard::Until(_), Update::Write { .. }) if existing.is_none() => {
@@ -341,6 +345,28 @@ mod tests {
         assert_eq!(at(10, Some(meta(None))), Ok(()));
         assert_eq!(at(11, Some(meta(None))), Err(StatusCode::NotAtEnd));
         assert_eq!(at(1, None), Err(StatusCode::NotAtEnd));
+    }
+
+    #[test]
+    fn unwritten_bytes_may_lie_behind_a_gap() {
+        let at = |offset| {
+            let update = Update::Write { offset, length: 1 };
+            guarded(Guard::Unwritten, update, Some(meta(None)))
+        };
+        assert_eq!(
+            [at(9), at(10), at(11)],
+            [Err(StatusCode::NotAtEnd), Ok(()), Ok(())]
+        );
+    }
+
+    #[test]
+    fn a_truncate_for_one_version_ends_it_even_if_it_cuts_nothing() {
+        let item = UpdateItem {
+            guard: Guard::Until(meta(None).commit_version),
+            ..item(Update::Truncate { length: 50 }, tag(3))
+        };
+        let found = super::find(&item, Some(&meta(None)));
+        assert_eq!(found, Found::Next(ChunkVersion(6)));
     }
 
     #[test]

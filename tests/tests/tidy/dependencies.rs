@@ -163,6 +163,7 @@ const ALLOWED: [(&str, &[&str]); 31] = [
         &[
             "types",
             "common",
+            "measure",
             "discovery",
             "kv",
             "net",

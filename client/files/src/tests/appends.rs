@@ -82,6 +82,18 @@ async fn no_append_lands_behind_zeros_wherever_a_truncate_comes_between() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_truncate_that_extends_the_file_does_not_split_a_record() {
+    let (fixture, disk) = file(CHUNK - 4, CHUNK - 4).await;
+    let extend = async {
+        fixture.files.env().sleep(UPDATE_TAKES * 3 / 2).await;
+        let mut world = fixture.world.lock();
+        (world.length, world.version) = (3 * CHUNK as u64, 2);
+    };
+    tokio::join!(append(&fixture), extend);
+    assert!(content(&disk)[CHUNK - 4..] == *RECORD);
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_append_follows_the_hole_at_the_end_of_a_file() {
     for length in [200, CHUNK - 4, CHUNK, 2 * CHUNK + 100] {
         let (fixture, disk) = file(100, length).await;

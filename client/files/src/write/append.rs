@@ -3,7 +3,7 @@
 //! Other clients may append or truncate at any time, and this client may be paused at any point. So the chain checks each part. Inside a
 //! chunk it is enough that the chunk ends where the part begins. At the start of a chunk, or behind a hole, that says nothing about the
 //! bytes before. There the client first makes sure that the chunk exists, and then that no truncate has begun since it found the end.
-//! A later truncate finds the chunk and removes it, and the chain refuses the part.
+//! A later truncate finds the chunk and cuts it, and the chain refuses the part.
 
 use client::{AppendRecord, WriteRange};
 use common::buf::SharedBuf;
@@ -186,9 +186,7 @@ impl Writes {
         file: &OpenFile,
         tried: End,
     ) -> Result<End, Status> {
-        let storage = self.ctx.storage()?;
-        let last = storage.last_chunk(file.inode, &file.layout).await?;
-        let held = last.map_or(0, |last| last.file_length(&file.layout));
+        let held = self.held_end(file).await?;
         if held > tried.offset {
             // Another client was faster. The metadata server may not know its length yet.
             return Ok(End {
@@ -198,13 +196,27 @@ impl Writes {
             });
         }
         let known = self.known_end(identity, file).await?;
-        Ok(match known.version == tried.version {
-            true => End {
+        if known.version == tried.version {
+            return Ok(End {
                 follows_hole: true,
                 ..tried
+            });
+        }
+        // If the truncate has left the bytes before this part, the rest of a record stays with its beginning.
+        Ok(match self.held_end(file).await? == tried.offset {
+            true => End {
+                offset: tried.offset,
+                ..known
             },
             false => known,
         })
+    }
+
+    /// Where the last byte on the chains ends.
+    async fn held_end(&self, file: &OpenFile) -> Result<u64, Status> {
+        let storage = self.ctx.storage()?;
+        let last = storage.last_chunk(file.inode, &file.layout).await?;
+        Ok(last.map_or(0, |last| last.file_length(&file.layout)))
     }
 }
 

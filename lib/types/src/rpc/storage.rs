@@ -90,10 +90,12 @@ pub enum Guard {
     /// Nothing.
     #[default]
     None,
-    /// An append: the chunk ends at the offset of the write. A missing chunk ends at 0. Else `NotAtEnd`.
-    AtEnd,
+    /// The chunk has no bytes at the offset of the write or behind it. Else `NotAtEnd`.
+    Unwritten,
     /// The chunk has not changed since it had this version, and for a write it exists. Else `ChunkChanged`.
     Until(ChunkVersion),
+    /// An append: the chunk ends at the offset of the write. A missing chunk ends at 0. Else `NotAtEnd`.
+    AtEnd,
 }
 
 /// One result per update.
