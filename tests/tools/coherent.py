@@ -229,6 +229,8 @@ def main():
     # The open files, by number: where they were opened, and the descriptors there and in the local directory.
     places, here, there, right = {}, {}, {}, {}
     for step in range(steps):
+        if step and step % 10_000 == 0:
+            print(f"{step} of {steps} changes", flush=True)
         change = Change(draw, list(here), step, len(right) > TREE_MAX)
         place = places.get(change.handle) if change.kind in ("put", "add", "cut", "lock", "close") else None
         if place is None:
