@@ -52,7 +52,7 @@ impl Parts {
         let quotas = Quotas::new(ctx, &writes);
         let closes = Closes::new(ctx, &space, &reports, &sessions, &writes, &locks);
         let rights = Rights::new(ctx, &writes, &locks, &quotas);
-        let reads = Reads::new(ctx, &writes);
+        let reads = Reads::new(ctx, &reports, &writes);
         let takeover = Takeover::new(ctx, &reports, &sessions, &writes, &locks, &closes);
         Arc::new(Self {
             ctx: ctx.clone(),

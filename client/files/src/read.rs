@@ -13,6 +13,7 @@ use types::status::{Status, StatusCode};
 
 use crate::{
     context::Context,
+    reports::Reports,
     tables::{
         handles::{FileHandle, HandleId},
         open_file::OpenFile,
@@ -59,9 +60,13 @@ pub(crate) enum Freshness {
     Cached,
 }
 
+fn bytes_between(offset: u64, end: u64) -> usize {
+    usize::try_from(end.saturating_sub(offset)).unwrap_or(usize::MAX)
+}
+
 /// How many bytes of the file follow this offset.
 fn left(file: &OpenFile, offset: u64) -> usize {
-    usize::try_from(file.length().saturating_sub(offset)).unwrap_or(usize::MAX)
+    bytes_between(offset, file.length())
 }
 
 // Futures of rare steps are in boxes. Otherwise each read would allocate and move their memory as well.
@@ -69,13 +74,19 @@ fn left(file: &OpenFile, offset: u64) -> usize {
 #[derive(Debug)]
 pub(crate) struct Reads {
     ctx: Arc<Context>,
+    reports: Arc<Reports>,
     writes: Arc<Writes>,
 }
 
 impl Reads {
-    pub(crate) fn new(ctx: &Arc<Context>, writes: &Arc<Writes>) -> Arc<Self> {
+    pub(crate) fn new(
+        ctx: &Arc<Context>,
+        reports: &Arc<Reports>,
+        writes: &Arc<Writes>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             ctx: ctx.clone(),
+            reports: reports.clone(),
             writes: writes.clone(),
         })
     }
@@ -139,7 +150,8 @@ impl Reads {
         Err(Status::new(StatusCode::DataLost, message))
     }
 
-    /// Bytes that were missing while the file was truncated can be inside it again by now, without ever having been zeros.
+    /// Bytes that were missing while the file was truncated can be inside it again by now, without ever having been zeros. And a truncate by
+    /// another client may have cut writes of this one, which count for the length here until they are reported (protocol L5).
     async fn attempt(
         &self,
         handle: &FileHandle,
@@ -147,13 +159,22 @@ impl Reads {
         length: u32,
         freshness: Freshness,
     ) -> Result<Attempt, Status> {
+        let (file, mut reported) = (&handle.file, None);
         loop {
-            let version = handle.file.truncate_version();
+            let version = file.truncate_version();
+            let sure = bytes_between(offset, file.sure_length());
             let read = self.read_once(handle, offset, length, freshness).await?;
-            let is_whole = read.found == Found::All || read.buf.is_none();
-            if is_whole || version == handle.file.truncate_version() {
+            let Some(buf) = read.buf.as_ref().filter(|_| read.found != Found::All) else {
                 return Ok(read);
+            };
+            if version != file.truncate_version() {
+                continue;
             }
+            // After a report, the sure length includes all writes that had ended before this read.
+            if buf.len() <= sure || reported.replace(version) == Some(version) {
+                return Ok(read.within(sure));
+            }
+            Box::pin(self.reports.reported_if_allowed(&handle.identity, file)).await?;
         }
     }
 

@@ -158,6 +158,12 @@ impl OpenFile {
         self.state.get(InodeState::length).max(buffered)
     }
 
+    /// The same without writes that a truncate by another client may have cut.
+    pub(crate) fn sure_length(&self) -> u64 {
+        let buffered = self.buffer.lock().end();
+        self.state.get(InodeState::sure_length).max(buffered)
+    }
+
     /// Attributes with the length that programs here see, and with a new modification time.
     pub(crate) fn with_buffered(&self, mut inode: Inode, now_ns: u64) -> Inode {
         let appended = self.buffer.lock().appended_end().unwrap_or_default();

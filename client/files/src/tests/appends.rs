@@ -1,4 +1,4 @@
-//! Appends while another client truncates the file (protocol L8).
+//! Appends and other writes while another client truncates the file (protocol L5 and L8).
 
 use test_peers::nodes::Disk;
 use types::chunk::ChunkId;
@@ -111,5 +111,32 @@ async fn only_an_append_that_begins_a_chunk_needs_one_more_update() {
         let (fixture, disk) = file(length, length).await;
         append(&fixture).await;
         assert_eq!(disk.lock().arrived.len(), updates, "{length}");
+    }
+}
+
+/// The write is not reported yet. In the second file, the truncate leaves it behind a hole.
+#[tokio::test(start_paused = true)]
+async fn a_write_that_a_truncate_has_cut_does_not_read_as_zeros() {
+    for is_cut in [true, false] {
+        let (fixture, disk) = file(100, 100).await;
+        let handle = fixture.open(Access::ReadWrite).await;
+        if !is_cut {
+            truncate(&fixture, &disk, 50);
+        }
+        let offset = if is_cut { 100 } else { CHUNK as u64 };
+        fixture.write(handle, offset, RECORD).await;
+        if is_cut {
+            truncate(&fixture, &disk, 50);
+        }
+        let expected = content(&disk);
+        fixture.world.lock().in_chains = expected.len() as u64;
+        let read = fixture
+            .files
+            .read(handle, 0, 2 << 20)
+            .await
+            .unwrap()
+            .unwrap();
+        assert_eq!(read.len(), expected.len());
+        assert!(*read == *expected);
     }
 }
