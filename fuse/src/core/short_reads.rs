@@ -49,16 +49,26 @@ impl Core {
             }
             self.env().sleep(PAUSE).await;
         }
+        let mut has_writer_run = false;
         for attempt in 0..ATTEMPTS_MAX {
             let buf = self.read(file, offset, size, flags).await;
             let buf = buf.map_err(|status| errno::of("read", &status))?;
             let content = buf.as_deref().unwrap_or_default();
-            let read = ShortRead {
+            let mut read = ShortRead {
                 range: range.clone(),
                 end: offset.saturating_add(content.len() as u64),
                 thread,
                 received,
+                blocked_write: None,
             };
+            if let Some(writer) = self.cache.suspected_writer(file.inode, &read) {
+                // The failure of the previous read may have woken it. Then it blocks again when it has run.
+                if !std::mem::replace(&mut has_writer_run, true) {
+                    threads::until_it_has_run(self.env(), writer).await;
+                    continue;
+                }
+                read.blocked_write = threads::blocked_write(self.env(), writer, file.inode).await;
+            }
             let verdict = match read.end < range.end {
                 true => self.judge(file.inode, &read),
                 false => Verdict::Answer,

@@ -10,6 +10,7 @@
 //! | before it | | no, and the mount knows that (`Bound`) | answer, and hold back notifications until the thread has run |
 //! | before it | | an answer with a greater length may still do so | notify the kernel, so that it ignores that answer |
 //! | before it | | yes, and again in the last `SETTLING` | hold back notifications, and read again |
+//! | before it | | a write across that length has begun | fail |
 //! | all other cases | | | fail |
 //!
 //! The kernel ignores errors of read-ahead, and asks again for the one page that a program needs. Only if that fails too does the program
@@ -104,6 +105,8 @@ pub(crate) struct KernelLength {
     dropped: u64,
     /// The last thread that has waited for one of them.
     reader: Option<u32>,
+    /// The thread of the last write through the page cache.
+    writer: Option<u32>,
     growth: Option<Growth>,
     /// Few files change their length while the kernel knows them.
     shrinking: Option<Box<Shrinking>>,
@@ -306,6 +309,7 @@ impl KernelLength {
 
     /// Notes a write through the page cache, and returns whether the kernel may have replaced some of its bytes with zeros.
     pub(crate) fn check_write(&mut self, offset: u64, data: &[u8], caller: Caller) -> bool {
+        self.writer = Some(caller.thread).filter(|thread| *thread != 0);
         (self.shrinking.as_mut()).is_some_and(|it| it.cleared.check(offset, data, caller))
     }
 

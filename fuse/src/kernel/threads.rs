@@ -4,10 +4,11 @@
 //! when it has used enough CPU time. See `proc_pid_status(5)`, and `Documentation/scheduler/sched-stats.rst` in Linux. `/proc/<tid>/stat` has
 //! both, but it can wait for a program that starts from this mount.
 
-use std::time::Duration;
+use std::{ops::Range, time::Duration};
 
 use common::env::Env;
 use rustix::{io::Errno, process::Pid};
+use types::id::InodeId;
 
 use super::length::STALL_MAX;
 
@@ -32,6 +33,36 @@ pub(crate) async fn until_it_has_run(env: &Env, thread: u32) {
         }
         env.sleep(PAUSE).await;
     }
+}
+
+/// The bytes of a write(2) or pwrite(2) to this file in which a thread waits for a lock, such as that of a page. It is `None` if the mount
+/// may not trace the thread.
+pub(crate) async fn blocked_write(env: &Env, thread: u32, file: InodeId) -> Option<Range<u64>> {
+    if !status(thread).contains("\nState:\tD") {
+        return None;
+    }
+    // `/proc/<tid>/syscall` waits while the thread starts a program, which may need this mount.
+    let find = env.blocking(move || present_write(thread, file));
+    env.timeout(STALL_MAX, find).await.ok()?
+}
+
+/// See `proc_pid_syscall(5)` and `proc_pid_fdinfo(5)`.
+fn present_write(thread: u32, file: InodeId) -> Option<Range<u64>> {
+    let call = std::fs::read_to_string(format!("/proc/{thread}/syscall")).ok()?;
+    let words: Vec<_> = call.split(' ').collect();
+    let argument =
+        |index: usize| u64::from_str_radix(words.get(index + 1)?.strip_prefix("0x")?, 16).ok();
+    let info = std::fs::read_to_string(format!("/proc/{thread}/fdinfo/{}", argument(0)?)).ok()?;
+    let field = |name: &str| {
+        info.lines()
+            .find_map(|line| line.strip_prefix(name)?.parse::<u64>().ok())
+    };
+    let start = match words.first()?.parse().ok()? {
+        libc::SYS_write => field("pos:\t")?,
+        libc::SYS_pwrite64 => argument(3)?,
+        _ => return None,
+    };
+    (field("ino:\t")? == file.0).then_some(start..start.saturating_add(argument(2)?))
 }
 
 /// The file `/proc/<tid>/status`. It is empty if the thread has ended, or cannot be seen.

@@ -9,7 +9,7 @@ use types::{id::InodeId, inode::Inode};
 
 use super::{KernelCache, Stale};
 use crate::kernel::{
-    length::{Attributes, Caller, KernelLength, ShortRead, Summary},
+    length::{Attributes, Caller, KernelLength, ShortRead, Summary, Use},
     threads,
 };
 
@@ -237,6 +237,14 @@ impl KernelCache {
             self.env.sleep(GROWING_PAUSE).await;
         }
         truncate
+    }
+
+    /// See `KernelLength::suspected_writer`.
+    pub(crate) fn suspected_writer(&self, inode: InodeId, read: &ShortRead) -> Option<u32> {
+        if read.end == read.range.end || self.open.lock().use_of(inode) != Use::Written {
+            return None;
+        }
+        self.with_length(inode, |length, _| length.suspected_writer(read))?
     }
 
     /// To be called for `Verdict::Shorten`.

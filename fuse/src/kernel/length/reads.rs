@@ -17,6 +17,8 @@ pub(crate) struct ShortRead {
     pub(crate) thread: u32,
     /// When the request arrived.
     pub(crate) received: Instant,
+    /// The bytes of the write in which the thread of `KernelLength::suspected_writer` is blocked.
+    pub(crate) blocked_write: Option<Range<u64>>,
 }
 
 impl ShortRead {
@@ -42,6 +44,13 @@ pub(crate) enum Verdict {
 }
 
 impl KernelLength {
+    /// The thread that may have begun a write behind the kernel's length. Then the kernel takes no shorter length, and the mount learns of
+    /// that write only after it has got the pages of this read.
+    pub(crate) fn suspected_writer(&self, read: &ShortRead) -> Option<u32> {
+        self.writer
+            .filter(|it| *it != read.thread && read.end < self.bound.length)
+    }
+
     /// Decides on a read, and notes the result.
     pub(crate) fn judge(&mut self, read: &ShortRead, now: Instant) -> Verdict {
         let verdict = self.decide(read, now);
@@ -125,7 +134,11 @@ impl KernelLength {
             .sent
             .filter(|it| it.thread == read.thread && it.thread != 0);
         let is_new = (self.bound).is_after_notifications(read, failed, own.map(|it| it.at));
-        match is_new && !is_growing && (failed.is_some() || !may_be_old) {
+        // Behind the kernel's length, programs would not see the zeros. Before it, the write does not keep the kernel from taking a length.
+        let crosses =
+            |write: &Range<u64>| write.start < self.bound.length && self.bound.length < write.end;
+        let is_ignored = is_growing || read.blocked_write.as_ref().is_some_and(crosses);
+        match is_new && !is_ignored && (failed.is_some() || !may_be_old) {
             true => Verdict::Shorten,
             false => Verdict::Fail,
         }

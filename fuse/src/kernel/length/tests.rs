@@ -59,6 +59,7 @@ fn read(range: Range<u64>, end: u64, received: Instant) -> ShortRead {
         end,
         thread: 1,
         received,
+        blocked_write: None,
     }
 }
 
@@ -90,6 +91,25 @@ fn a_disturbed_read_fails_when_its_repetition_can_be_answered() {
         assert_eq!(length.notify(later), Some(later + SETTLING));
         length.processed(later);
         assert_eq!(length.judge(&repeated, later), Answer);
+    }
+}
+
+#[test]
+fn a_read_fails_if_it_blocks_a_write_across_the_length_of_the_kernel() {
+    let (mut length, now) = settled();
+    let mut short = read(0..page(), 50, now);
+    assert_eq!(length.suspected_writer(&short), None);
+    length.refuses(0, &[1], now);
+    assert_eq!(length.suspected_writer(&short), Some(WRITER));
+    let whole = read(0..3 * page(), full(), now);
+    assert_eq!(length.suspected_writer(&whole), None);
+    for (write, verdict) in [
+        (0..full() + 1, Fail),
+        (0..full(), Shorten),
+        (full()..full() + 1, Shorten),
+    ] {
+        short.blocked_write = Some(write);
+        assert_eq!(length.clone().judge(&short, now), verdict);
     }
 }
 

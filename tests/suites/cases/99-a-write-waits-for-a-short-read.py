@@ -1,0 +1,66 @@
+"""After a truncate by another machine, a write waits for a page that is being read. Readers get zeros in place of its bytes (protocol L5).
+
+A read must not fail if the thread of the last write is blocked for another reason.
+"""
+
+import ctypes
+import os
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from case import FACTOR, V, W, end
+from suite import until
+
+SECONDS, ORDERED, SHORT = 10, 10, 100
+writer, libc = ThreadPoolExecutor(1), ctypes.CDLL(None)
+status = Path(f"/proc/{writer.submit(threading.get_native_id).result()}/status")
+
+
+def write_and_truncate(file, name, length):
+    os.pwrite(file, b"a" * length, 0)
+    # Meanwhile the reader gets this length, and goes on reading with it.
+    time.sleep(0.05 * FACTOR)
+    os.truncate(os.path.join(V, name), SHORT)
+
+
+def count_zeros(name):
+    file, deadline = os.open(os.path.join(W, name), os.O_RDWR | os.O_CREAT), time.monotonic() + SECONDS * FACTOR
+
+    def write():
+        for length in range(2 * SHORT, 4096):
+            if time.monotonic() < deadline:
+                write_and_truncate(file, name, length)
+
+    writing, zeros = ThreadPoolExecutor(1).submit(write), 0
+    while not writing.done():
+        zeros += 0 in os.pread(file, 4096, 0)
+    writing.result()
+    os.close(file)
+    return zeros
+
+
+def is_disturbed(name):
+    file = os.open(os.path.join(W, name), os.O_RDWR | os.O_CREAT)
+    writer.submit(write_and_truncate, file, name, 3000).result()
+    # A thread is blocked until the child of its vfork starts a program. This child first waits for a fifo.
+    os.mkfifo(fifo := os.path.join(W, f"{name}.fifo"))
+    actions, child = ctypes.create_string_buffer(256), ctypes.c_int()
+    libc.posix_spawn_file_actions_init(actions)
+    libc.posix_spawn_file_actions_addopen(actions, 0, fifo.encode(), os.O_RDONLY, 0)
+    words = (ctypes.c_char_p * 2)(b"true")
+    spawn = writer.submit(libc.posix_spawnp, ctypes.byref(child), b"true", actions, None, words, None)
+    until("the blocked writer", lambda: "\nState:\tD" in status.read_text())
+    # Python would repeat the call after EINTR.
+    found = libc.pread(file, ctypes.create_string_buffer(4096), ctypes.c_size_t(4096), ctypes.c_long(0))
+    os.close(os.open(fifo, os.O_WRONLY))
+    spawn.result()
+    os.waitpid(child.value, 0)
+    os.close(file)
+    return found != SHORT
+
+
+zeros = sum(ThreadPoolExecutor(4).map(count_zeros, "abcd"))
+failures = sum(is_disturbed(str(number)) for number in range(ORDERED))
+end(not zeros and not failures, f"{zeros} reads beside a write got zeros, and {failures} of {ORDERED} reads after a write failed")
