@@ -18,24 +18,23 @@ writer, libc = ThreadPoolExecutor(1), ctypes.CDLL(None)
 status = Path(f"/proc/{writer.submit(threading.get_native_id).result()}/status")
 
 
-def write_and_truncate(file, name, length):
-    os.pwrite(file, b"a" * length, 0)
-    # Meanwhile the reader gets this length, and goes on reading with it.
-    time.sleep(0.05 * FACTOR)
-    os.truncate(os.path.join(V, name), SHORT)
-
-
 def count_zeros(name):
     file, deadline = os.open(os.path.join(W, name), os.O_RDWR | os.O_CREAT), time.monotonic() + SECONDS * FACTOR
+    zeros, lengths = 0, []
 
     def write():
         for length in range(2 * SHORT, 4096):
             if time.monotonic() < deadline:
-                write_and_truncate(file, name, length)
+                os.pwrite(file, b"a" * length, 0)
+                # Then the truncate meets a read that has begun with this length.
+                until("reads of the whole file", lambda: lengths[-3:] == [length] * 3)
+                os.truncate(os.path.join(V, name), SHORT)
 
-    writing, zeros = ThreadPoolExecutor(1).submit(write), 0
+    writing = ThreadPoolExecutor(1).submit(write)
     while not writing.done():
-        zeros += 0 in os.pread(file, 4096, 0)
+        data = os.pread(file, 4096, 0)
+        zeros += 0 in data
+        lengths.append(len(data))
     writing.result()
     os.close(file)
     return zeros
@@ -43,7 +42,8 @@ def count_zeros(name):
 
 def is_disturbed(name):
     file = os.open(os.path.join(W, name), os.O_RDWR | os.O_CREAT)
-    writer.submit(write_and_truncate, file, name, 3000).result()
+    writer.submit(os.pwrite, file, b"a" * 3000, 0).result()
+    os.truncate(os.path.join(V, name), SHORT)
     # A thread is blocked until the child of its vfork starts a program. This child first waits for a fifo.
     os.mkfifo(fifo := os.path.join(W, f"{name}.fifo"))
     actions, child = ctypes.create_string_buffer(256), ctypes.c_int()
