@@ -17,9 +17,7 @@ async fn tagged(world: &World, tag: Tag, is_in_layout: bool) -> Inode {
         _ => &mut file.extensions,
     };
     extensions.set(tag, &"a value").unwrap();
-    let mut txn = world.kv.begin();
-    store::inode::store(&mut *txn, &file);
-    txn.commit().await.unwrap();
+    world.write(|txn| store::inode::store(txn, &file)).await;
     file
 }
 

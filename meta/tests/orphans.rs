@@ -4,8 +4,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use common::env::Env;
-use futures::FutureExt;
-use kv::{KeyRange, KvError, mem::MemKv, transact};
+use kv::{KeyRange, Transaction, mem::MemKv};
 use meta::{
     background::orphans::OrphanRemover, service::inode_ids::InodeIds, store::server::id_block,
 };
@@ -85,17 +84,13 @@ async fn a_store_that_never_had_the_inodes_removes_nothing() {
 
 /// Replaces everything in the store by these records.
 async fn restore(world: &World, records: &[(Vec<u8>, Bytes)]) {
-    let deadline = world.env.now() + Duration::from_secs(60);
-    // The commit may fail, as with FoundationDB.
-    let restored: Result<(), KvError> = transact(&world.env, &*world.kv, deadline, |txn| {
+    let replace = |txn: &mut dyn Transaction| {
         txn.clear_range(KeyRange::all());
         for (key, value) in records {
             txn.set(key, value);
         }
-        async { Ok(()) }.boxed()
-    })
-    .await;
-    restored.unwrap();
+    };
+    world.write(replace).await;
 }
 
 /// This happens when FoundationDB is restored from an old copy while metadata servers are running.

@@ -33,7 +33,11 @@ fn all_other_tests_pass_on_the_other_stores() {
         let mut suite = this_suite();
         // The substitute for FoundationDB makes one in 50 commits fail or have an unknown result.
         suite
-            .args(["--skip", "all_other_tests_pass_on_the_other_stores"])
+            .args([
+                "--quiet",
+                "--skip",
+                "all_other_tests_pass_on_the_other_stores",
+            ])
             .env(VARIABLE, store)
             .env("PENSTOCK_FDB_FAULTS", "50");
         let ended = suite.output().unwrap();

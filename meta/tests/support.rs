@@ -405,6 +405,15 @@ impl World {
         reply.inode
     }
 
+    /// Changes records of the store directly. A commit may fail, as with FoundationDB, so `change` may run again.
+    pub(crate) async fn write(&self, change: impl Fn(&mut dyn kv::Transaction) + Sync) {
+        let written = kv::transact(&self.env, &*self.kv, self.deadline(), |txn| {
+            change(txn);
+            Box::pin(async { Ok::<_, kv::KvError>(()) })
+        });
+        written.await.unwrap();
+    }
+
     pub(crate) async fn create(&self, request: CreateRequest) -> Result<CreateReply, StatusCode> {
         self.run::<Create>(request).await
     }
