@@ -60,6 +60,7 @@ pub(crate) async fn start(env: &Env, dir: &Path, name: &str) -> anyhow::Result<(
     let _lock = lock::take(&paths)?;
     let mut state = State::require(&paths)?;
     let index = state.find(name)?;
+    services::wait_for_killed(env, &state).await;
     if let Some(process) = state.services[index].running() {
         out::say(&format!(
             "{name} is already running (process {})",

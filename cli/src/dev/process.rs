@@ -57,6 +57,14 @@ impl Process {
         Self::of(self.pid).as_ref() == Some(self)
     }
 
+    /// Whether it has received SIGKILL. It may need seconds more to end, for example in a sync.
+    pub(crate) fn is_killed(&self) -> bool {
+        let status = fs::read_to_string(format!("/proc/{}/status", self.pid)).unwrap_or_default();
+        let pending = status.lines().find_map(|line| line.strip_prefix("ShdPnd:"));
+        let pending = pending.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
+        pending.is_some_and(|mask| mask >> (Signal::KILL.as_raw() - 1) & 1 == 1)
+    }
+
     /// Sends a signal. Returns false when the process has ended.
     pub(crate) fn signal(&self, signal: Signal) -> io::Result<bool> {
         let Some(handle) = self.open()? else {
@@ -246,6 +254,16 @@ mod tests {
             ..me
         };
         assert!(!earlier_boot.is_running());
+    }
+
+    #[test]
+    fn a_killed_process_is_recognized_at_once() {
+        let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
+        let process = Process::of(child.id()).unwrap();
+        assert!(!process.is_killed());
+        child.kill().unwrap();
+        assert!(process.is_killed());
+        child.wait().unwrap();
     }
 
     #[test]

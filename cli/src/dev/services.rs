@@ -98,6 +98,15 @@ pub(crate) struct Started {
     _child: Child,
 }
 
+/// Waits for the end of services that were just killed. They would count as running, and would not be started again.
+pub(crate) async fn wait_for_killed(env: &Env, state: &State) {
+    for process in state.services.iter().filter_map(Service::running) {
+        if process.is_killed() {
+            process.wait_end(env, KILL_LIMIT).await;
+        }
+    }
+}
+
 /// Starts a stopped service and records its process.
 pub(crate) fn start(
     paths: &Paths,

@@ -45,6 +45,7 @@ pub(crate) async fn run(env: &Env, args: &DevUpArgs) -> anyhow::Result<()> {
     if state.shape.bucket {
         bucket::create(&paths.bucket())?;
     }
+    services::wait_for_killed(env, &state).await;
     choose_mount(args, &mut state)?;
     if is_up(env, &mut state).await {
         out::say("already up");
