@@ -22,6 +22,7 @@ impl Adapter {
         let work = move |core: Arc<Core>| async move {
             match core.open(&identity, inode, flags).await {
                 Ok((handle, flags)) => {
+                    core.cache.opened_by(handle, header.thread);
                     if !reply.opened(handle.0, flags) {
                         core.close(handle);
                     }

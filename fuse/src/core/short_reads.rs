@@ -59,15 +59,18 @@ impl Core {
                 end: offset.saturating_add(content.len() as u64),
                 thread,
                 received,
-                blocked_write: None,
+                blocked_writes: Vec::new(),
             };
-            if let Some(writer) = self.cache.suspected_writer(file.inode, &read) {
+            if let Some((suspects, last)) = self.cache.suspected_writers(file.inode, &read) {
                 // The failure of the previous read may have woken it. Then it blocks again when it has run.
-                if !std::mem::replace(&mut has_writer_run, true) {
+                if let Some(writer) = last.filter(|it| *it != thread)
+                    && !std::mem::replace(&mut has_writer_run, true)
+                {
                     threads::until_it_has_run(self.env(), writer).await;
                     continue;
                 }
-                read.blocked_write = threads::blocked_write(self.env(), writer, file.inode).await;
+                read.blocked_writes =
+                    threads::blocked_writes(self.env(), suspects, file.inode).await;
             }
             let verdict = match read.end < range.end {
                 true => self.judge(file.inode, &read),

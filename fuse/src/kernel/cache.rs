@@ -167,6 +167,8 @@ impl OpenHandles {
 /// What the mount knows of an open file or directory, beyond the file layer.
 #[derive(Clone, Copy, Debug)]
 struct OpenState {
+    /// The thread that has opened the file, or 0 if it is unknown.
+    opener: u32,
     opened: Instant,
     /// `None` for a directory.
     file: Option<InodeId>,
@@ -334,6 +336,7 @@ impl KernelCache {
         }
         let keeps_pages = answer & abi::FOPEN_KEEP_CACHE != 0;
         let state = OpenState {
+            opener: 0,
             opened: self.env.now(),
             file: Some(inode.id),
             writes: access.writes(),
@@ -360,6 +363,7 @@ impl KernelCache {
             let _remembers = self.images.opened(inode);
         }
         let state = OpenState {
+            opener: 0,
             opened: self.env.now(),
             file: Some(inode),
             writes: access.writes(),
@@ -373,6 +377,7 @@ impl KernelCache {
     /// Notes that a directory was opened.
     pub(crate) fn opened_dir(&self, handle: HandleId) {
         let state = OpenState {
+            opener: 0,
             opened: self.env.now(),
             file: None,
             writes: false,

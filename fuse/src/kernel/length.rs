@@ -105,7 +105,7 @@ pub(crate) struct KernelLength {
     dropped: u64,
     /// The last thread that has waited for one of them.
     reader: Option<u32>,
-    /// The thread of the last write through the page cache.
+    /// See `writer`.
     writer: Option<u32>,
     growth: Option<Growth>,
     /// Few files change their length while the kernel knows them.

@@ -4,7 +4,13 @@
 //! when it has used enough CPU time. See `proc_pid_status(5)`, and `Documentation/scheduler/sched-stats.rst` in Linux. `/proc/<tid>/stat` has
 //! both, but it can wait for a program that starts from this mount.
 
-use std::{ops::Range, time::Duration};
+use std::{
+    collections::BTreeSet,
+    fs::{self, File},
+    ops::Range,
+    os::unix::fs::FileExt,
+    time::Duration,
+};
 
 use common::env::Env;
 use rustix::{io::Errno, process::Pid};
@@ -35,39 +41,93 @@ pub(crate) async fn until_it_has_run(env: &Env, thread: u32) {
     }
 }
 
-/// The bytes of a write(2) or pwrite(2) to this file in which a thread waits for a lock, such as that of a page. It is `None` if the mount
-/// may not trace the thread.
-pub(crate) async fn blocked_write(env: &Env, thread: u32, file: InodeId) -> Option<Range<u64>> {
-    if !status(thread).contains("\nState:\tD") {
-        return None;
-    }
-    // `/proc/<tid>/syscall` waits while the thread starts a program, which may need this mount.
-    let find = env.blocking(move || present_write(thread, file));
-    env.timeout(STALL_MAX, find).await.ok()?
+/// A write in which a thread waits for a lock, such as that of a page.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct BlockedWrite {
+    pub(crate) thread: u32,
+    pub(crate) range: Range<u64>,
 }
 
-/// See `proc_pid_syscall(5)` and `proc_pid_fdinfo(5)`.
+/// The blocked writes to a file in the processes of these threads, as far as the mount may trace them.
+pub(crate) async fn blocked_writes(
+    env: &Env,
+    suspects: Vec<u32>,
+    file: InodeId,
+) -> Vec<BlockedWrite> {
+    let find = env.blocking(move || {
+        let mut threads = BTreeSet::new();
+        for suspect in &suspects {
+            if !threads.contains(suspect) {
+                threads.extend(threads_beside(*suspect));
+            }
+        }
+        // A write that begins after its thread was checked is missed, so the most likely threads come last.
+        threads.retain(|thread| !suspects.contains(thread));
+        let blocked = (threads.into_iter().chain(suspects))
+            .filter(|thread| status(*thread).contains("\nState:\tD"));
+        let write =
+            |thread| present_write(thread, file).map(|range| BlockedWrite { thread, range });
+        blocked.filter_map(write).collect()
+    });
+    // `/proc/<tid>/syscall` waits while the thread starts a program, which may need this mount.
+    env.timeout(STALL_MAX, find).await.unwrap_or_default()
+}
+
+/// All threads of the process of a thread.
+fn threads_beside(thread: u32) -> impl Iterator<Item = u32> {
+    let entries = fs::read_dir(format!("/proc/{thread}/task"));
+    (entries.into_iter().flatten()).filter_map(|it| it.ok()?.file_name().to_str()?.parse().ok())
+}
+
+/// The bytes that a thread is writing to a file. See `proc_pid_syscall(5)` and `proc_pid_fdinfo(5)`.
 fn present_write(thread: u32, file: InodeId) -> Option<Range<u64>> {
-    let call = std::fs::read_to_string(format!("/proc/{thread}/syscall")).ok()?;
+    let call = fs::read_to_string(format!("/proc/{thread}/syscall")).ok()?;
     let words: Vec<_> = call.split(' ').collect();
     let argument =
         |index: usize| u64::from_str_radix(words.get(index + 1)?.strip_prefix("0x")?, 16).ok();
-    let info = std::fs::read_to_string(format!("/proc/{thread}/fdinfo/{}", argument(0)?)).ok()?;
+    let (is_vector, offset) = match words.first()?.parse().ok()? {
+        libc::SYS_write => (false, None),
+        libc::SYS_pwrite64 => (false, argument(3)),
+        libc::SYS_writev => (true, None),
+        // The offset -1 stands for the position of the file.
+        libc::SYS_pwritev | libc::SYS_pwritev2 => (true, argument(3).filter(|it| *it != u64::MAX)),
+        _ => return None,
+    };
+    let info = fs::read_to_string(format!("/proc/{thread}/fdinfo/{}", argument(0)?)).ok()?;
     let field = |name: &str| {
         info.lines()
             .find_map(|line| line.strip_prefix(name)?.parse::<u64>().ok())
     };
-    let start = match words.first()?.parse().ok()? {
-        libc::SYS_write => field("pos:\t")?,
-        libc::SYS_pwrite64 => argument(3)?,
-        _ => return None,
+    if field("ino:\t")? != file.0 {
+        return None;
+    }
+    let start = offset.or_else(|| field("pos:\t"))?;
+    let bytes = match is_vector {
+        true => vector_bytes(thread, argument(1)?, argument(2)?)?,
+        false => argument(2)?,
     };
-    (field("ino:\t")? == file.0).then_some(start..start.saturating_add(argument(2)?))
+    Some(start..start.saturating_add(bytes))
+}
+
+/// The sum of the lengths in an array of `struct iovec` in the memory of a thread. See `proc_pid_mem(5)`.
+fn vector_bytes(thread: u32, address: u64, count: u64) -> Option<u64> {
+    const WORD: usize = size_of::<u64>();
+    let count = usize::try_from(count.min(libc::UIO_MAXIOV.unsigned_abs().into())).ok()?;
+    let mut vector = vec![0; count * 2 * WORD];
+    let memory = File::open(format!("/proc/{thread}/mem")).ok()?;
+    memory.read_exact_at(&mut vector, address).ok()?;
+    let lengths = vector.as_chunks::<WORD>().0.iter().skip(1).step_by(2);
+    #[expect(
+        clippy::host_endian_bytes,
+        reason = "this is memory of the same machine"
+    )]
+    let lengths = lengths.map(|it| u64::from_ne_bytes(*it));
+    Some(lengths.fold(0, u64::saturating_add))
 }
 
 /// The file `/proc/<tid>/status`. It is empty if the thread has ended, or cannot be seen.
 pub(crate) fn status(thread: u32) -> String {
-    std::fs::read_to_string(format!("/proc/{thread}/status")).unwrap_or_default()
+    fs::read_to_string(format!("/proc/{thread}/status")).unwrap_or_default()
 }
 
 /// The number of a thread is 0 if it is outside the PID namespace of the mount. `hidepid` hides those of other users.
@@ -82,7 +142,7 @@ fn is_runnable(thread: u32) -> bool {
 }
 
 fn cpu_time(thread: u32) -> Option<Duration> {
-    let text = std::fs::read_to_string(format!("/proc/{thread}/schedstat")).ok()?;
+    let text = fs::read_to_string(format!("/proc/{thread}/schedstat")).ok()?;
     Some(Duration::from_nanos(text.split(' ').next()?.parse().ok()?))
 }
 

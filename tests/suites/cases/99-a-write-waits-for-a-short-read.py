@@ -18,6 +18,24 @@ writer, libc = ThreadPoolExecutor(1), ctypes.CDLL(None)
 status = Path(f"/proc/{writer.submit(threading.get_native_id).result()}/status")
 
 
+def gather(file, data):
+    os.lseek(file, 0, os.SEEK_SET)
+    os.writev(file, [data[:SHORT], data[SHORT:]])
+
+
+def in_new_thread(file, data):
+    with ThreadPoolExecutor(1) as other:
+        other.submit(os.pwrite, file, data, 0).result()
+
+
+WRITES = {
+    "pwrite": lambda file, data: os.pwrite(file, data, 0),
+    "writev": gather,
+    "pwritev": lambda file, data: os.pwritev(file, [data[:SHORT], data[SHORT:]], 0),
+    "threads": in_new_thread,
+}
+
+
 def count_zeros(name):
     file, deadline = os.open(os.path.join(W, name), os.O_RDWR | os.O_CREAT), time.monotonic() + SECONDS * FACTOR
     zeros, lengths = 0, []
@@ -25,7 +43,7 @@ def count_zeros(name):
     def write():
         for length in range(2 * SHORT, 4096):
             if time.monotonic() < deadline:
-                os.pwrite(file, b"a" * length, 0)
+                WRITES[name](file, b"a" * length)
                 # Then the truncate meets a read that has begun with this length.
                 until("reads of the whole file", lambda: lengths[-3:] == [length] * 3)
                 os.truncate(os.path.join(V, name), SHORT)
@@ -61,6 +79,6 @@ def is_disturbed(name):
     return found != SHORT
 
 
-zeros = sum(ThreadPoolExecutor(4).map(count_zeros, "abcd"))
+zeros = dict(zip(WRITES, ThreadPoolExecutor(len(WRITES)).map(count_zeros, WRITES)))
 failures = sum(is_disturbed(str(number)) for number in range(ORDERED))
-end(not zeros and not failures, f"{zeros} reads beside a write got zeros, and {failures} of {ORDERED} reads after a write failed")
+end(not any(zeros.values()) and not failures, f"reads beside a write that got zeros: {zeros}; {failures} of {ORDERED} reads after a write failed")

@@ -1,9 +1,9 @@
 //! Answers with the length of a file, in an order that keeps the kernel from showing or storing zeros (protocol L5, `KernelLength`).
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use common::env::Instant;
-use files::FileSystem;
+use files::{FileSystem, HandleId};
 use handover::{Field, Found, HandoverRecord, Kind};
 use types::{id::InodeId, inode::Inode};
 
@@ -239,12 +239,31 @@ impl KernelCache {
         truncate
     }
 
-    /// See `KernelLength::suspected_writer`.
-    pub(crate) fn suspected_writer(&self, inode: InodeId, read: &ShortRead) -> Option<u32> {
+    /// Notes the thread that has opened a file.
+    pub(crate) fn opened_by(&self, handle: HandleId, thread: u32) {
+        if let Some(state) = self.open.lock().handles.get_mut(&handle) {
+            state.opener = thread;
+        }
+    }
+
+    /// The threads whose processes may have a write that waits for a read (`KernelLength::may_be_cut`): those that have opened the file for
+    /// writing, and the last writer, which is also returned by itself.
+    pub(crate) fn suspected_writers(
+        &self,
+        inode: InodeId,
+        read: &ShortRead,
+    ) -> Option<(Vec<u32>, Option<u32>)> {
         if read.end == read.range.end || self.open.lock().use_of(inode) != Use::Written {
             return None;
         }
-        self.with_length(inode, |length, _| length.suspected_writer(read))?
+        let last = self.with_length(inode, |length, _| {
+            length.may_be_cut(read).then(|| length.writer())
+        })??;
+        let open = self.open.lock();
+        let writing = (open.handles.values())
+            .filter(|it| it.file == Some(inode) && it.writes && !it.is_direct);
+        let openers: BTreeSet<_> = writing.map(|it| it.opener).collect();
+        Some((openers.into_iter().chain(last).collect(), last))
     }
 
     /// To be called for `Verdict::Shorten`.

@@ -5,6 +5,7 @@ use std::{ops::Range, time::Duration};
 use common::env::Instant;
 
 use super::{CALM, KernelLength, RESUMING_MAX, SETTLING, STALL_MAX, is_recent, page};
+use crate::kernel::threads::BlockedWrite;
 
 /// A read for the page cache that has found fewer bytes than the kernel has asked for.
 #[derive(Clone, Debug)]
@@ -17,8 +18,8 @@ pub(crate) struct ShortRead {
     pub(crate) thread: u32,
     /// When the request arrived.
     pub(crate) received: Instant,
-    /// The bytes of the write in which the thread of `KernelLength::suspected_writer` is blocked.
-    pub(crate) blocked_write: Option<Range<u64>>,
+    /// The writes to the file that are blocked in the kernel, if `KernelLength::may_be_cut`.
+    pub(crate) blocked_writes: Vec<BlockedWrite>,
 }
 
 impl ShortRead {
@@ -44,15 +45,22 @@ pub(crate) enum Verdict {
 }
 
 impl KernelLength {
-    /// The thread that may have begun a write behind the kernel's length. Then the kernel takes no shorter length, and the mount learns of
-    /// that write only after it has got the pages of this read.
-    pub(crate) fn suspected_writer(&self, read: &ShortRead) -> Option<u32> {
+    /// Whether a read may end before the kernel's length. The kernel takes no shorter length once a write across it has begun, and the mount
+    /// learns of that write only after it has got the pages of this read.
+    pub(crate) fn may_be_cut(&self, read: &ShortRead) -> bool {
+        read.end < self.bound.length
+    }
+
+    /// The thread of the last write through the page cache that has arrived, or was found blocked.
+    pub(crate) fn writer(&self) -> Option<u32> {
         self.writer
-            .filter(|it| *it != read.thread && read.end < self.bound.length)
     }
 
     /// Decides on a read, and notes the result.
     pub(crate) fn judge(&mut self, read: &ShortRead, now: Instant) -> Verdict {
+        if let Some(write) = read.blocked_writes.last() {
+            self.writer = Some(write.thread);
+        }
         let verdict = self.decide(read, now);
         match verdict {
             Verdict::Answer => {}
@@ -97,7 +105,7 @@ impl KernelLength {
                 false => Verdict::WaitFor(truncated.thread),
             };
         }
-        if read.end < self.bound.length {
+        if self.may_be_cut(read) {
             return self.decide_on_cut(read, now);
         }
         // Pages that are wholly behind the end would be wrong as soon as the file grows.
@@ -135,9 +143,9 @@ impl KernelLength {
             .filter(|it| it.thread == read.thread && it.thread != 0);
         let is_new = (self.bound).is_after_notifications(read, failed, own.map(|it| it.at));
         // Behind the kernel's length, programs would not see the zeros. Before it, the write does not keep the kernel from taking a length.
-        let crosses =
-            |write: &Range<u64>| write.start < self.bound.length && self.bound.length < write.end;
-        let is_ignored = is_growing || read.blocked_write.as_ref().is_some_and(crosses);
+        let length = self.bound.length;
+        let crosses = |write: &BlockedWrite| write.range.start < length && length < write.range.end;
+        let is_ignored = is_growing || read.blocked_writes.iter().any(crosses);
         match is_new && !is_ignored && (failed.is_some() || !may_be_old) {
             true => Verdict::Shorten,
             false => Verdict::Fail,

@@ -59,7 +59,7 @@ fn read(range: Range<u64>, end: u64, received: Instant) -> ShortRead {
         end,
         thread: 1,
         received,
-        blocked_write: None,
+        blocked_writes: Vec::new(),
     }
 }
 
@@ -98,18 +98,20 @@ fn a_disturbed_read_fails_when_its_repetition_can_be_answered() {
 fn a_read_fails_if_it_blocks_a_write_across_the_length_of_the_kernel() {
     let (mut length, now) = settled();
     let mut short = read(0..page(), 50, now);
-    assert_eq!(length.suspected_writer(&short), None);
+    assert_eq!(length.writer(), None);
     length.refuses(0, &[1], now);
-    assert_eq!(length.suspected_writer(&short), Some(WRITER));
-    let whole = read(0..3 * page(), full(), now);
-    assert_eq!(length.suspected_writer(&whole), None);
-    for (write, verdict) in [
+    assert_eq!(length.writer(), Some(WRITER));
+    assert!(length.may_be_cut(&short));
+    assert!(!length.may_be_cut(&read(0..3 * page(), full(), now)));
+    for (range, verdict) in [
         (0..full() + 1, Fail),
         (0..full(), Shorten),
         (full()..full() + 1, Shorten),
     ] {
-        short.blocked_write = Some(write);
-        assert_eq!(length.clone().judge(&short, now), verdict);
+        let (mut length, thread) = (length.clone(), WRITER + 100);
+        short.blocked_writes = vec![crate::kernel::threads::BlockedWrite { thread, range }];
+        assert_eq!(length.judge(&short, now), verdict);
+        assert_eq!(length.writer(), Some(thread));
     }
 }
 
