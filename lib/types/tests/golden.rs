@@ -312,6 +312,25 @@ fn dentries_and_sessions() {
 }
 
 #[test]
+fn guards_of_updates() {
+    // The match stops compiling with a new variant, which older releases would refuse.
+    for guard in [
+        storage::Guard::None,
+        storage::Guard::Unwritten,
+        storage::Guard::Until(ChunkVersion(4)),
+        storage::Guard::AtEnd,
+    ] {
+        let golden = match guard {
+            storage::Guard::None => "00",
+            storage::Guard::Unwritten => "01",
+            storage::Guard::Until(_) => "0204",
+            storage::Guard::AtEnd => "03",
+        };
+        on_the_wire(&guard, golden);
+    }
+}
+
+#[test]
 fn storage_messages() {
     let chunk = ChunkId {
         inode: InodeId(300),
