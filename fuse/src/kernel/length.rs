@@ -35,7 +35,7 @@ use common::env::Instant;
 use self::{bound::Bound, cleared::Cleared};
 pub(crate) use self::{
     bound::STALL_MAX,
-    reads::{ShortRead, Verdict},
+    reads::{BlockedWrite, ShortRead, Verdict},
 };
 
 /// The time that the kernel usually takes to deliver a request that a program waits for, or to process an answer. It does not say when it has.

@@ -16,7 +16,7 @@ use common::env::Env;
 use rustix::{io::Errno, process::Pid};
 use types::id::InodeId;
 
-use super::length::STALL_MAX;
+use super::length::{BlockedWrite, STALL_MAX};
 
 /// Far more CPU time than the kernel needs to process an answer.
 const RUN_MIN: Duration = Duration::from_millis(2);
@@ -39,13 +39,6 @@ pub(crate) async fn until_it_has_run(env: &Env, thread: u32) {
         }
         env.sleep(PAUSE).await;
     }
-}
-
-/// A write in which a thread waits for a lock, such as that of a page.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct BlockedWrite {
-    pub(crate) thread: u32,
-    pub(crate) range: Range<u64>,
 }
 
 /// The blocked writes to a file in the processes of these threads, as far as the mount may trace them.

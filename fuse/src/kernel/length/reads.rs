@@ -5,7 +5,6 @@ use std::{ops::Range, time::Duration};
 use common::env::Instant;
 
 use super::{CALM, KernelLength, RESUMING_MAX, SETTLING, STALL_MAX, is_recent, page};
-use crate::kernel::threads::BlockedWrite;
 
 /// A read for the page cache that has found fewer bytes than the kernel has asked for.
 #[derive(Clone, Debug)]
@@ -27,6 +26,13 @@ impl ShortRead {
     pub(crate) fn is_ahead(&self) -> bool {
         self.range.end - self.range.start > page()
     }
+}
+
+/// A write in which a thread waits for a lock, such as that of a page.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct BlockedWrite {
+    pub(crate) thread: u32,
+    pub(crate) range: Range<u64>,
 }
 
 /// What to do with a `ShortRead`.

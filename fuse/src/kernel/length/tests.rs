@@ -109,7 +109,7 @@ fn a_read_fails_if_it_blocks_a_write_across_the_length_of_the_kernel() {
         (full()..full() + 1, Shorten),
     ] {
         let (mut length, thread) = (length.clone(), WRITER + 100);
-        short.blocked_writes = vec![crate::kernel::threads::BlockedWrite { thread, range }];
+        short.blocked_writes = vec![super::BlockedWrite { thread, range }];
         assert_eq!(length.judge(&short, now), verdict);
         assert_eq!(length.writer(), Some(thread));
     }
