@@ -7,7 +7,7 @@ use common::env::Env;
 use rustix::process::Signal;
 
 use super::{
-    lock, mounting,
+    lock,
     paths::Paths,
     process::{self, Lifetime},
     services,
@@ -69,7 +69,7 @@ pub(crate) async fn start(env: &Env, dir: &Path, name: &str) -> anyhow::Result<(
         return Ok(());
     }
     if state.services[index].kind == ServiceKind::Mount {
-        mounting::prepare(env, state.services[index].address.as_ref()).await?;
+        services::prepare_mount(env, &state.services[index]).await?;
     }
     let begin = env.now();
     let started = services::start(&paths, &mut state, index, Lifetime::Independent)?;

@@ -18,6 +18,7 @@ use rustix::process::Signal;
 use types::id::NodeId;
 
 use super::{
+    mounting,
     paths::Paths,
     ports,
     process::{self, Lifetime},
@@ -105,6 +106,25 @@ pub(crate) async fn wait_for_killed(env: &Env, state: &State) {
             process.wait_end(env, KILL_LIMIT).await;
         }
     }
+}
+
+/// Prepares the start of the stopped mount. If only its holder was killed, the serving process still writes its data. Until it has ended, it
+/// would answer for the new mount.
+pub(crate) async fn prepare_mount(env: &Env, mount: &Service) -> anyhow::Result<()> {
+    let deadline = env.now() + KILL_LIMIT;
+    while !matches!(
+        health::ask(env, &mount.admin_address).await,
+        Health::Silent(_)
+    ) {
+        if env.now() >= deadline {
+            bail!(
+                "the previous mount has not ended yet; try again later, or see its log {}",
+                mount.log.display()
+            );
+        }
+        env.sleep(POLL).await;
+    }
+    mounting::prepare(env, mount.address.as_ref()).await
 }
 
 /// Starts a stopped service and records its process.

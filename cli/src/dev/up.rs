@@ -226,7 +226,7 @@ async fn start_mount(
     let point = PathBuf::from(&state.services[index].address);
     let mut started = None;
     if state.services[index].running().is_none() {
-        mounting::prepare(env, &point).await?;
+        services::prepare_mount(env, &state.services[index]).await?;
         started = Some(services::start(paths, state, index, Lifetime::Independent)?);
     }
     let service = &state.services[index];

@@ -70,7 +70,7 @@ impl Core {
                     continue;
                 }
                 read.blocked_writes =
-                    threads::blocked_writes(self.env(), suspects, file.inode).await;
+                    threads::blocked_writes(self.env(), thread, suspects, file.inode).await;
             }
             let verdict = match read.end < range.end {
                 true => self.judge(file.inode, &read),

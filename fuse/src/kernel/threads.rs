@@ -42,12 +42,18 @@ pub(crate) async fn until_it_has_run(env: &Env, thread: u32) {
 }
 
 /// The blocked writes to a file in the processes of these threads, as far as the mount may trace them.
+///
+/// There are none for a `reader` in a page fault. A failure would kill its program, and a mapping shows zeros behind the end of a file anyway.
 pub(crate) async fn blocked_writes(
     env: &Env,
+    reader: u32,
     suspects: Vec<u32>,
     file: InodeId,
 ) -> Vec<BlockedWrite> {
     let find = env.blocking(move || {
+        if system_call(reader).starts_with("-1 ") {
+            return Vec::new();
+        }
         let mut threads = BTreeSet::new();
         for suspect in &suspects {
             if !threads.contains(suspect) {
@@ -57,7 +63,7 @@ pub(crate) async fn blocked_writes(
         // A write that begins after its thread was checked is missed, so the most likely threads come last.
         threads.retain(|thread| !suspects.contains(thread));
         let blocked = (threads.into_iter().chain(suspects))
-            .filter(|thread| status(*thread).contains("\nState:\tD"));
+            .filter(|thread| *thread != reader && status(*thread).contains("\nState:\tD"));
         let write =
             |thread| present_write(thread, file).map(|range| BlockedWrite { thread, range });
         blocked.filter_map(write).collect()
@@ -72,9 +78,14 @@ fn threads_beside(thread: u32) -> impl Iterator<Item = u32> {
     (entries.into_iter().flatten()).filter_map(|it| it.ok()?.file_name().to_str()?.parse().ok())
 }
 
-/// The bytes that a thread is writing to a file. See `proc_pid_syscall(5)` and `proc_pid_fdinfo(5)`.
+/// The number and the arguments of the system call in which a thread waits, or -1 if it waits outside of one. See `proc_pid_syscall(5)`.
+fn system_call(thread: u32) -> String {
+    fs::read_to_string(format!("/proc/{thread}/syscall")).unwrap_or_default()
+}
+
+/// The bytes that a thread is writing to a file. See `proc_pid_fdinfo(5)`.
 fn present_write(thread: u32, file: InodeId) -> Option<Range<u64>> {
-    let call = fs::read_to_string(format!("/proc/{thread}/syscall")).ok()?;
+    let call = system_call(thread);
     let words: Vec<_> = call.split(' ').collect();
     let argument =
         |index: usize| u64::from_str_radix(words.get(index + 1)?.strip_prefix("0x")?, 16).ok();

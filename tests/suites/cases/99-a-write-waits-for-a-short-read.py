@@ -1,9 +1,11 @@
 """After a truncate by another machine, a write waits for a page that is being read. Readers get zeros in place of its bytes (protocol L5).
 
-A read must not fail if the thread of the last write is blocked for another reason.
+A read must not fail if the thread of the last write is blocked for another reason, or if it is for a page fault, which would end
+this program with SIGBUS.
 """
 
 import ctypes
+import mmap
 import os
 import threading
 import time
@@ -79,6 +81,20 @@ def is_disturbed(name):
     return found != SHORT
 
 
+def read_mapping(name):
+    file = os.open(os.path.join(W, name), os.O_RDWR | os.O_CREAT)
+    os.pwrite(file, b"a" * 3000, 0)
+    with mmap.mmap(file, 3000) as mapping, ThreadPoolExecutor(1) as other:
+        os.truncate(os.path.join(V, name), SHORT)
+        other.submit(os.pwrite, file, b"b" * 3500, SHORT // 2)
+        # Unlike an index, this call lets the other thread run during the page fault.
+        first = ctypes.create_string_buffer(1)
+        libc.memcpy(first, ctypes.byref(ctypes.c_char.from_buffer(mapping)), ctypes.c_size_t(1))
+    os.close(file)
+    return first.raw
+
+
+assert all(read_mapping(f"mapped-{number}") == b"a" for number in range(ORDERED))
 zeros = dict(zip(WRITES, ThreadPoolExecutor(len(WRITES)).map(count_zeros, WRITES)))
 failures = sum(is_disturbed(str(number)) for number in range(ORDERED))
 end(not any(zeros.values()) and not failures, f"reads beside a write that got zeros: {zeros}; {failures} of {ORDERED} reads after a write failed")

@@ -86,6 +86,22 @@ fn a_killed_mount_is_removed_and_mounted_again() {
     assert_eq!(kept.expect("the file is there"), "kept");
 }
 
+/// The signal reaches only the holder of the mount, and nothing waits for the end of the processes.
+#[test]
+fn dev_up_works_immediately_after_a_kill_of_all_services() {
+    let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);
+    for round in 0..3 {
+        let file = cluster.mount().join(round.to_string());
+        fs::write(&file, "kept").expect("a file can be written");
+        run::ok("sync", [&file]);
+        for pid in cluster.pids() {
+            process::signal(pid, rustix::process::Signal::KILL);
+        }
+        cluster.dev_up(&[]).expect_ok("dev up");
+        assert_eq!(fs::read(&file).expect("the file is there"), b"kept");
+    }
+}
+
 #[test]
 fn a_background_mount_returns_when_the_file_system_answers() {
     let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);
