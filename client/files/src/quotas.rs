@@ -17,7 +17,10 @@ use crate::{
     context::Context,
     operation,
     sessions::WriteGuard,
-    tables::{handles::FileHandle, open_file::OpenFile},
+    tables::{
+        handles::FileHandle,
+        open_file::{Filling, OpenFile},
+    },
     write::Writes,
 };
 
@@ -102,58 +105,68 @@ impl Quotas {
     ///
     /// # Errors
     /// Returns how many bytes the file needs if that is not enough.
-    pub(crate) fn take_reserved(&self, handle: &FileHandle, extent: Extent) -> Result<(), u64> {
+    pub(crate) fn take_reserved<'a>(
+        &self,
+        handle: &'a FileHandle,
+        extent: Extent,
+    ) -> Result<Filling<'a>, u64> {
         let file = &handle.file;
         let Some(stored) = file.counted().filter(|_| extent.length > 0) else {
-            return Ok(());
+            return Ok(Filling::default());
         };
         let (range, now) = (extent.filled(file), self.ctx.env().now());
         let unlimited_until = handle.allowance.lock().unlimited_until;
         let mut state = file.reservation.state.lock();
         state.filled.learn(stored);
         let missing = state.filled.missing(&range);
-        if missing == 0 {
-            return Ok(());
-        }
         let bytes = state.filled.bytes().saturating_add(missing);
         let is_reserved = state.reserved.is_some_and(|(_, reserved)| {
             bytes <= reserved.bytes && reserved.truncate_version >= stored.truncate_version
         });
-        if !is_reserved && unlimited_until.is_none_or(|until| until <= now) {
+        // Nothing missing is not enough: a range from fallocate(2) is still a hole, and its space may have ended with its session.
+        let is_inside = stored.data == stored.length && range.end <= stored.length;
+        let is_counted = is_inside || bytes <= stored.data;
+        if !is_counted && !is_reserved && unlimited_until.is_none_or(|until| until <= now) {
             return Err(bytes);
         }
-        state.filled.fill(range);
-        state.grown = Some(now);
-        Ok(())
+        if missing > 0 {
+            state.filled.fill(range.clone());
+            state.grown = Some(now);
+        }
+        Ok(file.reservation.begin(&mut state, &range))
     }
 
     /// Makes sure that the quota of a file, if it has one, allows a write.
     ///
     /// # Errors
     /// `QuotaExceeded`. Nothing was written then.
-    pub(crate) async fn reserve(
+    pub(crate) async fn reserve<'a>(
         &self,
-        handle: &FileHandle,
+        handle: &'a FileHandle,
         write: &WriteGuard<'_>,
         extent: Extent,
-    ) -> Result<(), Status> {
-        if self.take_reserved(handle, extent).is_ok() {
-            return Ok(());
+    ) -> Result<Filling<'a>, Status> {
+        if let Ok(filling) = self.take_reserved(handle, extent) {
+            return Ok(filling);
         }
         // In a box, because ordinary writes should not carry its memory.
         let reserved = Box::pin(self.reserve_more(handle, write.session, extent));
         reserved.await.map_err(Status::refused)
     }
 
-    async fn reserve_more(
+    async fn reserve_more<'a>(
         &self,
-        handle: &FileHandle,
+        handle: &'a FileHandle,
         session: SessionId,
         extent: Extent,
-    ) -> Result<(), Status> {
+    ) -> Result<Filling<'a>, Status> {
         let (file, mut has_given_back) = (&handle.file, false);
         let _asking = operation::wait(self.ctx.env(), file.reservation.asking.lock()).await?;
-        while let Err(bytes) = self.take_reserved(handle, extent) {
+        loop {
+            let bytes = match self.take_reserved(handle, extent) {
+                Ok(filling) => return Ok(filling),
+                Err(bytes) => bytes,
+            };
             let request = ReserveRequest {
                 inode: file.inode,
                 session,
@@ -171,7 +184,6 @@ impl Quotas {
                 asked => asked?,
             }
         }
-        Ok(())
     }
 
     async fn ask_for_quota(
@@ -221,12 +233,15 @@ impl Quotas {
             return false;
         }
         let state = &file.reservation.state;
-        let counted = state.lock().filled.bytes();
+        let counted = state.lock().ended;
         let settled = self.writes.settled(&Identity::of_client(), file).await;
-        let stored = settled.ok().and_then(|_| file.counted());
-        stored
-            .map(|stored| state.lock().filled.recount(stored, counted))
-            .is_some()
+        let Some(stored) = settled.ok().and_then(|_| file.counted()) else {
+            return false;
+        };
+        let mut state = state.lock();
+        let uncounted = state.begun.wrapping_sub(counted);
+        state.filled.recount(stored, uncounted);
+        true
     }
 
     /// Gives back what a file has reserved and not used.

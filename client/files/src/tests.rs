@@ -7,6 +7,7 @@ mod failures;
 mod lifetimes;
 mod locks;
 mod publish;
+mod quotas;
 mod ranges;
 mod read_ahead;
 mod servers;
@@ -69,6 +70,8 @@ async fn fixture_over(storage: impl FnOnce(&Env, &SharedWorld) -> Router) -> Fix
         flags: types::inode::InodeFlags::NONE,
         is_written: false,
         written_by: WrittenBy::default(),
+        holes: 0,
+        reserved: 0,
     }));
     let transports = Transports::with_mem(MemNetwork::new());
     let pool = BufPool::new(1 << 20);

@@ -57,6 +57,43 @@ fn holes_do_not_count_and_data_in_holes_does() {
     until_used(&cluster, 4 * MIB);
 }
 
+/// A reader keeps alive what the mount knows of a file.
+#[test]
+fn a_range_that_was_allocated_before_a_close_needs_space_again() {
+    let (cluster, team) = with_team();
+    set_quota(&cluster);
+    let allocate = |name| {
+        let file = File::create(team.join(name)).expect("a file can be made");
+        let reader = File::open(team.join(name)).expect("a file can be opened");
+        rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, 6 * MIB).expect("6 MiB fit");
+        drop(file);
+        until_used(&cluster, 0);
+        reader
+    };
+    let _readers = ["a", "b"].map(allocate);
+    let fill = |name| {
+        let mut file = File::options().write(true).open(team.join(name))?;
+        file.write_all(&vec![7; 6 << 20])
+    };
+    fill("a").expect("6 MiB fit");
+    let refused = fill("b").expect_err("12 MiB do not fit");
+    assert_eq!(refused.kind(), ErrorKind::QuotaExceeded);
+}
+
+#[test]
+fn the_zeros_at_the_borders_of_a_punched_range_need_space() {
+    let (cluster, team) = with_team();
+    set_quota(&cluster);
+    let file = File::create(team.join("sparse")).expect("a file can be made");
+    file.set_len(200 * MIB).expect("a hole needs no space");
+    let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+    let punch = |index: u64| rustix::fs::fallocate(&file, flags, index * 4 * MIB, 400_000);
+    (0..20).try_for_each(punch).expect("8,000,000 bytes fit");
+    assert_eq!(punch(20), Err(rustix::io::Errno::DQUOT));
+    rustix::fs::fallocate(&file, flags, 0, 8 * MIB).expect("whole chunks can be removed");
+    until_used(&cluster, 18 * 400_000);
+}
+
 #[test]
 fn open_files_give_back_their_spare_bytes_before_another_mount_gets_edquot() {
     let (cluster, team) = with_team();

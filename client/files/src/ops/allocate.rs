@@ -67,7 +67,7 @@ impl FileSystem {
     ///
     /// # Errors
     /// `BadSession` when the handle is not open for writing; `FileTooLarge`; `NoSpace` when the file would get more new
-    /// bytes than are free.
+    /// bytes than are free; `QuotaExceeded`.
     pub fn allocate<'a>(
         &'a self,
         identity: &'a Identity,
@@ -96,13 +96,19 @@ impl FileSystem {
             }
             if allocation.extends {
                 let added = Extent::of(range.end - new..range.end);
-                self.parts.quotas.reserve(&handle, &write, added).await?;
+                // The range stays a hole, so it may be given back at once.
+                drop(self.parts.quotas.reserve(&handle, &write, added).await?);
             }
             // Read after that: a report with a version from before a truncate by another client would not extend the file.
             let began = file.truncate_version();
             if allocation.zeroes {
                 let end = self.end_of_data(file, file_length, range.end).await?;
                 let hole = Hole::new(&range, end, file.layout.chunk_size);
+                // The zeros become data where they fall into a hole.
+                let mut fillings = Vec::new();
+                for zeros in hole.zeros.iter().cloned().map(Extent::of) {
+                    fillings.push(self.parts.quotas.reserve(&handle, &write, zeros).await?);
+                }
                 // Also before, so that reads here do not take the removed chunks for lost ones.
                 file.state.apply(InodeState::changed_holes);
                 let punched = self.punch(file, hole).await;
@@ -111,6 +117,10 @@ impl FileSystem {
                 self.parts.writes.note_time(file);
                 file.state.apply(|it| it.wrote(0, began));
                 punched?;
+                if file.counted().is_some() {
+                    // Otherwise the next write would take the range for data, whose space the count is about to release.
+                    self.parts.writes.settled(identity, file).await?;
+                }
             }
             if allocation.extends && file_length < range.end {
                 // A report only raises the length. Setting the length would cut what other clients have written meanwhile.

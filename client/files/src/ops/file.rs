@@ -369,10 +369,8 @@ impl FileSystem {
         let (file, length) = (&handle.file, data.len());
         let write = self.parts.sessions.begin_write(handle).await?;
         file.check_flags(false)?;
-        self.parts
-            .quotas
-            .reserve(handle, &write, Extent::new(offset, length, false))
-            .await?;
+        let extent = Extent::new(offset, length, false);
+        let _filling = self.parts.quotas.reserve(handle, &write, extent).await?;
         let began = file.truncate_version();
         let changes_holes = file.changes_holes(offset);
         let (storage, before) = (self.ctx.storage()?, file.length());
@@ -384,7 +382,7 @@ impl FileSystem {
             .note_space(file, &range, before, written.as_ref().copied());
         note_unknown(file, &written);
         written?;
-        if changes_holes {
+        if changes_holes || file.may_fill_new_hole(offset) {
             file.state.apply(InodeState::changed_holes);
         }
         self.parts.writes.note_time(file);
@@ -409,12 +407,8 @@ impl FileSystem {
         // What the previous process has appended for the same request.
         let done = earlier.map_or(0, |earlier| earlier.done());
         let done = usize::try_from(done).unwrap_or(usize::MAX).min(length);
-        if done == 0 {
-            self.parts
-                .quotas
-                .reserve(handle, &write, Extent::new(offset, length, true))
-                .await?;
-        }
+        let extent = Extent::new(offset, if done == 0 { length } else { 0 }, true);
+        let _filling = self.parts.quotas.reserve(handle, &write, extent).await?;
         self.parts.writes.note_time(&handle.file);
         if done > 0 {
             handle.file.state.apply(InodeState::doubt_length);

@@ -43,7 +43,7 @@ impl FileSystem {
         let _write = handle.try_begin_write()?;
         handle.file.check_flags(appends).ok()?;
         let extent = Extent::new(offset, data.len(), appends);
-        self.parts.quotas.take_reserved(&handle, extent).ok()?;
+        let _filling = self.parts.quotas.take_reserved(&handle, extent).ok()?;
         let how = Taken {
             offset,
             losses,
@@ -122,10 +122,8 @@ impl FileSystem {
             self.ctx.writable(handle)?;
             let write = self.parts.sessions.begin_write(&open).await?;
             file.check_flags(appends)?;
-            self.parts
-                .quotas
-                .reserve(&open, &write, Extent::new(offset, length, appends))
-                .await?;
+            let extent = Extent::new(offset, length, appends);
+            let filling = self.parts.quotas.reserve(&open, &write, extent).await?;
             let mut progress = pin!(file.progress.notified());
             progress.as_mut().enable();
             let how = Taken {
@@ -139,6 +137,7 @@ impl FileSystem {
                 Ok(()) => return Ok(length),
                 Err(source) => source,
             };
+            drop(filling);
             if file.buffer.lock().is_empty() {
                 break;
             }

@@ -31,6 +31,7 @@ use types::{
     version::TruncateVersion,
 };
 
+pub(crate) use self::reservation::Filling;
 pub(crate) use self::table::OpenFiles;
 use self::{filled::Stored, reservation::Reservation};
 use super::write_buffer::WriteBuffer;
@@ -268,6 +269,13 @@ impl OpenFile {
         let size = u64::from(self.layout.chunk_size.max(1));
         offset - offset % size > self.length()
             || self.attribute(|inode| inode.used() < inode.length())
+            || self.may_fill_new_hole(offset)
+    }
+
+    /// Whether a write may fill a hole that the attributes do not show yet, such as its own place after a later write has overtaken it. A
+    /// count would then lack its data. Only a quota or a cache is worth another count for that.
+    pub(crate) fn may_fill_new_hole(&self, offset: u64) -> bool {
+        self.state.get(InodeState::had_holes) && offset < self.length() && self.counted().is_some()
     }
 
     /// The same for an append. It skips no chunk, but can fill a hole at the end. Only a quota or a cache is worth a count for that.

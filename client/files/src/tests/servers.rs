@@ -23,9 +23,9 @@ use types::{
             AttrChange, AwaitLock, ChangedNames, Close, CloseAll, CloseRequest, Create,
             CreateReply, CreateRequest, CreateUnnamed, CreateUnnamedRequest, GetAttr,
             GetLockRequest, GetWriters, GiveBack, GiveBackRequest, InodeRequest, LengthReport,
-            LockChange, Lookup, NameRequest, Open, OpenRequest, Publish, PublishRequest, SetAttr,
-            SetAttrRequest, SetLock, SetLockRequest, SetTime, StatFs, StatFsReply, Sync,
-            SyncRequest, Unlink, UnlinkRequest,
+            LockChange, Lookup, NameRequest, Open, OpenRequest, Publish, PublishRequest, Reserve,
+            ReserveRequest, Reserved, SetAttr, SetAttrRequest, SetLock, SetLockRequest, SetTime,
+            StatFs, StatFsReply, Sync, SyncRequest, Unlink, UnlinkRequest, Unreserve,
         },
         storage::{QueryLastChunk, UpdateChunks, UpdateDone, UpdateReply, UpdateRequest},
     },
@@ -100,6 +100,10 @@ pub(super) struct World {
     pub(super) is_written: bool,
     /// The clients that have changed the file.
     pub(super) written_by: WrittenBy,
+    /// The bytes of the file that are no data.
+    pub(super) holes: u64,
+    /// The space of the file in its quota.
+    pub(super) reserved: u64,
 }
 
 /// The root directory, which has the one file.
@@ -151,7 +155,7 @@ impl World {
                     extensions: Extensions::NONE,
                 },
                 truncating: None,
-                holes: 0,
+                holes: self.holes,
                 written_by: self.written_by,
             },
             tree: None,
@@ -209,6 +213,7 @@ pub(super) fn meta(env: &Env, world: &SharedWorld) -> Router {
     changes(env, world)
         .merge(publishing(world))
         .merge(writers(world))
+        .merge(quota(world))
         .on::<GetAttr, _, _>(move |_: InodeRequest, _| {
             let mut world = get.lock();
             world.asked.push(Asked::GetAttr);
@@ -272,6 +277,25 @@ fn writers(world: &SharedWorld) -> Router {
         let world = world.lock();
         ready(Ok((world.inode(), world.is_written)))
     })
+}
+
+/// The quota gives what is asked for, and nothing to spare.
+fn quota(world: &SharedWorld) -> Router {
+    let (reserve, unreserve) = (world.clone(), world.clone());
+    Router::new()
+        .on::<Reserve, _, _>(move |ReserveRequest { bytes, .. }, _| {
+            let mut world = reserve.lock();
+            world.reserved = bytes;
+            let truncate_version = TruncateVersion(world.version);
+            ready(Ok(Some(Reserved {
+                bytes,
+                truncate_version,
+            })))
+        })
+        .on::<Unreserve, _, _>(move |request: ReserveRequest, _| {
+            unreserve.lock().reserved = request.bytes;
+            ready(Ok(()))
+        })
 }
 
 /// All files without names are the one file.

@@ -36,11 +36,15 @@ impl Filled {
         self.bytes
     }
 
-    /// Takes over what the server has said. Forgets everything else if the file was truncated or has lost data.
+    /// Takes over what the server has said. Forgets everything else if the file was truncated.
     pub(crate) fn learn(&mut self, stored: Stored) {
-        if stored.truncate_version != self.truncate_version || stored.data < self.dense {
+        if stored.truncate_version != self.truncate_version {
             *self = Self::default();
             self.truncate_version = stored.truncate_version;
+        }
+        if stored.data < self.dense {
+            // A hole was punched. The bytes stay, because they include writes that the server does not know yet.
+            self.forget_ranges();
         }
         if stored.data == stored.length && stored.length > self.dense {
             self.dense = stored.length;
@@ -49,12 +53,16 @@ impl Filled {
         self.bytes = self.bytes.max(stored.data);
     }
 
-    /// Starts again from a count that includes all writes up to the moment at which `bytes` returned `counted`.
-    pub(crate) fn recount(&mut self, stored: Stored, counted: u64) {
-        let since = self.bytes.saturating_sub(counted);
-        *self = Self::default();
+    /// Starts again from a count that may lack writes of `uncounted` bytes.
+    pub(crate) fn recount(&mut self, stored: Stored, uncounted: u64) {
+        self.forget_ranges();
         self.learn(stored);
-        self.bytes = self.bytes.saturating_add(since);
+        self.bytes = self.bytes.min(stored.data.saturating_add(uncounted));
+    }
+
+    fn forget_ranges(&mut self) {
+        self.dense = 0;
+        self.ranges.clear();
     }
 
     /// How many bytes of a range may be holes.
@@ -123,9 +131,11 @@ mod tests {
         // A hole was punched.
         filled.learn(stored(0, 100, 30));
         filled.fill(0..10);
-        assert_eq!(filled.bytes(), 40);
+        assert_eq!(filled.bytes(), 110);
         filled.fill(50..55);
-        filled.recount(stored(0, 100, 30), 40);
+        filled.recount(stored(0, 100, 30), 5);
+        assert_eq!((filled.bytes(), filled.missing(&(0..10))), (35, 10));
+        filled.recount(stored(0, 100, 30), 1000);
         assert_eq!(filled.bytes(), 35);
         filled.learn(stored(2, 0, 0));
         assert_eq!((filled.bytes(), filled.missing(&(0..10))), (0, 10));

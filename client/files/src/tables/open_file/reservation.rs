@@ -1,6 +1,6 @@
 //! What an open file has reserved in its quota, and how much of that it has used (protocol QU3, QU5).
 
-use std::time::Duration;
+use std::{ops::Range, time::Duration};
 
 use common::{env::Instant, sync::Mutex};
 use types::{id::SessionId, rpc::meta::Reserved};
@@ -26,9 +26,34 @@ pub(crate) struct State {
     pub(crate) reserved: Option<(SessionId, Reserved)>,
     /// When the file has last got more data or space.
     pub(crate) grown: Option<Instant>,
+    /// The bytes of all writes that have got their space. Both sums wrap.
+    pub(crate) begun: u64,
+    /// The same for those of them that have reached the buffer or the chains, or have failed.
+    pub(crate) ended: u64,
+}
+
+/// A write that has got its space. A count of the data of the file may lack it until this is dropped, so its space is not given back.
+#[derive(Debug, Default)]
+#[must_use]
+pub(crate) struct Filling<'a>(Option<(&'a Reservation, u64)>);
+
+impl Drop for Filling<'_> {
+    fn drop(&mut self) {
+        if let Some((reservation, bytes)) = self.0 {
+            let mut state = reservation.state.lock();
+            state.ended = state.ended.wrapping_add(bytes);
+        }
+    }
 }
 
 impl Reservation {
+    /// Notes that a write fills a range. `state` is the locked state of this reservation.
+    pub(crate) fn begin(&self, state: &mut State, range: &Range<u64>) -> Filling<'_> {
+        let bytes = range.end - range.start;
+        state.begun = state.begun.wrapping_add(bytes);
+        Filling(Some((self, bytes)))
+    }
+
     /// To be called before a session ends. If it is the last one, the server releases the space.
     pub(crate) fn ends(&self, session: SessionId) {
         self.state.lock().reserved.take_if(|it| it.0 == session);
