@@ -8,7 +8,9 @@ PID is the parent process of a mount. The process that serves this mount is then
 processes belong to GROUP, the mount is also cut off from the network. For this, nft(8) must have the chain `inet cut sent`.
 """
 
+import contextlib
 import fcntl
+import multiprocessing
 import os
 import random
 import shutil
@@ -16,7 +18,6 @@ import signal
 import stat
 import subprocess
 import sys
-import threading
 
 NAMES = ["a", "b", "c", "d"]
 OPEN_MAX = 6
@@ -66,8 +67,12 @@ def shown(top):
     return found, times
 
 
-class Faults(threading.Thread):
-    """Suspends and kills the processes that serve mounts, and drops their packets, until `end` is called."""
+class Faults(multiprocessing.Process):
+    """Suspends and kills the processes that serve mounts, and drops their packets, until `end` is called.
+
+    This is a process without open files of the mounts. Otherwise nft(8) would close them when it starts. That waits for their buffered
+    data, which waits for the network, which this nft is to restore.
+    """
 
     # The mean time between two faults in seconds.
     EVERY = 2
@@ -78,8 +83,9 @@ class Faults(threading.Thread):
 
     def __init__(self, parents, seed):
         super().__init__(daemon=True)
-        self.parents, self.draw, self.ended = parents, random.Random(seed), threading.Event()
+        self.parents, self.draw, self.ended = parents, random.Random(seed), multiprocessing.Event()
         self.counts = {"suspended": 0, "killed": 0, "cut off": 0}
+        self.result = multiprocessing.SimpleQueue()
 
     def run(self):
         while self.parents and not self.ended.wait(self.draw.uniform(0, 2 * self.EVERY)):
@@ -96,18 +102,26 @@ class Faults(threading.Thread):
                 # The parent is about to start another one.
                 continue
             if self.draw.random() < 0.3:
-                os.kill(int(serving[-1]), signal.SIGKILL)
+                send(serving[-1], signal.SIGKILL)
                 self.counts["killed"] += 1
                 continue
-            os.kill(int(serving[-1]), signal.SIGSTOP)
+            send(serving[-1], signal.SIGSTOP)
             self.ended.wait(self.draw.uniform(0.05, self.SUSPENDED_MAX))
-            os.kill(int(serving[-1]), signal.SIGCONT)
+            send(serving[-1], signal.SIGCONT)
             self.counts["suspended"] += 1
+        self.result.put(self.counts)
 
     def end(self):
         self.ended.set()
         self.join()
-        return "; mounts were " + ", ".join(f"{what} {count} times" for what, count in self.counts.items())
+        assert self.exitcode == 0, "the process that makes the faults has failed"
+        return "; mounts were " + ", ".join(f"{what} {count} times" for what, count in self.result.get().items())
+
+
+def send(pid, number):
+    # The previous fault may have killed it.
+    with contextlib.suppress(ProcessLookupError):
+        os.kill(int(pid), number)
 
 
 def nft(*arguments):

@@ -22,9 +22,9 @@ data=$work/cluster
 export PENSTOCK_DATA=$data PENSTOCK_CLUSTER=$data/cluster.toml
 export PYTHONPATH=$top/tests/tools PYTHONDONTWRITEBYTECODE=1
 
-# Stops the cluster at the end. Removes its files unless something failed.
+# finish [EXIT_CODE] stops the cluster at the end. Removes its files unless something failed.
 finish() {
-  local code=$?
+  local code=${1:-$?}
   penstock dev down >/dev/null 2>&1 || true
   if [ "$code" -ne 0 ]; then
     [ ! -d "$data/logs" ] || echo "it failed; the logs are in $data/logs" >&2
