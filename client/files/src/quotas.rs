@@ -116,17 +116,21 @@ impl Quotas {
         };
         let (range, now) = (extent.filled(file), self.ctx.env().now());
         let unlimited_until = handle.allowance.lock().unlimited_until;
+        let is_limited = unlimited_until.is_none_or(|until| until <= now);
         let mut state = file.reservation.state.lock();
         state.filled.learn(stored);
+        let is_dense = stored.data == stored.length;
+        if is_limited && !is_dense && state.reserved.is_none() {
+            // Their space has ended with its session. They may be holes: from fallocate(2), or punched by another client.
+            state.filled.forget_ranges();
+        }
         let missing = state.filled.missing(&range);
         let bytes = state.filled.bytes().saturating_add(missing);
         let is_reserved = state.reserved.is_some_and(|(_, reserved)| {
             bytes <= reserved.bytes && reserved.truncate_version >= stored.truncate_version
         });
-        // Nothing missing is not enough: a range from fallocate(2) is still a hole, and its space may have ended with its session.
-        let is_inside = stored.data == stored.length && range.end <= stored.length;
-        let is_counted = is_inside || bytes <= stored.data;
-        if !is_counted && !is_reserved && unlimited_until.is_none_or(|until| until <= now) {
+        let is_counted = is_dense && range.end <= stored.length;
+        if is_limited && !is_counted && !is_reserved {
             return Err(bytes);
         }
         if missing > 0 {

@@ -80,6 +80,30 @@ fn a_range_that_was_allocated_before_a_close_needs_space_again() {
     assert_eq!(refused.kind(), ErrorKind::QuotaExceeded);
 }
 
+/// The file has as much data as before, but in another place.
+#[test]
+fn a_range_that_another_mount_has_punched_needs_space_again() {
+    let (cluster, team) = with_team();
+    set_quota(&cluster);
+    let (path, block) = (team.join("file"), vec![7; 4 << 20]);
+    fs::write(&path, &block).expect("4 MiB fit");
+    let _reader = File::open(&path).expect("a file can be opened");
+    let open = |path: &PathBuf| File::options().write(true).open(path).expect("it exists");
+    let rewrite = || open(&path).write_all(&block);
+    rewrite().expect("data can be overwritten");
+
+    let second = SecondMount::new(&cluster);
+    let other = open(&second.path().join("team/file"));
+    let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+    rustix::fs::fallocate(&other, flags, 0, 4 * MIB).expect("a hole can be punched");
+    other.write_all_at(&block, 32 * MIB).expect("4 MiB fit");
+    drop(other);
+    fs::write(second.path().join("team/rest"), &block).expect("8 MiB fit");
+    until_used(&cluster, 8 * MIB);
+    let refused = rewrite().expect_err("12 MiB do not fit");
+    assert_eq!(refused.kind(), ErrorKind::QuotaExceeded);
+}
+
 #[test]
 fn the_zeros_at_the_borders_of_a_punched_range_need_space() {
     let (cluster, team) = with_team();

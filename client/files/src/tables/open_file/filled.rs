@@ -60,7 +60,8 @@ impl Filled {
         self.bytes = self.bytes.min(stored.data.saturating_add(uncounted));
     }
 
-    fn forget_ranges(&mut self) {
+    /// Takes everything for a hole again. The bytes stay.
+    pub(crate) fn forget_ranges(&mut self) {
         self.dense = 0;
         self.ranges.clear();
     }
