@@ -33,6 +33,8 @@ pub(crate) const FLAG: &str = "--child";
 const DEPTH: u32 = 256;
 /// Bytes that are kept at the start of a small slot: more than its content takes.
 const KEPT_BYTES: u64 = 8192;
+/// After this many chunks of one writer, the engine measures the free space again. It does not know what was freed in its slots.
+const MEASURE_EVERY: u32 = 64;
 /// If space cannot be freed, the chunks use at most this fraction of it, because other work uses the same disk.
 const SPACE_PARTS: u64 = 2;
 /// The configured capacity. The slots are mostly empty, so their total size may exceed the disk.
@@ -129,6 +131,7 @@ async fn build(env: &Env, disk: PathBuf, chunks: u32, length: u32) -> Result<Val
     let team = team.into_iter().map(|creator| Builder {
         creator,
         disk: sparse.then(|| disk.clone()),
+        punched: 0,
     });
     let done = drive(env, team, Duration::from_secs(24 * 3600)).await?;
     Ok(json!({ "chunks": chunks, "per_second": done.per_second() }))
@@ -151,6 +154,7 @@ struct Builder {
     creator: Creator,
     /// The directory of the disk, if space can be freed there.
     disk: Option<PathBuf>,
+    punched: u32,
 }
 
 impl Work for Builder {
@@ -160,6 +164,10 @@ impl Work for Builder {
         };
         if let Some(disk) = &self.disk {
             punch(&self.creator.engine, key, disk)?;
+            self.punched += 1;
+            if self.punched.is_multiple_of(MEASURE_EVERY) {
+                self.creator.engine.measure_space().await;
+            }
         }
         Ok(true)
     }

@@ -163,9 +163,10 @@ async fn start(task: Task, freed: Freed) -> Result<Value, Failure> {
     }
     command
         .stdin(Stdio::null())
-        .stderr(Stdio::inherit())
+        .stdout(Stdio::piped())
         .kill_on_drop(true);
-    let output = command.output().await?;
+    // `output` would also take the error messages.
+    let output = command.spawn()?.wait_with_output().await?;
     if output.status.success() {
         Ok(serde_json::from_slice(&output.stdout)?)
     } else {
