@@ -216,9 +216,9 @@ pub(crate) struct DevUpArgs {
     /// given [default: auto].
     #[arg(long, value_enum)]
     pub(crate) transport: Option<Transport>,
-    /// The store for the namespace.
-    #[arg(long, value_enum, default_value_t = KvBackend::Embedded)]
-    pub(crate) kv: KvBackend,
+    /// The store for the namespace [default: embedded, or chains with several metadata servers].
+    #[arg(long, value_enum)]
+    pub(crate) kv: Option<KvBackend>,
     /// The cluster file of FoundationDB, for --kv fdb.
     #[arg(
         long,
@@ -286,6 +286,21 @@ impl Transport {
 pub(crate) enum KvBackend {
     /// The metadata server's own data directory.
     Embedded,
+    /// The chains, as in production. One metadata server serves, and others stand by.
+    Chains,
+    /// FoundationDB.
+    Fdb,
+}
+
+/// The store of a benchmark.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum BenchStore {
+    /// The embedded store, synced every 10 ms.
+    Interval,
+    /// The embedded store, synced before each answer.
+    Always,
+    /// Chains with three replicas. Also measures a start of the server with an empty directory.
+    Chains,
     /// FoundationDB.
     Fdb,
 }

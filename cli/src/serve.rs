@@ -1,6 +1,10 @@
 //! Runs the server of one role: reads its configuration, starts logging, and serves until SIGTERM or Ctrl-C.
 
-use std::{os::unix::process::CommandExt as _, path::PathBuf, process::Command};
+use std::{
+    os::unix::process::CommandExt as _,
+    path::{Path, PathBuf},
+    process::Command,
+};
 
 use anyhow::{Context as _, bail};
 use common::{
@@ -10,7 +14,7 @@ use common::{
     logging::{self, LogFormat},
     private,
 };
-use meta::MetaConfig;
+use meta::{KvKind, MetaConfig};
 use mgmtd::MgmtdConfig;
 use role::Settings;
 use storage::StorageConfig;
@@ -24,6 +28,8 @@ use crate::{
 
 /// The program of the mover. It is a program of its own, because its libraries take longer to compile than all others.
 const MOVER: &str = "penstock-mover";
+/// The program of a metadata server on FoundationDB. It does not start without the client library.
+const META_FDB: &str = "penstock-meta-fdb";
 
 /// Runs a cluster manager.
 pub(crate) async fn mgmtd(env: &Env, args: &MgmtdArgs) -> anyhow::Result<()> {
@@ -39,9 +45,25 @@ pub(crate) async fn mgmtd(env: &Env, args: &MgmtdArgs) -> anyhow::Result<()> {
 pub(crate) async fn meta(env: &Env, args: &ServeArgs) -> anyhow::Result<()> {
     join::prepare(env, Role::Meta, args).await?;
     match configure::<MetaConfig>(args)? {
+        Some((config, _)) if config.kv == KvKind::Fdb => replace_by(&foundationdb_program()?, args),
         Some((config, settings)) => serve(env, config, settings).await,
         None => Ok(()),
     }
+}
+
+/// The program of a metadata server on FoundationDB, if it can start.
+pub(crate) fn foundationdb_program() -> anyhow::Result<PathBuf> {
+    let program = program("a metadata server on FoundationDB", META_FDB)?;
+    let tried = Command::new(&program).arg("--print-config").output();
+    let tried = tried.with_context(|| format!("start {}", program.display()))?;
+    if !tried.status.success() {
+        bail!(
+            "{}; install FoundationDB's package foundationdb-clients, with the minor version of the cluster (7.3 or newer), or name the \
+             directory of libfdb_c.so in LD_LIBRARY_PATH",
+            String::from_utf8_lossy(&tried.stderr).trim_end()
+        );
+    }
+    Ok(program)
 }
 
 /// Runs a storage node.
@@ -56,15 +78,25 @@ pub(crate) async fn storage(env: &Env, args: &ServeArgs) -> anyhow::Result<()> {
 /// Replaces this process by a mover.
 pub(crate) async fn mover(env: &Env, args: &ServeArgs) -> anyhow::Result<()> {
     join::prepare(env, Role::Mover, args).await?;
-    let program = std::env::current_exe().context("find this program")?;
-    let program = program.with_file_name(MOVER);
+    replace_by(&program("the mover", MOVER)?, args)
+}
+
+/// The file of a program that lies beside this one.
+fn program(description: &str, name: &str) -> anyhow::Result<PathBuf> {
+    let program = std::env::current_exe()
+        .context("find this program")?
+        .with_file_name(name);
     if !program.exists() {
         bail!(
-            "the mover is a program of its own, and {} does not exist; build it with `cargo build --release --package penstock-mover`",
+            "{description} is a program of its own, and {} does not exist; build it with `scripts/build {name}`",
             program.display()
         );
     }
-    let mut command = Command::new(&program);
+    Ok(program)
+}
+
+fn replace_by(program: &Path, args: &ServeArgs) -> anyhow::Result<()> {
+    let mut command = Command::new(program);
     if let Some(config) = file(args) {
         command.arg("--config").arg(config);
     }

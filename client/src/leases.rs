@@ -5,8 +5,6 @@
 //! answers themselves can lie in any table, and nothing has to find and remove them.
 //!
 //! **Servers do not tell a client of its own changes.** It calls [`MetaLeases::changed`] when one has ended, before the program is told.
-//!
-//! If the servers grant no leases, answers are valid for a fixed time, and changes by other clients are seen after this time.
 
 mod cuts;
 
@@ -26,11 +24,11 @@ use common::{
 use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use handover::{Counter, Handover, monotonic_ns};
 use types::{
+    extension::{Extensions, Tag},
     lease::{Fact, MARGIN, TERM},
-    rpc::meta::{Poll, PollReply, PollRequest, StillOpen},
-    status::{Status, StatusCode},
+    rpc::meta::{FollowReply, FollowRequest, StillOpen},
+    status::Status,
     timeouts::exceeds,
-    user::Identity,
 };
 
 pub use self::cuts::MaySend;
@@ -39,13 +37,11 @@ use crate::MetaClient;
 
 /// Facts share this number of slots by their hashes. A change makes all facts of its slot invalid, which only costs requests.
 const SLOTS: usize = 1 << 16;
-/// The pause after a failed `Poll`.
+/// The pause after a failed `Follow`.
 const PAUSE: Duration = Duration::from_millis(100);
 /// How long programs may use what a notice names, before this client gives up its term. By then, the server gives it another one.
 const NOTICE_LIMIT: Duration = TERM.saturating_add(Duration::from_millis(200));
 const _: () = assert!(exceeds(NOTICE_LIMIT, &[TERM, MARGIN]));
-/// When the servers grant no leases, they are asked again after this time.
-const ASK_AGAIN: Duration = Duration::from_secs(60);
 /// How long the end of the leases may take. After that, other clients wait until the term is over.
 const END_LIMIT: Duration = Duration::from_secs(1);
 
@@ -95,11 +91,8 @@ pub trait Listener: Send + Sync {
     fn notified<'a>(&'a self, changes: &'a [Fact]) -> BoxFuture<'a, Vec<StillOpen>>;
 
     /// The server does not know any more what this client has asked for. It has to be asked again about files that are open, so that
-    /// it keeps them if they are removed. It may also wait for `MetaLeases::note_reported`.
+    /// it keeps them if they are removed. It may also wait for `MetaLeases::note_asked` and `note_reported`.
     fn term_began(&self);
-
-    /// The server grants no leases, so it has to manage all locks.
-    fn refused(&self);
 }
 
 /// How long answers are valid.
@@ -111,7 +104,7 @@ enum Validity {
     Expected,
     /// Until this time, unless a notice or a new term has made them invalid.
     Leased(Instant),
-    /// For this long after they were asked for.
+    /// For this long after they were asked for. A library client keeps the names of directories in this way.
     Timed(Duration),
 }
 
@@ -129,6 +122,10 @@ struct State {
     cuts: Cuts,
     /// The value of `term_began` for which `MetaLeases::note_reported` was called.
     reported: Option<u64>,
+    /// The same for `MetaLeases::note_asked`.
+    asked: Option<u64>,
+    /// Names the present term in requests.
+    term: Extensions,
 }
 
 impl State {
@@ -163,6 +160,8 @@ impl MetaLeases {
             validity: Validity::None,
             cuts: Cuts::default(),
             reported: None,
+            asked: None,
+            term: Extensions::NONE,
         };
         Self {
             env: env.clone(),
@@ -199,9 +198,9 @@ impl MetaLeases {
 
     /// Takes notices without a server, for tests.
     pub fn notify(&self, notices: Vec<Fact>) {
-        let reply = PollReply {
+        let reply = FollowReply {
             notices,
-            ..PollReply::default()
+            ..FollowReply::default()
         };
         self.take(&reply, 0, Moment::now(&self.env));
     }
@@ -213,7 +212,25 @@ impl MetaLeases {
 
     /// To be called before a request whose result the caller wants to cache.
     pub fn asks(&self) -> Since {
-        let number = self.state.lock().number;
+        self.since(self.state.lock().number)
+    }
+
+    /// The same, with the term that the request has to name (protocol UN4).
+    pub(crate) fn asks_in_term(&self) -> (Since, Extensions) {
+        let state = self.state.lock();
+        (self.since(state.number), state.term.clone())
+    }
+
+    /// Takes the facts of a reply on which the server has granted no lease. They count like notices that have overtaken the reply.
+    pub(crate) fn except(&self, facts: &[Fact]) {
+        let mut state = self.state.lock();
+        let number = state.next();
+        facts
+            .iter()
+            .for_each(|fact| state.notices[slot(fact)] = number);
+    }
+
+    fn since(&self, number: u64) -> Since {
         Since {
             asked: self.env.now(),
             notices: number,
@@ -265,15 +282,6 @@ impl MetaLeases {
         }
         let last = state.notices[slot(fact)].max(state.notices[slot(&fact.lease())]);
         last.max(state.term_began) > notified
-    }
-
-    /// How long the kernel may use a name without asking. With leases it always asks: it cannot be told of changes while a program
-    /// changes the same directory.
-    pub fn name_validity(&self) -> Duration {
-        match self.state.lock().validity {
-            Validity::None | Validity::Expected | Validity::Leased(_) => Duration::ZERO,
-            Validity::Timed(valid) => valid,
-        }
     }
 
     /// The present term. After another one has begun, the server may have given away what this client had. `None` without leases.
@@ -330,6 +338,13 @@ impl MetaLeases {
         *reported = Some(term).max(*reported);
     }
 
+    /// Notes that this client has asked for its open files since `last_term` returned this number. Until then, a server that has just started
+    /// removes no files (protocol LE7).
+    pub fn note_asked(&self, term: u64) {
+        let asked = &mut self.state.lock().asked;
+        *asked = Some(term).max(*asked);
+    }
+
     /// Notes that this client has changed something, or may have.
     pub fn changed(&self, fact: &Fact) {
         let mut state = self.state.lock();
@@ -351,19 +366,15 @@ impl MetaLeases {
         }
     }
 
-    /// Keeps the leases until `shutdown`. Without leases, answers are valid for the time `valid`. If this is zero, no leases are used.
-    /// `listener` is told what changes.
+    /// Keeps the leases until `shutdown`. `listener` is told what changes.
     pub async fn follow(
         &self,
         meta: MetaClient,
-        valid: Duration,
         mut shutdown: ShutdownSignal,
         listener: &dyn Listener,
     ) {
-        if valid.is_zero() {
-            return shutdown.wait().await;
-        }
-        let (mut last, mut open) = (PollReply::default(), Vec::new());
+        let _following = meta.following();
+        let (mut last, mut open) = (FollowReply::default(), Vec::new());
         // Notices that take longer than a term.
         let mut late = FuturesUnordered::new();
         loop {
@@ -408,11 +419,6 @@ impl MetaLeases {
                     }
                     continue;
                 }
-                Some(Err(status)) if status.code == StatusCode::Unsupported => {
-                    self.state.lock().validity = Validity::Timed(valid);
-                    listener.refused();
-                    ASK_AGAIN
-                }
                 Some(Err(status)) => {
                     tracing::debug!(%status, "the leases were not renewed");
                     PAUSE
@@ -428,10 +434,13 @@ impl MetaLeases {
     }
 
     /// Ends the leases. Otherwise other clients would wait until they are over.
-    async fn end(&self, meta: &MetaClient, last: &PollReply) {
-        self.state.lock().validity = Validity::None;
+    async fn end(&self, meta: &MetaClient, last: &FollowReply) {
+        {
+            let mut state = self.state.lock();
+            (state.validity, state.term) = (Validity::None, Extensions::NONE);
+        }
         if last.term != 0 {
-            let request = PollRequest {
+            let request = FollowRequest {
                 ends: true,
                 ..self.request(last, Vec::new())
             };
@@ -441,24 +450,27 @@ impl MetaLeases {
         }
     }
 
-    /// The `Poll` that follows this reply.
-    fn request(&self, last: &PollReply, open: Vec<StillOpen>) -> PollRequest {
+    /// The `Follow` that follows this reply.
+    fn request(&self, last: &FollowReply, open: Vec<StillOpen>) -> FollowRequest {
         let state = self.state.lock();
-        PollRequest {
+        FollowRequest {
             term: last.term,
             confirmed: last.last,
             open,
             ends: false,
             has_reported: state.reported == Some(state.term_began),
+            has_asked: state.asked == Some(state.term_began),
+            moves: 0,
         }
     }
 
-    /// Takes the answer to a `Poll` that was sent at `sent`.
-    fn take(&self, reply: &PollReply, last_term: u64, sent: Moment) {
+    /// Takes the answer to a `Follow` that was sent at `sent`.
+    fn take(&self, reply: &FollowReply, last_term: u64, sent: Moment) {
         let mut state = self.state.lock();
         let number = state.next();
         if reply.term != last_term || !matches!(state.validity, Validity::Leased(_)) {
             state.term_began = number;
+            let _fits = state.term.set(Tag::TERM, &reply.term).is_ok();
         }
         // A new client has no old data.
         let away = reply.away.filter(|_| state.validity != Validity::None);
@@ -481,11 +493,10 @@ impl MetaLeases {
 
 async fn poll(
     meta: &MetaClient,
-    request: PollRequest,
+    request: FollowRequest,
     deadline: Instant,
-) -> Result<PollReply, Status> {
-    let own = Identity::of_client();
-    let asked = meta.call_until::<Poll>(&own, &request, deadline);
+) -> Result<FollowReply, Status> {
+    let asked = meta.follow(request, deadline);
     // It usually waits, and so it would be reported as slow.
     trace::untraced(pin!(asked)).await
 }
@@ -506,11 +517,11 @@ mod tests {
         leases.asks().cacheable()
     }
 
-    fn reply(term: u64, notices: &[Fact]) -> PollReply {
-        PollReply {
+    fn reply(term: u64, notices: &[Fact]) -> FollowReply {
+        FollowReply {
             term,
             notices: notices.to_vec(),
-            ..PollReply::default()
+            ..FollowReply::default()
         }
     }
 

@@ -99,6 +99,30 @@ groups:
         annotations:
           summary: No metadata server is alive.
           remedy: Run `penstock status`.
+      - alert: PenstockMetaStoreFailed
+        expr: max without (instance) (penstock_cluster_check{check="meta-store-failed"}) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: A metadata server cannot use its store.
+          remedy: Run `penstock status`.
+      - alert: PenstockMetaThrottled
+        expr: max without (instance) (penstock_cluster_check{check="meta-throttled"}) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: FoundationDB throttles transactions.
+          remedy: Run `penstock status`.
+      - alert: PenstockMetaRetired
+        expr: max without (instance) (penstock_cluster_check{check="meta-retired"}) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: Metadata servers have retired one that still ran.
+          remedy: Run `penstock status`.
       - alert: PenstockMapBehind
         expr: max without (instance) (penstock_cluster_check{check="map-behind"}) > 0
         for: 1m

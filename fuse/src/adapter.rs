@@ -103,7 +103,7 @@ fn reply_entry(
         valid: answers.validity(core, inode.id, since),
         named: match answers {
             Answers::Failure => Duration::ZERO,
-            _ => core.name_validity(Name::new(directory, name), inode, since),
+            _ => core.name_validity(Name::new(directory, name), inode),
         },
     };
     let (cache, id) = (core.cache.clone(), inode.id);

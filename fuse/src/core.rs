@@ -69,7 +69,7 @@ pub(crate) struct Core {
     top_attributes: LastKnown<Inode>,
     space: LastKnown<StatFsReply>,
     /// How long the kernel uses names and attributes if there are no leases.
-    cache_time: Duration,
+    has_leases: bool,
     synchronous: Synchronous,
     pub(crate) repeating: Repeating,
 }
@@ -87,7 +87,7 @@ impl Core {
         let cache = Arc::new(KernelCache::new(&client.env, &known, &client.handover, top));
         let files = FileSystem::below(cache.clone(), known, client, options.requests_max);
         files.limit_read_ahead((options.prefetch_mib as usize) << 20);
-        if options.close == CloseWait::Always {
+        if options.close == CloseWait::Always || options.synchronous == Synchronous::Everything {
             files.sync_on_close();
         }
         let users = match options.allows_others() {
@@ -105,7 +105,7 @@ impl Core {
             checker,
             top_attributes: LastKnown::default(),
             space: LastKnown::default(),
-            cache_time: options.cache,
+            has_leases: options.cache,
             synchronous: options.synchronous,
             repeating: Repeating::default(),
         }
@@ -219,31 +219,18 @@ impl Core {
         Some(found.map(|it| (it.value, it.since)))
     }
 
-    /// How long the kernel may use a name of an inode that is known since then.
+    /// How long the kernel may use a name of an inode.
     pub(crate) fn name_validity(
         &self,
         Name { directory, name }: Name<'_>,
         inode: &Inode,
-        since: Since,
     ) -> Duration {
-        match inode.kind() {
-            _ if self.checker == Checker::Mount => Duration::ZERO,
-            FileKind::Directory if self.files.leases().are_granted() => {
-                self.cache.names.allow(Name::new(directory, name), inode.id)
-            }
-            _ => self.listed_name_validity(inode.id, since),
+        // The kernel would let all users use the name. It cannot be told of changes while a program changes the same directory, so it asks
+        // for the names of files each time.
+        match inode.kind() == FileKind::Directory && self.checker != Checker::Mount {
+            true => self.cache.names.allow(Name::new(directory, name), inode.id),
+            false => Duration::ZERO,
         }
-    }
-
-    /// The same for a name in a listing.
-    pub(crate) fn listed_name_validity(&self, inode: InodeId, since: Since) -> Duration {
-        if self.checker == Checker::Mount {
-            // The kernel would let all users use the name.
-            return Duration::ZERO;
-        }
-        let age = self.env().now().saturating_duration_since(since.asked);
-        let usual = self.files.leases().name_validity().saturating_sub(age);
-        self.cache.inodes.name_validity(inode, usual)
     }
 
     /// Space and inodes of the file system.
@@ -264,7 +251,9 @@ impl Core {
 
     /// Keeps the leases until `shutdown`.
     pub(crate) async fn follow_leases(&self, shutdown: ShutdownSignal) {
-        self.files.follow_leases(self.cache_time, shutdown).await;
+        if self.has_leases {
+            self.files.follow_leases(shutdown).await;
+        }
     }
 
     /// Asks what `df` wants to know, for the time when no server answers.
@@ -303,7 +292,7 @@ impl Core {
 
     /// Takes over from the previous process of the mount. `repeated` are the requests that will be repeated.
     pub(crate) fn resume(&self, repeated: &BTreeSet<u64>) {
-        if !self.cache_time.is_zero() {
+        if self.has_leases {
             self.files.leases().expect();
         }
         self.cache.inodes.resume();
@@ -315,7 +304,6 @@ impl Core {
         self.cache.resume_lengths();
         for inode in self.files.locked() {
             self.cache.inodes.asked_about(inode);
-            self.cache.inodes.locks(inode);
         }
         if let Some(server) = &self.rings {
             server.resume(rings);
@@ -392,32 +380,18 @@ impl Core {
     }
 
     /// Takes a lock. With `is_interrupted`, waits until the lock is free or this function returns true.
-    ///
-    /// Afterwards the kernel does not use a name of the file that leads to another one by now (see
-    /// `InodeTable::name_validity`).
     pub(crate) async fn lock(
         &self,
-        Descriptor { handle, inode }: Descriptor,
+        Descriptor { handle, .. }: Descriptor,
         owner: LockOwner,
         lock: FileLock,
         is_interrupted: Option<&(dyn Fn() -> bool + Send + Sync)>,
     ) -> Result<(), Status> {
-        // Before the request, so that the answer to a lookup does not bring the name back.
-        self.cache.inodes.locks(inode);
         let on_conflict = is_interrupted.map_or(OnConflict::Fail, OnConflict::Wait);
-        let locked = self.files.lock(handle, owner, lock, on_conflict).await?;
-        // With leases, the kernel asks for each name.
-        if let Some(locked) = locked
-            && !self.files.leases().name_validity().is_zero()
-            && let Some((directory, name)) = self.cache.inodes.doubtful_name(&locked)
-        {
-            let own = Identity::of_client();
-            match self.files.lookup(&own, directory, &name).await {
-                Ok(found) if found.value.id == inode => self.cache.inodes.confirm_name(&locked),
-                _ => self.cache.drop_name(own.uid, directory, name).await,
-            }
-        }
-        Ok(())
+        self.files
+            .lock(handle, owner, lock, on_conflict)
+            .await
+            .map(drop)
     }
 
     /// The value of an extended attribute.

@@ -1,6 +1,6 @@
 //! Mount options, as `-o a,b=c` gives them.
 
-use std::{fmt::Write as _, str::FromStr, time::Duration};
+use std::{fmt::Write as _, str::FromStr};
 
 use types::grant::Grant;
 
@@ -23,8 +23,8 @@ pub struct MountOptions {
     pub close: CloseWait,
     /// Which changes are durable when their system call returns.
     pub synchronous: Synchronous,
-    /// How long the kernel uses attributes and names if there are no leases. With 0 it always asks, and leases are not used.
-    pub cache: Duration,
+    /// The mount has leases, so that names and attributes are cached.
+    pub cache: bool,
     /// Threads that take requests from the kernel; 0 chooses by the number of processors.
     pub threads: usize,
     /// Read-aheads and other requests in the background that the kernel has under way.
@@ -86,7 +86,7 @@ impl Default for MountOptions {
             locks: LockScope::Cluster,
             close: CloseWait::ForOthers,
             synchronous: Synchronous::Nothing,
-            cache: Duration::from_secs(1),
+            cache: true,
             threads: 0,
             background_max: 128,
             requests_max: 512,
@@ -188,8 +188,8 @@ const OPTIONS: [(&str, Option<&str>, &str); 25] = [
     ("async", None, "neither `sync` nor `dirsync` (default)"),
     (
         "cache",
-        Some("milliseconds"),
-        "how long the kernel uses names and attributes if there are no leases; 0: it always asks, and leases are not used (1000)",
+        Some("0 or 1"),
+        "0: the mount has no leases, and asks the metadata server for each name and attribute (1)",
     ),
     (
         "threads",
@@ -309,7 +309,7 @@ impl MountOptions {
     /// `None` when the number is out of range.
     fn set_number(&mut self, name: &str, number: u32) -> Option<()> {
         match name {
-            "cache" => self.cache = Duration::from_millis(u64::from(number)),
+            "cache" => self.cache = number != 0,
             "threads" => self.threads = usize::try_from(number).ok()?,
             "background" => self.background_max = u16::try_from(number).ok().filter(|n| *n > 0)?,
             "requests" => self.requests_max = usize::try_from(number).ok().filter(|n| *n > 0)?,
@@ -367,7 +367,7 @@ mod tests {
                 read_only: Some(false),
                 exec: false,
                 close: CloseWait::Always,
-                cache: Duration::ZERO,
+                cache: false,
                 threads: 3,
                 background_max: 7,
                 prefetch_mib: 0,

@@ -1,9 +1,9 @@
 //! The settings of a metadata server.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use common::{
-    config::{Config, Fields},
+    config::{Config, Fields, RemovedKey},
     logging::LogFormat,
 };
 use documented::DocumentedFields;
@@ -19,7 +19,7 @@ const CACHE_BYTES_MAX: u64 = 1 << 40;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum KvKind {
-    /// A store in the data directory: one metadata server.
+    /// A store in the data directory, which is a cache of the chains by default. One metadata server serves.
     #[default]
     Embedded,
     /// FoundationDB.
@@ -53,10 +53,9 @@ pub struct MetaConfig {
     pub fdb_cluster_file: PathBuf,
     /// Prefix of the keys of this file system in FoundationDB, 1 to 64 bytes.
     pub fdb_prefix: String,
-    /// Whether mounts get leases; without them, a mount shows changes of other mounts after up to a second, and close waits for the
-    /// storage nodes. If several servers share a FoundationDB, only one of them serves with leases, and the others stand by. All need
-    /// the same value.
-    pub leases: bool,
+    /// With FoundationDB: for how many milliseconds other servers still tell this one of changes in a directory that its clients no longer use.
+    /// After that, the next use of the directory costs a commit.
+    pub mark_ms: u64,
     /// Bytes per chunk of new files: a power of two from 65536 to 67108864.
     pub chunk_size: u32,
     /// Number of chains over which a new file is spread, if there are that many.
@@ -87,7 +86,7 @@ impl Default for MetaConfig {
             embedded: EmbeddedConfig::default(),
             fdb_cluster_file: PathBuf::from("/etc/foundationdb/fdb.cluster"),
             fdb_prefix: "penstock/".to_owned(),
-            leases: true,
+            mark_ms: 60_000,
             chunk_size: 1 << 20,
             stripe_size: 16,
             garbage_grace_ms: 1000,
@@ -110,6 +109,27 @@ impl MetaConfig {
                 self.fdb_cluster_file.display()
             ),
         }
+    }
+
+    /// Opens FoundationDB with the cluster file and the prefix of this configuration.
+    ///
+    /// # Errors
+    /// `Config`, with the name of the file.
+    pub fn open_foundationdb<T>(
+        &self,
+        open: impl FnOnce(&Path, &[u8]) -> Result<T, kv::KvError>,
+    ) -> Result<T, StartError> {
+        self.check()?;
+        let file = &self.fdb_cluster_file;
+        let wrong = |error: String| StartError::Config {
+            reason: format!(
+                "cannot use the cluster file {} (`fdb_cluster_file`): {error}",
+                file.display()
+            ),
+        };
+        // The error of the library does not say what is wrong with the file.
+        std::fs::File::open(file).map_err(|error| wrong(error.to_string()))?;
+        open(file, self.fdb_prefix.as_bytes()).map_err(|error| wrong(error.to_string()))
     }
 
     /// Checks the values that the types permit but that cannot work.
@@ -153,6 +173,11 @@ impl MetaConfig {
 }
 
 impl Config for MetaConfig {
+    const REMOVED: &'static [RemovedKey] = &[RemovedKey {
+        name: "leases",
+        harmless: "true",
+        reason: "`leases = false` no longer exists, because all metadata servers on FoundationDB serve with leases; remove it from all of them",
+    }];
     const TABLES: &'static [Fields] = &[Fields::of::<EmbeddedConfig>("embedded")];
 }
 

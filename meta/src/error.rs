@@ -319,8 +319,9 @@ fn kv_code(error: &KvError) -> StatusCode {
         KvError::Unavailable { .. }
         | KvError::Poisoned { .. }
         | KvError::Io { .. }
-        | KvError::Corrupt { .. }
-        | KvError::Closed => StatusCode::StoreFailed,
+        | KvError::Corrupt { .. } => StatusCode::StoreFailed,
+        // This server ends, or another one has taken over.
+        KvError::Closed => StatusCode::NotReady,
         KvError::Busy { .. } => StatusCode::Recalling,
         KvError::TooLarge => StatusCode::TransactionTooLarge,
         KvError::Full => StatusCode::NoSpace,

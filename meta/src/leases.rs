@@ -5,15 +5,18 @@
 //! changes, and makes its commit wait until all others have been told. So no operation can forget to tell them. `recall` has the
 //! write leases, for which it waits in the same way.
 //!
-//! **Only one server may use the store.** Another one would change what the clients of this one know. If several servers share a store, one
-//! of them serves (`succession`).
+//! If several servers share the store, each keeps the leases of its own clients in this way. `marks` in the store say which other servers a
+//! change has to tell (`shared`), and `homes` says which server has the term of a client.
 
+mod busy;
 mod earlier;
+mod homes;
+mod marks;
 mod questions;
 mod readers;
 mod recall;
 mod recent;
-mod serving;
+pub(crate) mod shared;
 mod silence;
 mod store;
 mod table;
@@ -23,10 +26,8 @@ mod writers;
 
 use std::{
     collections::BTreeSet,
-    sync::{
-        Arc, OnceLock,
-        atomic::{AtomicBool, Ordering},
-    },
+    pin::pin,
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
@@ -38,28 +39,35 @@ use common::{
 use tokio::sync::Notify;
 use types::{
     grant::Grant,
-    id::{ClientId, InodeId, SessionId},
-    lease::{Fact, MARGIN, TERM},
-    rpc::meta::{PollReply, PollRequest},
+    id::{ClientId, InodeId, ProcessId, SessionId},
+    lease::{Fact, MARGIN, TERM, Unit},
+    rpc::meta::{Changer, Ending, FollowReply, FollowRequest},
     timeouts::exceeds,
 };
 
+pub(crate) use self::{
+    homes::HomeKeeper,
+    recent::Ticket,
+    store::{Author, LeasedKv},
+    table::Granted,
+};
 use self::{
-    earlier::Earlier,
     questions::Questions,
     readers::Readers,
+    shared::Peers,
     table::{Notified, Table},
 };
 pub use self::{readers::OpenElsewhere, recall::Reading};
-pub(crate) use self::{
-    recall::Patience,
-    recent::Ticket,
-    serving::{SILENT, Serving},
-    store::{Author, LeasedKv},
-};
 
-/// How long a `Poll` without notices waits. A client whose polls are answered this late still has two thirds of its term.
+/// How long a `Follow` without notices waits. A client whose polls are answered this late still has two thirds of its term.
 const POLL_WAIT: Duration = Duration::from_millis(600);
+
+/// The same while removals wait for the next request of the client.
+const SHORT_POLL_WAIT: Duration = Duration::from_millis(10);
+/// How long a read waits for a mark. After that, it answers without a lease.
+const MARK_WAIT: Duration = Duration::from_millis(100);
+/// How long a server that ends waits until its clients have given up their leases.
+const END_LIMIT: Duration = Duration::from_millis(500);
 
 // The client sends its next poll when this one is answered, and that one waits as long.
 const _: () = assert!(exceeds(TERM, &[POLL_WAIT, POLL_WAIT]));
@@ -80,30 +88,42 @@ pub struct LeaseServer {
     table: Mutex<Table>,
     /// Notified when clients have confirmed notices, have begun a term, or have given back write leases.
     confirmed: Notify,
-    /// False if the configuration does not allow it.
-    are_granted: AtomicBool,
-    /// The clients that are stored as having leases.
-    noted: Mutex<BTreeSet<ClientId>>,
-    /// Locked while the store is changed to say who has leases: shared to note a client, and alone to forget some.
-    pub(crate) noting: tokio::sync::RwLock<()>,
+    /// Locked while the records of clients are changed: shared to store one, and alone to remove some.
+    noting: tokio::sync::RwLock<()>,
+    /// Wakes the worker that writes marks.
+    marks_wanted: Notify,
+    /// Notified when it has written some.
+    marked: Notify,
     readers: Arc<Readers>,
     questions: Questions,
     /// Set if several servers share the store.
-    shared: OnceLock<Arc<Serving>>,
+    peers: OnceLock<Arc<Peers>>,
+}
+
+/// The start of a request of a client that has a term here.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Asking {
+    pub(crate) client: ClientId,
+    /// The term that the request names.
+    term: u64,
+    ticket: Ticket,
+    begun: Instant,
 }
 
 /// A change that is under way. Until it is dropped, clients get no lease on what it changes.
 #[derive(Debug)]
 pub(crate) struct Announced<'a> {
     leases: &'a LeaseServer,
-    author: Option<Author>,
+    author: Option<Changer>,
     facts: Vec<Fact>,
     /// The inodes of files that are removed although the author does not expect it. Like all others, it gets no lease on them. Otherwise
     /// its programs could open such a file after it has answered that none has it open.
     unexpected: Vec<Fact>,
+    /// To be set before the commit, and again after it.
+    pub(crate) ending: Ending,
 }
 
-fn unexpected(author: Option<Author>, facts: &[Fact]) -> Vec<Fact> {
+fn unexpected(author: Option<Changer>, facts: &[Fact]) -> Vec<Fact> {
     let expected = author.and_then(|author| author.expected);
     let removed = facts.iter().filter_map(|fact| match fact {
         Fact::File(inode) if expected != Some(*inode) => Some(Fact::Inode(*inode)),
@@ -112,25 +132,29 @@ fn unexpected(author: Option<Author>, facts: &[Fact]) -> Vec<Fact> {
     removed.collect()
 }
 
-fn client_of(author: Option<Author>) -> Option<ClientId> {
+fn client_of(author: Option<Changer>) -> Option<ClientId> {
     author.map(|author| author.client)
 }
 
-impl Announced<'_> {
-    /// Tells the author of the change too if it no longer waits for the reply.
-    fn notify_late(&self) {
-        let now = self.leases.env.now();
-        if let Some(author) = self.author.filter(|author| author.deadline <= now) {
-            let mut table = self.leases.table.lock();
-            let _heard = table.notify_client(author.client, &self.facts, now);
-        }
-    }
+fn removes(facts: &[Fact]) -> bool {
+    facts.iter().any(|fact| matches!(fact, Fact::File(_)))
 }
 
 impl Drop for Announced<'_> {
     fn drop(&mut self) {
-        let mut table = self.leases.table.lock();
-        table.recent.end(client_of(self.author), &self.facts);
+        let (leases, author) = (self.leases, client_of(self.author));
+        let mut table = leases.table.lock();
+        if let Some(client) = author.filter(|_| self.ending != Ending::Known) {
+            // It may not get a reply that says what has changed.
+            let _heard = table.notify_client(client, &self.facts, leases.env.now());
+        }
+        if self.ending == Ending::Unknown && !leases.env.makes_mistake("keep-doubted-mark") {
+            for marks in table.marks.iter_mut() {
+                self.facts.iter().for_each(|fact| marks.doubt(fact.unit()));
+            }
+            leases.marks_wanted.notify_one();
+        }
+        table.recent.end(author, &self.facts);
         table.recent.end(None, &self.unexpected);
     }
 }
@@ -140,28 +164,55 @@ impl LeaseServer {
         Self {
             ending: Shutdown::new(),
             env: env.clone(),
-            table: Mutex::new(Table::new(env.now())),
+            table: Mutex::new(Table::new(ProcessId(env.random_u128()), env.now())),
             confirmed: Notify::new(),
-            are_granted: AtomicBool::new(true),
-            noted: Mutex::default(),
             noting: tokio::sync::RwLock::default(),
+            marks_wanted: Notify::new(),
+            marked: Notify::new(),
             readers: Arc::default(),
             questions: Questions::default(),
-            shared: OnceLock::new(),
+            peers: OnceLock::new(),
         }
     }
 
-    /// To be called at the start of a server whose store other servers use too.
-    pub(crate) fn share(&self) -> Arc<Serving> {
-        let serving = self
-            .shared
-            .get_or_init(|| Arc::new(Serving::new(&self.env)));
-        serving.clone()
+    fn new_process(&self) -> ProcessId {
+        ProcessId(self.env.random_u128())
     }
 
-    /// Whether this server may serve. `None` if no other one uses the store.
-    pub(crate) fn serving(&self) -> Option<&Serving> {
-        self.shared.get().map(|serving| &**serving)
+    /// To be called at the start of a server whose store other servers use too.
+    pub(crate) fn share(&self, peers: Peers) -> Arc<Peers> {
+        self.table.lock().retire();
+        self.peers.get_or_init(|| Arc::new(peers)).clone()
+    }
+
+    /// The other servers. `None` if there can be none.
+    pub(crate) fn peers(&self) -> Option<&Arc<Peers>> {
+        self.peers.get()
+    }
+
+    /// This server in the records of the store.
+    pub(crate) fn process(&self) -> Option<ProcessId> {
+        self.table.lock().process
+    }
+
+    /// The same if it may grant terms now.
+    fn granting_process(&self) -> Option<ProcessId> {
+        let table = self.table.lock();
+        table
+            .process
+            .filter(|_| table.valid_until.is_none_or(|until| until > self.env.now()))
+    }
+
+    /// Grants no terms after this time, because another server may serve then (protocol NL3).
+    pub(crate) fn set_valid_until(&self, until: Instant) {
+        if !self.env.makes_mistake("read-without-log") {
+            self.table.lock().valid_until = Some(until);
+        }
+    }
+
+    /// How many clients have a term.
+    pub(crate) fn client_count(&self) -> usize {
+        self.table.lock().client_count(self.env.now())
     }
 
     /// For an operation that may remove files.
@@ -174,50 +225,12 @@ impl LeaseServer {
         self.readers.ends(inode, session);
     }
 
-    pub(crate) fn is_noted(&self, client: ClientId) -> bool {
-        self.noted.lock().contains(&client)
-    }
-
-    pub(crate) fn set_noted(&self, client: ClientId, is_noted: bool) {
-        let mut noted = self.noted.lock();
-        match is_noted {
-            true => noted.insert(client),
-            false => noted.remove(&client),
-        };
-    }
-
-    /// Grants none from now on.
-    pub(crate) fn refuse(&self) {
-        self.are_granted.store(false, Ordering::Relaxed);
-    }
-
-    pub(crate) fn are_granted(&self) -> bool {
-        self.are_granted.load(Ordering::Relaxed)
-    }
-
-    /// The previous server may have granted leases to these clients until it ended, which was before this call.
-    pub(crate) fn follow(&self, clients: Vec<ClientId>) {
-        let now = self.env.now();
-        // This server may have waited for long, and what it knows from an earlier time is over.
-        {
-            let mut table = self.table.lock();
-            // Requests that are running have numbers from it.
-            let recent = std::mem::take(&mut table.recent);
-            *table = Table::new(now);
-            table.recent = recent;
-        }
-        self.noted.lock().clear();
-        if !self.env.makes_mistake("forget-terms") {
-            self.table.lock().earlier = Earlier::new(clients, now);
-        }
-    }
-
-    /// Takes the files that a client has open, from a `Poll`. To be called before `poll`.
+    /// Takes the files that a client has open, from a `Follow`. To be called before `poll`.
     pub(crate) fn note_open_files(
         &self,
         client: ClientId,
         grant: Option<&Arc<Grant>>,
-        request: &PollRequest,
+        request: &FollowRequest,
     ) {
         if request.open.is_empty() || !self.table.lock().confirms(client, request) {
             return;
@@ -237,23 +250,36 @@ impl LeaseServer {
         }
     }
 
-    /// Renews the term of a client, or begins a new one. Returns when there are notices, or after a moment.
-    pub(crate) async fn poll(&self, client: ClientId, request: PollRequest) -> PollReply {
+    /// Renews the term of a client, or begins a new one. Returns when there are notices, or after a moment. `None` if this server must not
+    /// give the client a term.
+    async fn poll(&self, client: ClientId, request: &FollowRequest) -> Option<FollowReply> {
         let now = self.env.now();
         let until = now + TERM + MARGIN;
         let new_term = 1 + (self.env.random_u64() >> 1);
-        let begun =
-            self.table
-                .lock()
-                .poll(client, &request, now, until, new_term, self.env.wall().0);
+        let (begun, wait) = {
+            let mut table = self.table.lock();
+            let is_valid = table.valid_until.is_none_or(|until| until > now);
+            if !(request.ends || is_valid && table.is_home(client, request.moves)) {
+                return None;
+            }
+            let begun = table.poll(client, request, now, until, new_term, self.env.wall().0);
+            (
+                begun,
+                if table.earlier.awaits(client, now) {
+                    SHORT_POLL_WAIT
+                } else {
+                    POLL_WAIT
+                },
+            )
+        };
         let is_new = begun.reply.term != request.term;
-        if request.confirmed > 0 || request.ends || is_new {
+        if request.confirmed > 0 || request.ends || request.has_asked || is_new {
             self.confirmed.notify_waiters();
         }
         let Some(wake) = begun.wake else {
-            return begun.reply;
+            return Some(begun.reply);
         };
-        let (term, until) = (begun.reply.term, now + POLL_WAIT);
+        let (term, until) = (begun.reply.term, now + wait);
         let mut ending = self.ending.signal();
         loop {
             let is_woken = tokio::select! {
@@ -263,7 +289,7 @@ impl LeaseServer {
             let reply = self.table.lock().notices(term);
             // It may have been woken for notices that the client has confirmed.
             if !is_woken || !reply.notices.is_empty() {
-                return reply;
+                return Some(reply);
             }
         }
     }
@@ -278,15 +304,82 @@ impl LeaseServer {
         self.table.lock().has_term(client, self.env.now())
     }
 
-    /// To be called before something is read on which a client may get a lease.
-    pub(crate) fn ticket(&self) -> Ticket {
-        self.table.lock().recent.ticket()
+    /// To be called before something is read on which a client may get a lease in this term.
+    pub(crate) fn asking(&self, client: ClientId, term: u64, begun: Instant) -> Asking {
+        let ticket = self.table.lock().recent.ticket();
+        Asking {
+            client,
+            term,
+            ticket,
+            begun,
+        }
     }
 
-    /// Gives a client leases on what it has read since it had this ticket. Returns false if it must not keep it.
-    pub(crate) fn grant(&self, client: ClientId, ticket: Ticket, facts: &[Fact]) -> bool {
-        let now = self.env.now();
-        self.table.lock().grant(client, ticket, facts, now)
+    /// Gives a client leases on what it has read.
+    pub(crate) fn grant(&self, asking: Asking, facts: &[Fact]) -> Granted {
+        // If the term has ended since then, the client keeps nothing.
+        let (now, mut table) = (asking.begun, self.table.lock());
+        let Asking {
+            client,
+            mut term,
+            mut ticket,
+            ..
+        } = asking;
+        if self.env.makes_mistake("keep-other-term") {
+            term = table.term_of(client).unwrap_or(term);
+        }
+        if self.env.makes_mistake("mark-after-read") {
+            ticket = table.recent.ticket();
+        }
+        let marks = table
+            .marks
+            .take_if(|_| self.env.makes_mistake("grant-without-mark"));
+        let granted = table.grant(client, term, ticket, facts, now);
+        if marks.is_some() {
+            table.marks = marks;
+        }
+        if !granted.unmarked.is_empty() {
+            self.marks_wanted.notify_one();
+        }
+        granted
+    }
+
+    /// Waits for a moment until the marks that `grant` has missed are stored. Returns false if they are not.
+    pub(crate) async fn until_marked(&self, units: &[Unit]) -> bool {
+        let until = self.env.now() + MARK_WAIT;
+        loop {
+            let mut marked = pin!(self.marked.notified());
+            marked.as_mut().enable();
+            let is_coming = |unit: &Unit| {
+                self.table
+                    .lock()
+                    .marks
+                    .as_ref()
+                    .is_some_and(|it| it.is_coming(*unit))
+            };
+            if !units.iter().any(is_coming) {
+                return true;
+            }
+            if self.env.timeout_at(until, marked).await.is_err() {
+                return false;
+            }
+        }
+    }
+
+    /// Marks the group of a new inode, so that its creator gets a lease. The request has not read anything yet.
+    pub(crate) async fn mark_group(&self, inode: InodeId, asking: &mut Asking) {
+        let unit = Unit::of_file(inode);
+        let is_marked = self
+            .table
+            .lock()
+            .marks
+            .as_mut()
+            .is_none_or(|it| it.covers(unit, asking.ticket, asking.begun));
+        if !is_marked {
+            self.marks_wanted.notify_one();
+            let _is_marked = self.until_marked(&[unit]).await;
+            *asking = self.asking(asking.client, asking.term, self.env.now());
+        }
     }
 
     /// Tells one client something. Returns false if it has no term, so that it does not hear it.
@@ -295,46 +388,80 @@ impl LeaseServer {
         self.table.lock().notify_client(client, &[fact], now)
     }
 
-    /// Waits until other clients use nothing any more that the previous server has told them.
-    pub(crate) async fn until_terms_end(&self, client: Option<ClientId>) {
-        let now = self.env.now();
-        let end = self.table.lock().earlier.terms_end(client, now);
-        if let Some(until) = end {
-            self.env.sleep_until(until).await;
+    /// Waits until other clients use nothing any more that the previous server has told them. A change that `removes` files also waits until
+    /// they have asked for their open files.
+    pub(crate) async fn until_terms_end(
+        &self,
+        client: Option<ClientId>,
+        removes: bool,
+        mut now: Instant,
+    ) -> Instant {
+        loop {
+            let mut confirmed = pin!(self.confirmed.notified());
+            let Some(until) = self.table.lock().earlier.terms_end(client, removes, now) else {
+                return now;
+            };
+            let _confirmed = self.env.timeout_at(until, &mut confirmed).await.is_ok();
+            now = self.env.now();
         }
     }
 
-    /// Tells all other clients what is about to change. Returns when none of them uses it any more.
-    pub(crate) async fn announce(&self, author: Option<Author>, facts: Vec<Fact>) -> Announced<'_> {
-        let client = client_of(author);
-        let unexpected = unexpected(author, &facts);
-        {
-            let recent = &mut self.table.lock().recent;
-            recent.begin(client, &facts);
-            recent.begin(None, &unexpected);
-        }
+    /// Tells all other clients what is about to change. Returns when none of them uses it any more. `is_foreign` says that another server
+    /// makes the change.
+    pub(crate) async fn announce(
+        &self,
+        author: Option<Changer>,
+        facts: Vec<Fact>,
+        is_foreign: bool,
+    ) -> Announced<'_> {
+        let (client, unexpected) = (client_of(author), unexpected(author, &facts));
+        let is_private = {
+            let mut table = self.table.lock();
+            table.recent.begin(client, &facts);
+            table.recent.begin(None, &unexpected);
+            !is_foreign && unexpected.is_empty() && table.is_private(client, &facts)
+        };
         let announced = Announced {
             leases: self,
             author,
             facts,
             unexpected,
+            ending: Ending::Known,
         };
-        self.until_terms_end(client).await;
+        if is_private {
+            return announced;
+        }
         let facts = &announced.facts;
-        let mut notified = self.table.lock().notify(author, facts, self.env.now());
-        while let Some(until) = self.still_waits(&mut notified) {
-            let mut confirmed = std::pin::pin!(self.confirmed.notified());
-            confirmed.as_mut().enable();
-            if self.still_waits(&mut notified).is_some() {
-                // After this time, the client uses nothing that it knew.
-                let _confirmed = self.env.timeout_at(until, confirmed).await.is_ok();
-            }
+        let now = self
+            .until_terms_end(client, removes(facts), self.env.now())
+            .await;
+        let mut notified = self.table.lock().notify(author, facts, is_foreign, now);
+        if !(is_foreign && self.env.makes_mistake("answer-tell-early")) {
+            self.until_confirmed(&mut notified).await;
         }
         announced
     }
 
-    /// When the first of the clients that have not confirmed yet needs not be waited for any more. `None` if all have.
-    fn still_waits(&self, notified: &mut Notified) -> Option<Instant> {
-        self.table.lock().still_waits(notified, self.env.now())
+    /// Waits until each client has confirmed its notices, or its term is over.
+    async fn until_confirmed(&self, notified: &mut Notified) {
+        while !notified.is_empty() {
+            let confirmed = self.confirmed.notified();
+            let until = self.table.lock().still_waits(notified, self.env.now());
+            if let Some(until) = until {
+                // After this time, the client uses nothing that it knew.
+                let _confirmed = self.env.timeout_at(until, confirmed).await.is_ok();
+            }
+        }
+    }
+
+    /// Makes all clients give up their leases, because this server is about to end. Returns those that have not done so in time.
+    pub(crate) async fn end_leases(&self) -> BTreeSet<ClientId> {
+        let mut notified = self.table.lock().end_all_leases(self.env.now());
+        let _all_have = self
+            .env
+            .timeout(END_LIMIT, self.until_confirmed(&mut notified))
+            .await
+            .is_ok();
+        self.table.lock().still_holding(notified, self.env.now())
     }
 }

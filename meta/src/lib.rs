@@ -5,8 +5,8 @@
 //! `truncate`, `gc`, `orphans` and `prune` work outside the transactions of requests. The rules that need no store are
 //! pure functions: `permission`, `length`, `resolve`, `chain_picker`.
 //!
-//! Invariant: the store holds all durable state. The leases of clients are only in memory, so with leases only one of the
-//! servers that share a store serves (protocol LE8). The embedded store can be used by one process only.
+//! Invariant: the store holds all durable state. The leases of clients are only in memory, at the server with which
+//! each has its term. On FoundationDB all servers serve, and tell each other of changes (protocol MS1 to MS10).
 
 pub mod background;
 pub mod config;
@@ -25,14 +25,14 @@ pub mod ops;
 pub mod service;
 
 mod metrics;
+pub mod on_chains;
 pub mod remote;
 pub mod server;
 
-pub use kv::fdb::check_client as check_foundationdb;
 pub use role::{Role, Running};
 
 pub use crate::{
     config::{KvKind, MetaConfig},
     error::MetaError,
-    server::{ServeError, serve_on},
+    server::{ServeError, Store, serve_on, serve_remote},
 };

@@ -1,10 +1,10 @@
 //! Lets operations add to a quota or cache that is nearly full (protocol QU2).
 //!
 //! Transactions read the counters without conflict, because all writers of a directory change them. So they do not see what others are
-//! adding at the same time. Near a limit, an operation therefore needs an `GrowthPermit` first, which this server remembers until the
-//! operation has ended.
+//! adding at the same time. Near a limit, an operation therefore needs an `GrowthPermit` first, which one server for each
+//! directory remembers until the operation has ended.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, fmt::Debug, sync::Arc};
 
 use common::sync::Mutex;
 use tokio::sync::watch;
@@ -72,11 +72,7 @@ impl Limiter {
     pub(crate) fn admit(self: &Arc<Self>, id: LimitId, amount: Amount) -> GrowthPermit {
         self.admitted.send_modify(|sum| *sum = sum.plus(amount));
         let limiter = self.clone();
-        GrowthPermit {
-            id,
-            amount,
-            limiter,
-        }
+        GrowthPermit::new(id, amount, Admitted { amount, limiter })
     }
 }
 
@@ -85,10 +81,28 @@ impl Limiter {
 pub struct GrowthPermit {
     pub(crate) id: LimitId,
     pub(crate) amount: Amount,
+    /// Dropping it tells the server that has decided.
+    _guard: Box<dyn Debug + Send + Sync>,
+}
+
+impl GrowthPermit {
+    pub(crate) fn new(
+        id: LimitId,
+        amount: Amount,
+        guard: impl Debug + Send + Sync + 'static,
+    ) -> Self {
+        let _guard = Box::new(guard);
+        Self { id, amount, _guard }
+    }
+}
+
+#[derive(Debug)]
+struct Admitted {
+    amount: Amount,
     limiter: Arc<Limiter>,
 }
 
-impl Drop for GrowthPermit {
+impl Drop for Admitted {
     fn drop(&mut self) {
         let admitted = &self.limiter.admitted;
         admitted.send_modify(|sum| *sum = sum.minus(self.amount));

@@ -14,6 +14,34 @@ const MERGED_CHANGES: &str = "penstock_meta_merged_changes_total";
 const ORPHAN_CHUNKS: &str = "penstock_meta_orphan_chunks_total";
 /// File sessions of lost clients that were ended.
 const SESSIONS_PRUNED: &str = "penstock_meta_sessions_pruned_total";
+/// Changes of which this server has told another one, because that server's clients may know them.
+const TELLS: &str = "penstock_meta_tells_total";
+/// The marks of this server in FoundationDB: the directories and groups of files that its clients may know.
+const MARKS: &str = "penstock_meta_marks";
+/// How often other servers have retired this one although it ran.
+const RETIREMENTS: &str = "penstock_meta_retirements_total";
+/// Images of the namespace that this server has written to the chains, each of which has replaced a long log.
+const IMAGES: &str = "penstock_meta_images_total";
+
+/// Counts a new image.
+pub(crate) fn count_image() {
+    counter!(IMAGES).increment(1);
+}
+
+/// Counts a `Tell` that was answered.
+pub(crate) fn told() {
+    counter!(TELLS).increment(1);
+}
+
+/// Sets the number of marks.
+pub(crate) fn marks(count: usize) {
+    gauge!(MARKS).set(f64::from(u32::try_from(count).unwrap_or(u32::MAX)));
+}
+
+/// Counts a retirement of this server.
+pub(crate) fn retired() {
+    counter!(RETIREMENTS).increment(1);
+}
 
 /// Sets the number of entries that the last scan of the garbage queue found.
 pub(crate) fn garbage_backlog(entries: usize) {

@@ -30,7 +30,7 @@ use kv::Transaction;
 use types::{
     dentry::Name,
     extension::Extensions,
-    id::{InodeId, SessionId},
+    id::{InodeId, NodeId, SessionId},
     inode::{Inode, InodeData, InodeFlags, Times},
     lease::Fact,
     routing::RoutingInfo,
@@ -68,6 +68,11 @@ pub trait Operation: uses::Using {
     /// Whether the result of this request is stored.
     fn is_recorded(_request: &Self::Request) -> bool {
         Self::RECORDED
+    }
+
+    /// Whether the request changes nothing and its result can be cached. Then it is worth waiting for marks (protocol MS2).
+    fn is_read(_request: &Self::Request) -> bool {
+        false
     }
 
     /// The keys that the operation reads in any case. They are read at once when the store is remote.
@@ -120,7 +125,7 @@ pub trait Operation: uses::Using {
 pub(crate) fn first_keys<M: Operation>(caller: &Caller, request: &M::Request) -> Vec<Vec<u8>> {
     let mut keys = M::first_reads(request);
     if M::is_recorded(request) {
-        keys.push(store::idempotency::key_of(caller));
+        keys.push(store::idempotency::key_of(caller).to_vec());
     }
     keys
 }
@@ -137,7 +142,7 @@ pub async fn attempt<M: Operation>(
     if txn.is_remote() {
         let keys = first_keys::<M>(ctx.caller, request);
         if keys.len() > 1 {
-            txn.prefetch(keys).await?;
+            txn.prefetch(keys.into()).await?;
         }
     }
     let is_recorded = M::is_recorded(request);
@@ -161,6 +166,8 @@ pub async fn attempt<M: Operation>(
 pub struct Context<'a> {
     /// The client and the user that sent the request.
     pub caller: &'a Caller,
+    /// This server.
+    pub node: NodeId,
     /// The wall clock, for times in inodes.
     pub now_ns: u64,
     /// The id for an inode that the operation creates.
@@ -205,6 +212,20 @@ pub struct AskedChains {
 }
 
 impl Context<'_> {
+    /// A context with the same input, and results of its own.
+    pub(crate) fn fork(&self) -> Self {
+        Self {
+            more_inodes: self.more_inodes.clone(),
+            admissions: self.admissions.clone(),
+            routing: self.routing.clone(),
+            open_elsewhere: Arc::default(),
+            queued: AtomicBool::new(false),
+            replayed: AtomicBool::new(false),
+            hides_names: AtomicBool::new(false),
+            ..*self
+        }
+    }
+
     /// The user on whose behalf the operation runs.
     pub fn identity(&self) -> &Identity {
         &self.caller.identity
@@ -256,7 +277,7 @@ impl Context<'_> {
             store::inode::store(txn, inode);
             return Ok(());
         }
-        store::forget(txn, inode).await?;
+        store::forget(txn, self.node, inode).await?;
         if let Some(layout) = inode.layout() {
             let entry = Entry {
                 queued_ns: self.now_ns,
@@ -282,8 +303,9 @@ fn check_superuser(ctx: &Context<'_>) -> Result<(), MetaError> {
 
 /// What a response says that consists of an inode under a name, and of its directory.
 fn seen_name(parent: InodeId, name: &[u8], inodes: &[&Inode]) -> Vec<Fact> {
-    let mut seen = vec![Fact::Name(parent, name.to_vec())];
-    seen.extend(inodes.iter().map(|inode| Fact::Inode(inode.id)));
+    let mut seen = Vec::with_capacity(4);
+    seen.push(Fact::Name(parent, name.to_vec()));
+    seen.extend(inodes.iter().map(|inode| Fact::attributes(inode)));
     seen
 }
 
@@ -296,9 +318,7 @@ fn seen_change(names: &[Name<'_>], changed: &ChangedNames) -> Vec<Fact> {
          }| Fact::Name(*parent, name.to_vec()),
     );
     let directories = changed.directories.iter();
-    names
-        .chain(directories.map(|inode| Fact::Inode(inode.id)))
-        .collect()
+    names.chain(directories.map(Fact::attributes)).collect()
 }
 
 /// An inode that has one name.

@@ -8,22 +8,20 @@ use std::{path::Path, sync::Arc, time::Duration};
 
 use client::{StorageClient, StorageOptions};
 use common::{
-    env::Env,
-    http::Readiness,
-    logging::LogFormat,
-    shutdown::Shutdown,
-    sync::Mutex,
-    worker::{Next, Worker},
+    data_dir::DataDir, env::Env, http::Readiness, logging::LogFormat, shutdown::Shutdown,
 };
 use discovery::{MgmtdClient, RoutingCache, follow_principals};
 use futures::future::BoxFuture;
-use kv::{Kv, ReadMode};
+use kv::{
+    Kv,
+    embedded::{EmbeddedKv, SyncPolicy},
+    logged::LoggedKv,
+};
 use net::{Endpoint, protection::Afterwards};
 use role::{Addresses, DataDisk, KeyStore, Presence, Reports, Role, Running, StartError, Starting};
 use types::{
-    id::{ClientId, DiskIndex, NodeId, ROOT_INODE},
+    id::{ChainTableId, ClientId, NodeId},
     node::NodeKind,
-    report::Measurements,
 };
 
 use crate::{
@@ -31,32 +29,36 @@ use crate::{
         cache_trimmer::CacheTrimmer,
         gc::{Collector, CollectorTiming},
         orphans::OrphanRemover,
-        prune::{LeaseForgetter, ResultPruner, SessionPruner},
+        prune::{ResultPruner, SessionPruner},
         space_watch::SpaceWatch,
     },
     backup::snapshots::SnapshotPruner,
     config::{KvKind, MetaConfig},
     error::MetaError,
+    leases::{
+        HomeKeeper,
+        shared::{MarkSweeper, Marker, Peers, Roster},
+    },
+    on_chains::{
+        Local, LogHandle, LogKeeper,
+        caches::{Caches, Directories},
+        files::Files,
+    },
     remote::connected::{CHUNKS_LIMIT, RemoteCluster},
     rules::chain_picker::ChainPicker,
     service,
-    service::{Namespace, inode_ids::IdRecorder},
+    service::{Namespace, duty, inode_ids::IdRecorder},
     startup::{
         settling::{Settled, Settling},
-        succession::Succession,
+        store_check::{Measured, StoreCheck},
     },
     store,
-    store::{
-        bootstrap,
-        open_store::{OpenStore, OpenStoreError},
-    },
+    store::bootstrap,
 };
 
 /// How long background tasks have to end. Then they are aborted, which each of them allows. Some wait in long polls, and a successor cannot
 /// open the store before they have ended (protocol OP18).
 const TASK_LIMIT: Duration = Duration::from_millis(50);
-/// How often the store is checked.
-const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Why a metadata server does not start.
 #[derive(Debug, thiserror::Error)]
@@ -64,12 +66,41 @@ pub enum ServeError {
     /// The configuration, the data directory or an address cannot be used.
     #[error(transparent)]
     Start(#[from] StartError),
-    /// The store cannot be opened.
+    /// The embedded store cannot be opened.
     #[error(transparent)]
-    Open(#[from] OpenStoreError),
+    Open(#[from] kv::embedded::OpenError),
     /// The store does not hold a namespace, or fails.
     #[error("cannot use the metadata store: {0}")]
     Store(MetaError),
+}
+
+/// Where a server keeps the namespace.
+pub enum Store {
+    /// In this store.
+    Direct(Arc<dyn Kv>),
+    /// On the chains, with these caches.
+    Chains(Arc<dyn Caches>),
+}
+
+impl Store {
+    fn open(self, env: &Env) -> (Arc<dyn Kv>, Option<Local>) {
+        match self {
+            Self::Direct(kv) => (kv, None),
+            Self::Chains(caches) => {
+                let kv = LoggedKv::new(env);
+                (kv.clone(), Some(Local { caches, kv }))
+            }
+        }
+    }
+}
+
+impl std::fmt::Debug for Store {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Direct(kv) => kv.fmt(f),
+            Self::Chains(_) => f.write_str("Chains"),
+        }
+    }
 }
 
 impl Role for MetaConfig {
@@ -104,26 +135,63 @@ impl Role for MetaConfig {
         shutdown: Shutdown,
     ) -> BoxFuture<'static, Result<Running, ServeError>> {
         Box::pin(async move {
-            self.check()?;
-            let opened =
-                role::open_data_dir(&env, &self.data, Self::NAME, store::server::format::FORMAT);
-            let data = opened.await.map_err(StartError::from)?;
-            let store = OpenStore::open(&self, &env, &data, &shutdown)?;
-            let protection =
-                KeyStore::new(&self.key, &self.data).protection(Afterwards::Encrypted)?;
-            let endpoint = role::fast_endpoint(&env, Some(protection));
-            match start(&self, &env, endpoint, store.kv(), &shutdown).await {
-                Ok(starting) => Ok(starting.run(async move {
-                    store.close().await;
-                    drop(data);
-                })),
-                Err(error) => {
-                    store.close().await;
-                    Err(error)
-                }
+            if self.kv == KvKind::Fdb {
+                let reason = "`kv = \"fdb\"` needs the program penstock-meta-fdb, which `penstock meta` starts".to_owned();
+                return Err(StartError::Config { reason }.into());
             }
+            let data = open_data(&self, &env).await?;
+            let mut settings = self.embedded.clone();
+            settings.short_lived = store::short_lived();
+            let (store, closed): (_, BoxFuture<'static, _>) = if settings.sync == SyncPolicy::Chains
+            {
+                let caches = Arc::new(Directories::new(
+                    &env,
+                    data.path(),
+                    settings,
+                    shutdown.signal(),
+                ));
+                (
+                    Store::Chains(caches.clone()),
+                    Box::pin(async move { caches.close().await }),
+                )
+            } else {
+                let kv =
+                    EmbeddedKv::open(&env, &data.path().join("kv"), settings, shutdown.signal())?;
+                (
+                    Store::Direct(kv.clone()),
+                    Box::pin(async move { kv.close().await.map_err(|error| error.to_string()) }),
+                )
+            };
+            let close = Box::pin(async move {
+                if let Err(error) = closed.await {
+                    tracing::error!(error, "the key-value store did not close cleanly");
+                }
+                drop(data);
+            });
+            serve_opened(&self, &env, store, close, &shutdown).await
         })
     }
+}
+
+/// Starts a metadata server on FoundationDB; returns once it listens. `close` runs at its end.
+///
+/// # Errors
+/// See `ServeError`.
+pub fn serve_remote(
+    config: MetaConfig,
+    env: Env,
+    kv: Arc<dyn Kv>,
+    close: BoxFuture<'static, ()>,
+    shutdown: Shutdown,
+) -> BoxFuture<'static, Result<Running, ServeError>> {
+    Box::pin(async move {
+        let data = open_data(&config, &env).await?;
+        let close = Box::pin(async move {
+            close.await;
+            drop(data);
+        });
+        serve_opened(&config, &env, Store::Direct(kv), close, &shutdown).await
+    })
 }
 
 /// Starts a metadata server on an endpoint and a store of the caller; returns once it listens.
@@ -134,111 +202,327 @@ pub fn serve_on(
     config: MetaConfig,
     env: Env,
     endpoint: Endpoint,
-    kv: Arc<dyn Kv>,
+    store: Store,
     shutdown: Shutdown,
 ) -> BoxFuture<'static, Result<Running, ServeError>> {
     Box::pin(async move {
-        let starting = start(&config, &env, endpoint, kv, &shutdown).await?;
-        Ok(starting.run(std::future::ready(())))
+        let started = start(&config, &env, endpoint, store, &shutdown).await?;
+        Ok(started.run(Box::pin(std::future::ready(()))))
     })
+}
+
+async fn open_data(config: &MetaConfig, env: &Env) -> Result<DataDir, StartError> {
+    config.check()?;
+    let opened = role::open_data_dir(
+        env,
+        &config.data,
+        MetaConfig::NAME,
+        store::server::format::FORMAT,
+    );
+    Ok(opened.await?)
+}
+
+async fn serve_opened(
+    config: &MetaConfig,
+    env: &Env,
+    store: Store,
+    close: BoxFuture<'static, ()>,
+    shutdown: &Shutdown,
+) -> Result<Running, ServeError> {
+    let started = async {
+        let protection =
+            KeyStore::new(&config.key, &config.data).protection(Afterwards::Encrypted)?;
+        start(
+            config,
+            env,
+            role::fast_endpoint(env, Some(protection)),
+            store,
+            shutdown,
+        )
+        .await
+    };
+    match started.await {
+        Ok(started) => Ok(started.run(close)),
+        Err(error) => {
+            close.await;
+            Err(error)
+        }
+    }
+}
+
+/// A server that listens.
+struct Started {
+    starting: Starting,
+    namespace: Arc<Namespace>,
+    log: Option<LogHandle>,
+}
+
+impl Started {
+    fn run(self, close: BoxFuture<'static, ()>) -> Running {
+        let Self {
+            starting,
+            namespace,
+            log,
+        } = self;
+        starting.run(close).on_leave(move || {
+            Box::pin(async move {
+                namespace.leave().await;
+                if let Some(log) = log {
+                    log.leave(&namespace.env).await;
+                }
+            })
+        })
+    }
+}
+
+/// The connections of a server.
+struct Links {
+    env: Env,
+    endpoint: Endpoint,
+    mgmtd: MgmtdClient,
+    routing: RoutingCache,
+    storage: StorageClient,
+    id: ClientId,
+}
+
+impl Links {
+    fn new(
+        config: &MetaConfig,
+        env: &Env,
+        endpoint: Endpoint,
+        keys: &KeyStore,
+    ) -> Result<Self, ServeError> {
+        let id = ClientId(env.random_u128());
+        let mgmtd = MgmtdClient::new(env, endpoint.clone(), keys.managers(&config.mgmtd)?, id);
+        let routing = RoutingCache::new(env, mgmtd.clone());
+        let options = StorageOptions {
+            operation_limit: CHUNKS_LIMIT,
+            ..StorageOptions::default()
+        };
+        let storage = StorageClient::new(env, endpoint.clone(), routing.clone(), id, options);
+        Ok(Self {
+            env: env.clone(),
+            endpoint,
+            mgmtd,
+            routing,
+            storage,
+            id,
+        })
+    }
+
+    fn namespace(&self, config: &MetaConfig, kv: Arc<dyn Kv>) -> Arc<Namespace> {
+        let cluster = RemoteCluster {
+            node: NodeId(config.node_id),
+            mgmtd: self.mgmtd.clone(),
+            routing: self.routing.clone(),
+        };
+        // Random, so that servers that start together do not put their first files on the same chain.
+        let first_base = u32::try_from(self.env.random_below(1 << 16)).expect("below a u32");
+        let picker = ChainPicker::new(config.chunk_size, config.stripe_size, first_base);
+        Namespace::new(
+            &self.env,
+            kv,
+            Arc::new(self.storage.clone()),
+            Arc::new(cluster),
+            picker,
+        )
+    }
+
+    fn files(&self, config: &MetaConfig) -> Files {
+        // Its own client, so that the log never waits behind the removal of chunks.
+        let options = StorageOptions {
+            operation_limit: CHUNKS_LIMIT,
+            hedge_percent: 0,
+            ..StorageOptions::default()
+        };
+        Files {
+            env: self.env.clone(),
+            storage: StorageClient::new(
+                &self.env,
+                self.endpoint.clone(),
+                self.routing.clone(),
+                ClientId(self.env.random_u128()),
+                options,
+            ),
+            buffers: self.endpoint.buffers().clone(),
+            mgmtd: self.mgmtd.clone(),
+            routing: self.routing.clone(),
+            table: ChainTableId(config.embedded.table),
+        }
+    }
+
+    /// Prepares the leases for a store that is not on the chains.
+    async fn prepare(
+        &self,
+        config: &MetaConfig,
+        namespace: &Namespace,
+        kv: &Arc<dyn Kv>,
+    ) -> Result<(), MetaError> {
+        if config.kv == KvKind::Fdb {
+            // It may be away now. `settling` waits for it, and says so.
+            namespace.leases.share(Peers::new(
+                &self.env,
+                kv.clone(),
+                self.endpoint.clone(),
+                NodeId(config.node_id),
+                self.id,
+            ));
+            return Ok(());
+        }
+        bootstrap::owner(&self.env, &**kv).await?;
+        namespace.take_over(&**kv).await
+    }
 }
 
 async fn start(
     config: &MetaConfig,
     env: &Env,
     endpoint: Endpoint,
-    kv: Arc<dyn Kv>,
+    store: Store,
     shutdown: &Shutdown,
-) -> Result<Starting, ServeError> {
-    let checked = bootstrap::owner(env, &*kv).await;
-    checked.map_err(ServeError::Store)?;
+) -> Result<Started, ServeError> {
     let readiness = Readiness::default();
     readiness.not_ready("mgmtd", "the manager has not answered yet");
-    let id = ClientId(env.random_u128());
     let keys = KeyStore::new(&config.key, &config.data);
-    let mgmtd = MgmtdClient::new(env, endpoint.clone(), keys.managers(&config.mgmtd)?, id);
-    let routing = RoutingCache::new(env, mgmtd.clone());
-    let namespace = namespace(config, env, &endpoint, kv.clone(), &mgmtd, &routing, id);
-    let is_shared = config.kv == KvKind::Fdb && config.leases;
-    let serving = is_shared.then(|| namespace.leases.share());
-    let leased = match is_shared {
-        // When it takes over.
-        true => Vec::new(),
-        // A new store has no clients. Another format is refused later.
-        false => namespace.follow().await.map_err(ServeError::Store)?,
-    };
-    if !config.leases {
-        namespace.refuse_leases(!leased.is_empty()).await;
+    let links = Links::new(config, env, endpoint, &keys)?;
+    let (kv, local) = store.open(env);
+    let namespace = links.namespace(config, kv.clone());
+    if local.is_none() {
+        links
+            .prepare(config, &namespace, &kv)
+            .await
+            .map_err(ServeError::Store)?;
     }
-    let location = config.store_location();
-    let settling = Settling::new(env, kv.clone(), location, &mgmtd, &routing, &readiness);
-    let settled = settling.settled();
-    let serves = match &serving {
-        Some(serving) => Settled::serves(serving.clone(), shutdown.signal()),
-        None => settled.clone(),
-    };
-
+    let (verdict, settled) = Settled::new();
     let addresses = Addresses {
         listen: &config.listen,
         advertise: &config.advertise,
         admin: &config.admin_listen,
         pages: &[],
     };
-    let routes = Arc::new(serves.guard(service::router(&namespace)));
-    let mut starting =
-        Starting::listen(env, &endpoint, addresses, routes, &readiness, shutdown).await?;
-    starting.limit_tasks(TASK_LIMIT);
-    starting.start(settling);
-    starting.add(routing.start(shutdown.signal()));
-    starting.add(follow_principals(env, &endpoint, &mgmtd, shutdown.signal()));
-    starting.add(keys.keep(env, &endpoint, &mgmtd, shutdown.signal()));
-    let (disk, measured) = (DataDisk::default(), Measured::default());
-    let (node, kind) = (NodeId(config.node_id), NodeKind::Meta);
-    starting.report(reports(node, kind, &mgmtd, measured.clone()));
-    let heartbeats = Presence {
-        env: env.clone(),
+    let routes = Arc::new(settled.guard(service::router(&namespace)));
+    let Links {
+        endpoint,
         mgmtd,
         routing,
-        readiness: readiness.clone(),
-        disk: disk.clone(),
+        ..
+    } = &links;
+    let mut starting =
+        Starting::listen(env, endpoint, addresses, routes, &readiness, shutdown).await?;
+    starting.limit_tasks(TASK_LIMIT);
+    let (location, mut log) = (config.store_location(), None);
+    if let Some(local) = local {
+        let files = links.files(config);
+        let started = LogKeeper::new(config, files, local, &namespace, &readiness, verdict);
+        starting.start(started.0);
+        log = Some(started.1);
+    } else {
+        let (kv, location) = (kv.clone(), location.clone());
+        let settling = Settling::new(env, kv, location, mgmtd, routing, &readiness, verdict);
+        starting.start(settling);
+    }
+    starting.add(routing.start(shutdown.signal()));
+    starting.add(follow_principals(env, endpoint, mgmtd, shutdown.signal()));
+    starting.add(keys.keep(env, endpoint, mgmtd, shutdown.signal()));
+    let check = StoreCheck {
+        namespace: namespace.clone(),
+        location,
+        readiness,
+        measured: Measured::default(),
+        log: log.clone(),
     };
-    starting.start(disk.watch(env, config.data.clone()));
-    let heartbeats = starting.heartbeats(node, kind, Vec::new(), heartbeats);
-    let mut right_store = settled.clone();
+    start_reports(config, links, check, &mut starting, settled.clone());
+    start_lease_workers(config, &namespace, kv, &mut starting, &settled);
+    start_workers(config, &namespace, &mut starting, &settled);
+    Ok(Started {
+        starting,
+        namespace,
+        log,
+    })
+}
+
+/// Starts what tells the managers of this server.
+fn start_reports(
+    config: &MetaConfig,
+    links: Links,
+    check: StoreCheck,
+    starting: &mut Starting,
+    mut settled: Settled,
+) {
+    let (node, kind, disk, measured) = (
+        NodeId(config.node_id),
+        NodeKind::Meta,
+        DataDisk::default(),
+        check.measured.clone(),
+    );
+    let Links {
+        env,
+        mgmtd,
+        routing,
+        ..
+    } = links;
+    starting.report(
+        Reports::through(node, kind, mgmtd.clone()).measuring(move || measured.lock().clone()),
+    );
+    starting.start(disk.watch(&env, config.data.clone()));
+    let presence = Presence {
+        env,
+        mgmtd,
+        routing,
+        readiness: check.readiness.clone(),
+        disk,
+    };
+    let heartbeats = starting.heartbeats(node, kind, Vec::new(), presence);
     starting.spawn("heartbeat", async move {
-        if right_store.wait().await {
+        if settled.until_member().await {
             heartbeats.await;
         }
     });
-    match serving {
-        Some(serving) => {
-            let succession = Succession::new(&namespace, kv.clone(), serving, &endpoint);
-            starting.start(settled.then(succession));
-        }
-        None => starting.start(settled.then(LeaseForgetter::new(&namespace, leased))),
+    starting.start(check);
+}
+
+fn start_lease_workers(
+    config: &MetaConfig,
+    namespace: &Arc<Namespace>,
+    kv: Arc<dyn Kv>,
+    starting: &mut Starting,
+    settled: &Settled,
+) {
+    let leases = &namespace.leases;
+    let (ending, mut end) = (leases.clone(), starting.shutdown().signal());
+    starting.spawn("end-polls", async move {
+        end.wait().await;
+        ending.end_polls();
+    });
+    starting.start(settled.then(HomeKeeper {
+        leases: leases.clone(),
+        kv,
+    }));
+    if let Some(peers) = leases.peers() {
+        let (address, namespace) = (starting.advertised().to_owned(), namespace.clone());
+        starting.start(settled.then(Roster {
+            leases: leases.clone(),
+            peers: peers.clone(),
+            address,
+        }));
+        starting.start(settled.then(Marker::new(
+            leases,
+            peers,
+            Duration::from_millis(config.mark_ms),
+        )));
+        starting.start(settled.then(MarkSweeper::new(leases, peers, move || {
+            namespace.is_in_charge(duty::MARKS)
+        })));
     }
-    starting.start(settled.then(StoreCheck::new(env, kv, readiness, measured)));
-    start_workers(config, &namespace, &mut starting, &settled, &serves);
-    Ok(starting)
 }
 
-fn reports(node: NodeId, kind: NodeKind, mgmtd: &MgmtdClient, measured: Measured) -> Reports {
-    Reports::through(node, kind, mgmtd.clone()).measuring(move || measured.lock().clone())
-}
-
-/// Starts the workers of the namespace. Most of them wait until this server serves.
+/// Starts the workers of the namespace. They wait until this server serves.
 fn start_workers(
     config: &MetaConfig,
     namespace: &Arc<Namespace>,
     starting: &mut Starting,
     settled: &Settled,
-    serves: &Settled,
 ) {
-    let (leases, mut end) = (namespace.leases.clone(), starting.shutdown().signal());
-    starting.spawn("end-polls", async move {
-        end.wait().await;
-        leases.end_polls();
-    });
     starting.start(settled.then(SessionPruner::new(namespace.clone())));
     let timing = CollectorTiming {
         grace: Duration::from_millis(config.garbage_grace_ms),
@@ -248,84 +532,11 @@ fn start_workers(
     let collector = Collector::new(namespace.clone(), timing, end);
     let orphans = Duration::from_secs(config.orphan_scan_s);
     let orphans = OrphanRemover::new(namespace.clone(), orphans);
-    starting.start(serves.then(collector));
-    starting.start(serves.then(ResultPruner::new(namespace.clone())));
-    starting.start(serves.then(SpaceWatch::new(namespace.clone())));
-    starting.start(serves.then(IdRecorder(namespace.ids.clone())));
-    starting.start(serves.then(SnapshotPruner::new(namespace.snapshots.clone())));
-    starting.start(serves.then(orphans));
-    starting.start(serves.then(CacheTrimmer::new(namespace.clone())));
-}
-
-fn namespace(
-    config: &MetaConfig,
-    env: &Env,
-    endpoint: &Endpoint,
-    kv: Arc<dyn Kv>,
-    mgmtd: &MgmtdClient,
-    routing: &RoutingCache,
-    id: ClientId,
-) -> Arc<Namespace> {
-    let options = StorageOptions {
-        operation_limit: CHUNKS_LIMIT,
-        ..StorageOptions::default()
-    };
-    let storage = StorageClient::new(env, endpoint.clone(), routing.clone(), id, options);
-    let cluster = RemoteCluster {
-        node: NodeId(config.node_id),
-        mgmtd: mgmtd.clone(),
-        routing: routing.clone(),
-    };
-    // Random, so that servers that start together do not put their first files on the same chain.
-    let first_base = u32::try_from(env.random_below(1 << 16)).expect("below a u32");
-    let picker = ChainPicker::new(config.chunk_size, config.stripe_size, first_base);
-    Namespace::new(env, kv, Arc::new(storage), Arc::new(cluster), picker)
-}
-
-/// What `StoreCheck` has found, for the reports to the managers.
-type Measured = Arc<Mutex<Measurements>>;
-
-/// Checks whether the store still works and has space, and when it was backed up. A store that has failed does not work again until it is reopened.
-struct StoreCheck {
-    env: Env,
-    kv: Arc<dyn Kv>,
-    readiness: Readiness,
-    measured: Measured,
-}
-
-impl StoreCheck {
-    fn new(env: &Env, kv: Arc<dyn Kv>, readiness: Readiness, measured: Measured) -> Self {
-        let env = env.clone();
-        Self {
-            env,
-            kv,
-            readiness,
-            measured,
-        }
-    }
-}
-
-impl Worker for StoreCheck {
-    fn name(&self) -> &'static str {
-        "store-check"
-    }
-
-    async fn step(&mut self) -> Next {
-        let mut txn = self.kv.begin();
-        match store::inode::require(&mut *txn, ROOT_INODE, ReadMode::Snapshot).await {
-            Ok(_root) => self.readiness.ready("kv"),
-            Err(error) => self.readiness.not_ready("kv", error.to_string()),
-        }
-        if let Ok(taken) = store::server::last_backup::load(&mut *txn).await {
-            let age = |taken_ns| self.env.wall().0.saturating_sub(taken_ns) / 1_000_000_000;
-            self.measured.lock().backup_age_seconds = taken.map(age);
-        }
-        let refusing = self.kv.is_full().then_some(DiskIndex(0));
-        self.measured.lock().refusing = Vec::from_iter(refusing);
-        Next::Wait(CHECK_INTERVAL)
-    }
-
-    fn status(&self) -> String {
-        "checking".to_owned()
-    }
+    starting.start(settled.then(collector));
+    starting.start(settled.then(ResultPruner::new(namespace.clone())));
+    starting.start(settled.then(SpaceWatch::new(namespace.clone())));
+    starting.start(settled.then(IdRecorder(namespace.ids.clone())));
+    starting.start(settled.then(SnapshotPruner::new(namespace.snapshots.clone())));
+    starting.start(settled.then(orphans));
+    starting.start(settled.then(CacheTrimmer::new(namespace.clone())));
 }

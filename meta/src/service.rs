@@ -10,6 +10,7 @@ pub mod inode_ids;
 mod leasing;
 mod lock_waits;
 pub mod merge;
+mod peers;
 mod rising_clock;
 mod routes;
 pub mod truncate;
@@ -24,7 +25,7 @@ use kv::{Kv, Transaction, transact};
 use tokio::sync::Notify;
 use types::{
     extension::Extensions,
-    id::{InodeId, RequestId, SessionId},
+    id::{InodeId, ProcessId, RequestId, SessionId},
     inode::{Inode, InodeData},
     rpc::{
         Caller,
@@ -40,7 +41,7 @@ use self::{
 use crate::{
     backup::snapshots::Snapshots,
     error::{MetaError, Need},
-    leases::{Author, LeaseServer, LeasedKv, Reading},
+    leases::{Author, LeaseServer, LeasedKv, OpenElsewhere},
     limiters::Limiters,
     ops::{AskedChains, Context, Operation, files::close},
     remote::{chunks::Chunks, cluster::Cluster},
@@ -58,6 +59,19 @@ struct Ran<T> {
     response: T,
     /// It is as new as the request, and the client may get a lease on it. The response of an earlier attempt can be older.
     is_new: bool,
+    /// See `LeasedKv::is_alone`.
+    is_alone: bool,
+}
+
+impl<T> Ran<T> {
+    fn new(response: T, is_new: bool) -> Self {
+        let is_alone = false;
+        Self {
+            response,
+            is_new,
+            is_alone,
+        }
+    }
 }
 
 /// The namespace, with the state that this server keeps in memory.
@@ -122,14 +136,17 @@ impl Namespace {
         self.served.load(Ordering::Relaxed)
     }
 
-    /// Returns whether this server has a background duty, according to the map that it knows (`duty`).
+    /// Returns whether this server has a background duty (`duty`).
     pub(crate) fn is_in_charge(&self, duty: u8) -> bool {
-        if let Some(serving) = self.leases.serving() {
-            // The other servers stand by.
-            return serving.serves();
-        }
-        let owner = duty::owner(duty, &self.cluster.routing());
-        owner.is_none_or(|owner| owner == self.cluster.node())
+        self.other_owner(duty.into()).is_none()
+    }
+
+    /// The other server that has a duty, according to the map that this one knows. `None` if it is this one.
+    fn other_owner(&self, duty: u64) -> Option<ProcessId> {
+        let peers = self.leases.peers()?;
+        duty::other_owner(duty, &self.cluster.routing(), self.cluster.node(), |node| {
+            peers.process_of(node)
+        })
     }
 
     /// Runs an operation until it succeeds, fails permanently, or the deadline passes.
@@ -182,14 +199,14 @@ impl Namespace {
                 inode: inode.id,
                 garbage: Garbage::Truncate,
             };
-            let author = author_of(caller, deadline);
+            let author = Author::new(caller.client, deadline);
             let finished = self.truncates.finish(inode.id, Some(entry), Some(author));
             let (response, is_new) = match finished.await {
                 // The file was cut and then removed. With an error, the client would cut the file that has the name now.
                 Err(MetaError::Stale { .. }) => (as_cut(changed.response), false),
                 finished => (finished?, true),
             };
-            return Ok(Ran { response, is_new });
+            return Ok(Ran::new(response, is_new));
         }
         Ok(changed)
     }
@@ -272,7 +289,7 @@ impl Namespace {
     ) -> Result<(), MetaError> {
         let mut ctx = self.context(caller, InodeId(0));
         self.end_in(&mut ctx, deadline, inode, session).await?;
-        self.end_closed(&ctx, deadline).await;
+        self.end_closed(&ctx.open_elsewhere, deadline).await;
         Ok(())
     }
 
@@ -305,8 +322,8 @@ impl Namespace {
 
     /// Ends the sessions of files that were closed elsewhere while an operation stored these sessions (protocol DU9). To be called after
     /// each transaction that may remove files.
-    pub(crate) async fn end_closed(&self, ctx: &Context<'_>, deadline: Instant) {
-        let mut ended = ctx.open_elsewhere.ended();
+    pub(crate) async fn end_closed(&self, open: &OpenElsewhere, deadline: Instant) {
+        let mut ended = open.ended();
         // The end of the last session asks the clients again, so the same can happen to their new sessions.
         for _ in 0..LATE_ROUNDS_MAX {
             for (inode, (client, session)) in std::mem::take(&mut ended) {
@@ -330,6 +347,7 @@ impl Namespace {
     pub(crate) fn context<'a>(&'a self, caller: &'a Caller, fresh: InodeId) -> Context<'a> {
         Context {
             caller,
+            node: self.cluster.node(),
             now_ns: self.clock.now(&self.env),
             fresh,
             more_inodes: Vec::new(),
@@ -382,7 +400,7 @@ impl Namespace {
             }
             Need::Inodes(count) => {
                 while ctx.more_inodes.len() < count {
-                    ctx.more_inodes.push(self.ids.next(deadline).await?);
+                    ctx.more_inodes.push(self.ids.next(None, deadline).await?);
                 }
             }
             Need::Permit(mut growth) => {
@@ -392,7 +410,7 @@ impl Namespace {
                 }
                 // Operations wait for a quota first and for a cache second, so they never wait for each other in a circle.
                 ctx.admissions.retain(|held| held.id.kind < growth.id.kind);
-                let admission = Box::pin(self.admit(growth, deadline)).await?;
+                let admission = Box::pin(self.admit_anywhere(growth, deadline)).await?;
                 ctx.admissions.push(Arc::new(admission));
             }
             Need::Locks { inode, client } => {
@@ -420,15 +438,6 @@ fn as_cut(mut inode: Inode) -> Inode {
         *length = intent.length;
     }
     inode
-}
-
-fn author_of(caller: &Caller, deadline: Instant) -> Author {
-    Author {
-        client: caller.client,
-        deadline,
-        expected: None,
-        reading: Reading::Attributes,
-    }
 }
 
 async fn end_lost(

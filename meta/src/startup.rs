@@ -1,4 +1,4 @@
 //! What a metadata server does before it serves.
 
 pub(crate) mod settling;
-pub(crate) mod succession;
+pub(crate) mod store_check;

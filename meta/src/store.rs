@@ -13,7 +13,6 @@ pub mod lacking;
 pub mod limit;
 pub mod lock;
 pub mod object;
-pub(crate) mod open_store;
 pub mod protected;
 pub mod record;
 pub mod server;
@@ -28,7 +27,7 @@ use std::fmt::Write as _;
 use kv::{KeyRange, RangeOptions, ReadMode, Transaction};
 use types::{
     codec::{self, Versioned},
-    id::InodeId,
+    id::{InodeId, NodeId},
     inode::{FileKind, Inode},
 };
 
@@ -60,6 +59,12 @@ pub fn inode_key(prefix: [u8; 4], inode: InodeId) -> [u8; 12] {
     [p, r, s, t, a, b, c, d, e, f, g, last]
 }
 
+/// A key of a fixed length, which is that of its parts.
+fn joined<const N: usize>(parts: &[&[u8]]) -> [u8; N] {
+    let mut bytes = parts.iter().copied().flatten();
+    std::array::from_fn(|_| *bytes.next().expect("the parts fill the key"))
+}
+
 /// Splits a key after its prefix into the inode and the rest.
 pub fn split_inode_key(prefix: [u8; 4], key: &[u8]) -> Option<(InodeId, &[u8])> {
     let (inode, rest) = key.strip_prefix(&prefix)?.split_first_chunk()?;
@@ -83,7 +88,8 @@ pub async fn with_content(txn: &mut dyn Transaction, inode: Inode) -> Result<Ino
         return Ok(inode);
     }
     if txn.is_remote() {
-        txn.prefetch(content_keys(inode.id).into()).await?;
+        txn.prefetch(Vec::from(content_keys(inode.id)).into())
+            .await?;
     }
     merge_content(txn, inode).await
 }
@@ -98,9 +104,13 @@ pub async fn merge_content(
 }
 
 /// Removes an inode and the records that belong to it.
-pub async fn forget(txn: &mut dyn Transaction, inode: &Inode) -> Result<(), MetaError> {
+pub async fn forget(
+    txn: &mut dyn Transaction,
+    node: NodeId,
+    inode: &Inode,
+) -> Result<(), MetaError> {
     inode::clear(txn, inode.id);
-    counters::count(txn, inode.id, -1);
+    counters::count(txn, node, -1);
     limit::forget(txn, inode).await?;
     if inode.is_protected() {
         // It has got its flags after its tree was removed.

@@ -18,7 +18,7 @@ use meta::{
 };
 use types::{
     extension::Extensions,
-    id::{ClientId, InodeId, LockOwner, RequestId, SessionId},
+    id::{ClientId, InodeId, LockOwner, NodeId, RequestId, SessionId},
     lock::{FileLock, LockMode},
     rpc::{
         Caller,
@@ -77,6 +77,7 @@ async fn in_context<T>(work: impl AsyncFnOnce(&Context<'_>) -> T) -> T {
     };
     let picker = ChainPicker::new(1 << 20, 1, 0);
     let ctx = Context {
+        node: NodeId(1),
         caller: &caller,
         now_ns: NOW_NS,
         fresh: FRESH,
@@ -151,7 +152,7 @@ async fn creating_a_name_reads_the_directory_and_does_not_write_it() {
         &inode::key(FRESH),
         &dentry::key(ROOT, b"new"),
         &directory_times::key(ROOT),
-        &count_key(FRESH),
+        &count_key(NodeId(1)),
     ];
     let request = create(ROOT, "new");
     expect(
@@ -230,7 +231,7 @@ async fn unlinking_the_last_name_reads_the_sessions() {
         &dentry::key(ROOT, b"a"),
         &directory_times::key(ROOT),
         &garbage(file),
-        &count_key(file),
+        &count_key(NodeId(1)),
     ]);
     assert_eq!(found.writes, writes);
 }
@@ -255,7 +256,7 @@ async fn rmdir_reads_all_names_of_the_directory() {
         &directory_times::key(dir),
         &subdirectories::key(ROOT),
         &subdirectories::key(dir),
-        &count_key(dir),
+        &count_key(NodeId(1)),
     ]);
     assert_eq!(found.writes, writes);
 }

@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// The objects of a bucket: keys with entity tags and lengths.
-type Bucket = BTreeMap<String, (String, u64)>;
+pub(crate) type Bucket = BTreeMap<String, (String, u64)>;
 
 fn bucket(objects: &[(&str, &str, u64)]) -> Bucket {
     let objects = objects.iter();
@@ -36,7 +36,7 @@ fn bucket(objects: &[(&str, &str, u64)]) -> Bucket {
         .collect()
 }
 
-fn request(path: &str) -> AddDataSetRequest {
+pub(crate) fn request(path: &str) -> AddDataSetRequest {
     AddDataSetRequest {
         parent: ROOT,
         path: path.to_owned(),
@@ -56,7 +56,7 @@ fn request(path: &str) -> AddDataSetRequest {
 
 impl World {
     /// Lists a bucket as a mover does, some objects at a time.
-    async fn import(&self, mut set: DataSet, bucket: &Bucket, page: usize) -> DataSet {
+    pub(crate) async fn import(&self, mut set: DataSet, bucket: &Bucket, page: usize) -> DataSet {
         loop {
             let after = set.listing.up_to.clone();
             let rest = bucket.iter().filter(|(key, _)| **key > after);
@@ -96,12 +96,16 @@ impl World {
         self.import(set, bucket, 2).await
     }
 
-    async fn refresh(&self, set: &DataSet, bucket: &Bucket, force: bool) -> DataSet {
+    pub(crate) async fn begin_refresh(&self, set: &DataSet, force: bool) -> DataSet {
         let change = DataSetChange::Refresh {
             applies: true,
             force,
         };
-        let set = self.change_set(set, change).await;
+        self.change_set(set, change).await
+    }
+
+    async fn refresh(&self, set: &DataSet, bucket: &Bucket, force: bool) -> DataSet {
+        let set = self.begin_refresh(set, force).await;
         let mut set = self.import(set, bucket, 3).await;
         while set.state == DataSetState::Pruning {
             set = self.prune(&set).await.unwrap();

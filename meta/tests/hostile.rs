@@ -122,6 +122,7 @@ fn file_cases(subject: &Subject) -> Vec<Case> {
         ask_chains: false,
         count_holes: false,
         modified: Modified::Now,
+        attributes: None,
     });
     let inode = subject.file;
     let xattr = || XattrRequest {

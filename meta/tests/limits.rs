@@ -9,8 +9,8 @@ use types::{
     lease::Fact,
     limit::{Amount, LimitKind, LimitedDirectory, Limits},
     rpc::meta::{
-        CacheUse, CreateRequest, GetQuota, InodeRequest, LengthReport, Link, LinkRequest,
-        ListLimits, NoteUses, PollRequest, Recount, RecountRequest, RemoveTree, RenameMode,
+        CacheUse, CreateRequest, FollowRequest, GetQuota, InodeRequest, LengthReport, Link,
+        LinkRequest, ListLimits, NoteUses, Recount, RecountRequest, RemoveTree, RenameMode,
         Reserve, ReserveRequest, SetCache, SetLimitsRequest, SetQuota, Sync, SyncRequest,
         Unreserve,
     },
@@ -549,14 +549,14 @@ async fn clients_are_asked_for_spare_bytes_and_closed_files_before_a_refusal() {
     assert_eq!(world.reserve(inode, session, MIB).await, Ok(2 * MIB));
     let (server, root) = (world.namespace(), Identity::root());
     let poll = async |term, confirmed| {
-        let request = PollRequest {
+        let request = FollowRequest {
             term,
             confirmed,
-            ..PollRequest::default()
+            ..FollowRequest::default()
         };
         let caller = world.caller(&root);
         server
-            .poll(&caller, world.deadline(), request)
+            .follow(&caller, world.deadline(), request)
             .await
             .unwrap()
     };

@@ -11,7 +11,7 @@ use types::{
     rpc::{
         Caller,
         meta::{
-            AttrChange, GetLock, GetLockRequest, LockChange, PollReply, PollRequest, SetLock,
+            AttrChange, FollowReply, FollowRequest, GetLock, GetLockRequest, LockChange, SetLock,
             SetLockRequest,
         },
     },
@@ -67,20 +67,20 @@ impl World {
 
     /// Waits until this server asks the other client for the locks that it manages.
     async fn until_asked_for_locks(&self, inode: InodeId, server: &Namespace) {
-        let mut last = PollReply::default();
+        let mut last = FollowReply::default();
         while !last.notices.contains(&Fact::Locks(inode)) {
             let caller = Caller {
                 client: OTHER,
                 ..self.caller(&Identity::root())
             };
-            let request = PollRequest {
+            let request = FollowRequest {
                 term: last.term,
                 confirmed: last.last,
                 open: Vec::new(),
                 ends: false,
-                has_reported: false,
+                ..FollowRequest::default()
             };
-            let polled = server.poll(&caller, self.deadline(), request);
+            let polled = server.follow(&caller, self.deadline(), request);
             last = polled.await.expect("the store works");
         }
     }

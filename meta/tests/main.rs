@@ -5,6 +5,7 @@
 
 mod acls;
 mod backups;
+mod budgets;
 mod caches;
 mod check;
 mod commuting;
@@ -28,6 +29,7 @@ mod publishing;
 mod rename;
 mod server;
 mod sessions;
+mod slow_store;
 mod small_trees;
 mod store;
 mod support;

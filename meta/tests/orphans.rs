@@ -129,7 +129,7 @@ async fn two_servers_never_use_the_same_id() {
         for _ in 0..2 {
             let ids = InodeIds::new(&env, kv.clone(), cluster.clone());
             for _ in 0..100 {
-                assert!(seen.insert(ids.next(deadline).await.unwrap()));
+                assert!(seen.insert(ids.next(None, deadline).await.unwrap()));
             }
         }
     }
@@ -142,7 +142,7 @@ async fn a_store_knows_the_ids_that_were_noted_in_it() {
     let ids = InodeIds::new(&env, kv.clone(), Arc::new(FakeCluster::default()));
     let mut handed_out = Vec::new();
     for _ in 0..3 {
-        handed_out.push(ids.next(deadline).await.unwrap());
+        handed_out.push(ids.next(None, deadline).await.unwrap());
         ids.record().await.unwrap();
     }
     let blocks = id_block::load_all(&mut *kv::Kv::begin(&*kv)).await.unwrap();

@@ -47,6 +47,7 @@ pub(crate) fn publish(
             ask_chains: false,
             count_holes: false,
             modified: Modified::Now,
+            attributes: None,
         },
         parent,
         name: name.into(),

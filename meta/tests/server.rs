@@ -10,7 +10,7 @@ use std::{
 };
 
 use common::{backoff::Backoff, buf::BufPool, env::Env, shutdown::Shutdown, sync::Mutex};
-use meta::{KvKind, MetaConfig, Role as _, Running};
+use meta::{MetaConfig, Role as _, Running};
 use net::{Endpoint, NetConfig, Router, Transports};
 use types::{
     extension::Extensions,
@@ -37,8 +37,10 @@ use crate::support::{ROOT, create, named, routing};
 type Recorded = Arc<Mutex<Option<NamespaceId>>>;
 
 /// A simulated manager and a client on one endpoint.
-struct Outside {
-    env: Env,
+pub(crate) struct Outside {
+    pub(crate) env: Env,
+    /// Those of all requests.
+    pub(crate) extensions: Mutex<Extensions>,
     endpoint: Endpoint,
     manager: String,
     heartbeats: Arc<Mutex<Vec<Heartbeat>>>,
@@ -49,7 +51,7 @@ struct Outside {
 }
 
 impl Outside {
-    async fn new() -> Self {
+    pub(crate) async fn new() -> Self {
         let env = Env::real();
         let buffers = BufPool::new(1 << 20);
         let endpoint = Endpoint::new(&env, Transports::tcp(), buffers, NetConfig::default());
@@ -69,19 +71,24 @@ impl Outside {
             recorded,
             shutdown,
             next: AtomicU64::new(1),
+            extensions: Mutex::new(Extensions::NONE),
         }
     }
 
-    fn config(&self, data: &Path) -> MetaConfig {
+    pub(crate) fn config(&self, data: &Path) -> MetaConfig {
         MetaConfig {
             node_id: 42,
             mgmtd: vec![self.manager.clone()],
             data: data.to_owned(),
+            embedded: kv::embedded::EmbeddedConfig {
+                sync: kv::embedded::SyncPolicy::Always,
+                ..Default::default()
+            },
             ..MetaConfig::default()
         }
     }
 
-    async fn ask<M: Rpc>(
+    pub(crate) async fn ask<M: Rpc>(
         &self,
         server: &Running,
         request: M::Request,
@@ -92,7 +99,7 @@ impl Outside {
             request: RequestId(number.fetch_add(1, Ordering::Relaxed)),
             identity: Identity::root(),
             grant: None,
-            extensions: Extensions::NONE,
+            extensions: self.extensions.lock().clone(),
         };
         let deadline = self.env.now() + Duration::from_secs(10);
         let address = server.address();
@@ -102,7 +109,7 @@ impl Outside {
         asked.await.map_err(|status| status.code)
     }
 
-    async fn until_ready(&self, server: &Running) {
+    pub(crate) async fn until_ready(&self, server: &Running) {
         for _ in 0..500 {
             if server.readiness().reasons().is_empty() {
                 return;
@@ -272,39 +279,6 @@ async fn a_server_that_cannot_start_says_why_and_keeps_nothing_open() {
     shutdown.trigger();
     server.join().await;
     outside.shutdown.trigger();
-}
-
-/// The FoundationDB client library must be stopped before the process exits, and cannot be started again. So the test
-/// starts this program again with only itself, and does its work there.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_on_foundationdb_ends_the_client_library() {
-    const ALONE: &str = "PENSTOCK_TEST_ALONE";
-    if std::env::var_os(ALONE).is_none() {
-        let test = "server::a_server_on_foundationdb_ends_the_client_library";
-        let mut suite = crate::store::this_suite();
-        let ended = suite.args(["--exact", test]).env(ALONE, "1").output();
-        let ended = ended.unwrap();
-        let said = String::from_utf8_lossy(&ended.stdout);
-        let has_run = ended.status.success() && said.contains("1 passed");
-        assert!(has_run, "{ended:?}");
-        return;
-    }
-    let outside = Outside::new().await;
-    let dir = tempfile::tempdir().unwrap();
-    let mut config = outside.config(dir.path());
-    config.kv = KvKind::Fdb;
-    config.fdb_cluster_file = std::env::var_os("FDB_CLUSTER_FILE")
-        .unwrap_or_default()
-        .into();
-    config.fdb_prefix = format!("penstock-test-{:032x}/", outside.env.random_u128());
-    let file = config.fdb_cluster_file.clone();
-    let shutdown = Shutdown::new();
-    let server = config.serve(outside.env.clone(), shutdown.clone()).await;
-    let server = server.unwrap();
-    shutdown.trigger();
-    server.join().await;
-    let again = kv::fdb::FdbKv::open(&outside.env, &file, b"");
-    assert!(matches!(again, Err(kv::KvError::Closed)), "{again:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -222,6 +222,7 @@ async fn holes_are_counted_when_a_writer_reports_that_they_changed() {
     let changed = LengthReport {
         count_holes: true,
         modified: Modified::Now,
+        attributes: None,
         ..report(5, &opened)
     };
     world.chunks.write(file.id, &layout, 1000);
@@ -263,6 +264,7 @@ async fn requests_do_not_wait_for_an_unavailable_chain_to_count_holes() {
     let changed = LengthReport {
         count_holes: true,
         modified: Modified::Now,
+        attributes: None,
         ..report(100, &opened)
     };
     let synced = sync(&world, file.id, session, changed).await.unwrap();

@@ -15,26 +15,26 @@ use bytes::Bytes;
 use common::{env::Env, shutdown::Shutdown};
 use futures::{FutureExt, future::BoxFuture, poll};
 use kv::{
-    CommitVersion, ConflictSets, KeyRange, Kv, KvError, RangeOptions, RangePage, ReadMode,
+    CommitVersion, ConflictSets, KeyRange, Kv, KvError, RangeOptions, RangePage, ReadMode, Reads,
     Transaction,
     embedded::{EmbeddedConfig, EmbeddedKv},
     mem::MemKv,
+    remote::{Answer, CommitRequest, Database, Priority, ReadVersion, RemoteKv},
 };
 use tempfile::TempDir;
 
 pub(crate) const VARIABLE: &str = "PENSTOCK_KV";
 
-/// Names the client library of FoundationDB.
-const LIBRARY: &str = "PENSTOCK_FDB_LIBRARY";
-
 #[test]
 fn all_other_tests_pass_on_the_other_stores() {
     for store in ["embedded", "fdb"] {
-        let mut suite = this_suite();
+        let mut suite = Command::new(std::env::current_exe().unwrap());
         // The substitute for FoundationDB makes one in 50 commits fail or have an unknown result.
         suite
             .args([
                 "--quiet",
+                "--skip",
+                "budgets::",
                 "--skip",
                 "all_other_tests_pass_on_the_other_stores",
             ])
@@ -46,22 +46,12 @@ fn all_other_tests_pass_on_the_other_stores() {
     }
 }
 
-/// This program as a process of its own. It uses the substitute for FoundationDB, which cargo has put into the search
-/// path, unless a variable names another library.
-pub(crate) fn this_suite() -> Command {
-    let mut suite = Command::new(std::env::current_exe().unwrap());
-    if std::env::var_os(LIBRARY).is_none() {
-        suite.env(LIBRARY, "libfdb_substitute.so");
-    }
-    suite
-}
-
 /// An empty store.
 pub(crate) fn open() -> Arc<dyn Kv> {
     match std::env::var(VARIABLE).as_deref() {
         Err(_) | Ok("mem") => MemKv::new(),
         Ok("embedded") => Arc::new(Threaded::on_disk()),
-        Ok("fdb") => Arc::new(Threaded::fdb()),
+        Ok("fdb") => fdb(),
         Ok(other) => panic!("PENSTOCK_KV is `{other}`; there are `mem`, `embedded` and `fdb`"),
     }
 }
@@ -71,7 +61,7 @@ pub(crate) fn open() -> Arc<dyn Kv> {
 struct Threaded {
     inner: Arc<dyn Kv>,
     /// Dropped after the store, which uses this directory.
-    _dir: Option<TempDir>,
+    _dir: TempDir,
 }
 
 impl Threaded {
@@ -84,20 +74,52 @@ impl Threaded {
         let signal = Shutdown::new().signal();
         Self {
             inner: EmbeddedKv::open(&Env::real(), dir.path(), config, signal).unwrap(),
-            _dir: Some(dir),
+            _dir: dir,
         }
     }
+}
 
-    /// Uses a prefix that no other test has.
-    fn fdb() -> Self {
-        let file = std::env::var_os("FDB_CLUSTER_FILE").unwrap_or_default();
-        let env = Env::real();
-        let prefix = format!("penstock-test-{:032x}/", env.random_u128());
-        let inner = kv::fdb::FdbKv::open(&env, file.as_ref(), prefix.as_bytes());
-        Self {
-            inner: inner.unwrap(),
-            _dir: None,
-        }
+/// Uses a prefix that no other test has.
+fn fdb() -> Arc<dyn Kv> {
+    let (env, file) = (
+        Env::real(),
+        std::env::var_os("FDB_CLUSTER_FILE").unwrap_or_default(),
+    );
+    let prefix = format!("penstock-test-{:032x}/", env.random_u128());
+    let database = kv_fdb::Fdb::open(file.as_ref(), prefix.as_bytes()).unwrap();
+    RemoteKv::new(&env, Arc::new(ThreadedDatabase(database)))
+}
+
+/// The clock stops only for the library, because rounds have timers.
+#[derive(Debug)]
+struct ThreadedDatabase(Arc<dyn Database>);
+
+impl Database for ThreadedDatabase {
+    fn read_version(&self, priority: Priority) -> Answer<Arc<dyn ReadVersion>> {
+        let version = with_stopped_clock(self.0.read_version(priority));
+        Box::pin(
+            async move { Ok(Arc::new(ThreadedVersion(version.await?)) as Arc<dyn ReadVersion>) },
+        )
+    }
+
+    fn commit(&self, request: &CommitRequest, priority: Priority) -> Answer<CommitVersion> {
+        with_stopped_clock(self.0.commit(request, priority)).boxed()
+    }
+}
+
+struct ThreadedVersion(Arc<dyn ReadVersion>);
+
+impl ReadVersion for ThreadedVersion {
+    fn number(&self) -> CommitVersion {
+        self.0.number()
+    }
+
+    fn get(&self, key: &[u8]) -> Answer<Option<Bytes>> {
+        with_stopped_clock(self.0.get(key)).boxed()
+    }
+
+    fn page(&self, range: &KeyRange, options: RangeOptions) -> Answer<RangePage> {
+        with_stopped_clock(self.0.page(range, options)).boxed()
     }
 }
 
@@ -136,16 +158,24 @@ struct ThreadedTransaction(Box<dyn Transaction>);
 
 #[async_trait]
 impl Transaction for ThreadedTransaction {
-    async fn get(&mut self, key: &[u8], mode: ReadMode) -> Result<Option<Bytes>, KvError> {
-        with_stopped_clock(self.0.get(key, mode)).await
+    fn get<'a>(&'a mut self, key: &'a [u8], mode: ReadMode) -> kv::Read<'a> {
+        kv::Read::later(with_stopped_clock(Box::pin(self.0.get(key, mode))))
     }
 
     fn is_remote(&self) -> bool {
         self.0.is_remote()
     }
 
-    async fn prefetch(&mut self, keys: Vec<Vec<u8>>) -> Result<(), KvError> {
-        with_stopped_clock(self.0.prefetch(keys)).await
+    async fn prefetch(&mut self, reads: Reads) -> Result<(), KvError> {
+        with_stopped_clock(self.0.prefetch(reads)).await
+    }
+
+    fn rehearsal(&mut self) -> Option<Box<dyn Transaction>> {
+        self.0.rehearsal()
+    }
+
+    fn batch_size(&mut self, most: usize) -> usize {
+        self.0.batch_size(most)
     }
 
     async fn get_range(

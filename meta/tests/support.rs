@@ -649,6 +649,7 @@ pub(crate) fn report(end: u64, inode: &Inode) -> LengthReport {
         ask_chains: false,
         count_holes: false,
         modified: Modified::Now,
+        attributes: None,
     }
 }
 

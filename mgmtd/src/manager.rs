@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 use types::{
     access::{PublicKey, split_address},
     capability::Secret,
-    id::{ClientId, NamespaceId, NodeId},
+    id::{ClientId, NodeId},
     node::NodeKind,
     release::LEVEL,
     routing::RoutingInfo,
@@ -57,6 +57,7 @@ mod follow;
 mod group;
 mod jobs;
 pub(crate) mod keeper;
+mod namespace;
 mod operate;
 mod policy;
 mod recover;
@@ -477,17 +478,6 @@ impl Manager {
             Outcome::Done(version) => Ok(version),
             other => Err(operate::unexpected(&other)),
         }
-    }
-
-    /// Records the first namespace. From then on no other one is accepted.
-    pub(crate) async fn record_namespace(
-        &self,
-        namespace: NamespaceId,
-        deadline: Instant,
-    ) -> Result<(), Status> {
-        self.lead(|_, _, _| ())?;
-        let recorded = self.propose(Command::RecordNamespace(namespace), deadline);
-        recorded.await.map(drop)
     }
 
     /// Reports the space of all alive storage nodes.

@@ -37,10 +37,15 @@ pub(crate) struct StoredMap {
 }
 
 impl Versioned for StoredMap {
-    const VERSION: u16 = 2;
+    const VERSION: u16 = 3;
 
     fn from_older(version: u16, body: &[u8]) -> Option<Result<Self, DecodeError>> {
-        (version == 1).then(|| codec::decode_body(&older::with_new_map(body)?))
+        let convert = match version {
+            1 => older::with_new_map,
+            2 => older::with_stored_namespace,
+            _ => return None,
+        };
+        Some(convert(body).and_then(|body| codec::decode_body(&body)))
     }
 }
 
@@ -191,10 +196,12 @@ mod tests {
         let bytes = stored.to_bytes();
         assert_eq!(
             bytes[..bytes.len() - 4],
-            [2, 0, 5, 1, 6, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0]
+            [3, 0, 5, 1, 6, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0]
         );
-        let older = [&[1], &bytes[1..bytes.len() - 4]].concat();
-        assert_eq!(codec::decode::<StoredMap>(&older).unwrap(), stored);
+        for version in [1, 2] {
+            let older = [version, 0, 5, 1, 6, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0];
+            assert_eq!(codec::decode::<StoredMap>(&older).unwrap(), stored);
+        }
         assert_eq!(StoredMap::from_bytes(&bytes).unwrap(), stored);
         for index in 0..bytes.len() {
             let mut damaged = bytes.clone();

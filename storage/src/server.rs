@@ -290,6 +290,7 @@ impl Diskless {
                     .map(|disk| disk.index)
                     .collect(),
                 map_failure: own.map_file.failure(),
+                meta: None,
             }
         });
         let own = node.clone();

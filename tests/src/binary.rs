@@ -31,6 +31,12 @@ fn find() -> PathBuf {
     let built = Command::new(cargo)
         .args(["build", "--quiet", "--workspace", "--example", "loopback"])
         .args(["--bin", "penstock", "--bin", "penstock-mover"])
+        .args([
+            "--bin",
+            "penstock-meta-fdb",
+            "--bin",
+            "penstock-fdb-substitute",
+        ])
         .args(build_dir().ends_with("release").then_some("--release"))
         .current_dir(workspace())
         .status()

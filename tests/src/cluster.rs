@@ -4,7 +4,6 @@
 //! Dropping a cluster runs `dev down`. If the test failed, the ends of the logs are printed first.
 
 use std::{
-    env,
     fs::{self, File},
     io::{Read as _, Seek as _, SeekFrom},
     path::{Path, PathBuf},
@@ -98,17 +97,9 @@ impl Cluster {
         Self { dir }
     }
 
-    /// Runs `dev up` again, or for the first time. If the environment has `PENSTOCK_LEASES=off`, new clusters have no leases.
+    /// Runs `dev up` again, or for the first time.
     pub fn dev_up(&self, args: &[&str]) -> Ended {
         let all: Vec<&str> = ["up"].iter().chain(args).copied().collect();
-        let is_new = !self.dir().join("meta-1").exists();
-        let ended = self.dev(&all);
-        let without = env::var_os("PENSTOCK_LEASES").is_some_and(|value| value == "off");
-        if !is_new || !without || ended.code != Some(0) {
-            return ended;
-        }
-        self.dev(&["down"]).expect_ok("dev down");
-        self.configure("meta-1", "leases", "false");
         self.dev(&all)
     }
 

@@ -51,6 +51,6 @@ fn call(line: &str) -> Option<(String, u64)> {
     let rest = line.strip_prefix("net_call_seconds_count{method=\"")?;
     let (method, count) = rest.split_once("\"} ")?;
     // A mount always waits for notices.
-    let is_counted = method != "meta.poll";
+    let is_counted = method != "meta.follow";
     is_counted.then_some((method.to_owned(), count.trim().parse().ok()?))
 }

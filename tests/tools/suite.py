@@ -34,8 +34,23 @@ def until(what, look, limit=60):
     return found
 
 
+def start_substitute(directory):
+    """Starts the substitute for FoundationDB, for all programs that are started later. Returns the file of its settings."""
+    subprocess.Popen([Path(PROGRAM).with_name("penstock-fdb-substitute"), directory])
+    until("the substitute", (directory / "fdb.cluster").exists)
+    os.environ.update(FDB_CLUSTER_FILE=str(directory / "fdb.cluster"), LD_LIBRARY_PATH=str(directory))
+    return directory / "settings"
+
+
 def start_cluster(data, *options):
-    """Runs `penstock dev up` in a new directory. Returns the cluster file."""
+    """Runs `penstock dev up` in a new directory. Returns the cluster file.
+
+    With SUITE_STORE=chains or fdb, it has three metadata servers. FoundationDB is that of FDB_CLUSTER_FILE, or else the substitute.
+    """
+    if store := os.environ.get("SUITE_STORE"):
+        options += ("--kv", store, "--meta", "3")
+    if store == "fdb" and "FDB_CLUSTER_FILE" not in os.environ:
+        start_substitute(Path(f"{data}-fdb"))
     up = [PROGRAM, "dev", "up", "--data", data, *options]
     if FACTOR > 1:
         # The first start only writes the configuration.
@@ -52,7 +67,7 @@ def prepare():
     packages = ["fusermount3:fuse3", "ps:procps", "unshare:util-linux", "mkfs.ext4:e2fsprogs", f"{PYTHON}:python3"]
     subprocess.run([TOP / "scripts/packages", *packages], check=True)
     if "PENSTOCK_BIN" not in os.environ:
-        subprocess.run([TOP / "scripts/build", "penstock", "penstock-mover"], check=True)
+        subprocess.run([TOP / "scripts/build", "penstock", "penstock-mover", "penstock-meta-fdb", "penstock-fdb-substitute"], check=True)
         os.environ["PENSTOCK_BIN"] = PROGRAM
 
 

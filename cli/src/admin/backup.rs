@@ -58,13 +58,26 @@ Example:
     },
     /// Create the data directory of a new metadata server from a backup.
     Restore(RestoreArgs),
+    /// Replace the namespace on the chains by that in the data directory of a metadata server.
+    #[command(after_help = "\
+Use this after `backup restore`, or when the chain of the namespace's log has lost data. All changes
+that DATA lacks are lost. Stop all metadata servers and mounts, run this on the machine of DATA, and
+start that server first. It writes its store to the chains, and the other servers load it from there.
+
+Example:
+  penstock admin backup continue /data/meta")]
+    Continue {
+        /// The data directory of a stopped metadata server.
+        data: PathBuf,
+    },
 }
 
 #[derive(Debug, Clone, ClapArgs)]
 #[command(after_help = "\
-Use this when the data of the metadata server are lost. Run it on the machine of the new metadata
+Use this to go back to a backup, or when the namespace is lost. Run it on the machine of the new metadata
 server. All metadata servers and mounts must be stopped; managers and storage nodes must be running.
-Then start the metadata server with `data = DATA`, and mount the file system again. \"Backups\" in
+If the namespace is stored on the chains, run `penstock admin backup continue DATA` next. Then start
+the metadata server with `data = DATA`, and mount the file system again. \"Backups\" in
 docs/operate/backups.md explains which changes are lost.
 
 Example:
@@ -131,6 +144,18 @@ pub(super) async fn run(
                 0 => Ok(()),
                 count => bail!("the namespace in this backup has {count} problems"),
             }
+        }
+        BackupVerb::Continue { data } => {
+            meta::on_chains::caches::choose(data)?;
+            let said = format!(
+                "at its next start, the metadata server of {} replaces the namespace on the chains",
+                data.display()
+            );
+            match json {
+                true => out::say(&serde_json::json!({ "data": data }).to_string()),
+                false => out::say(&said),
+            }
+            Ok(())
         }
         BackupVerb::Restore(restore) => restore_backup(env, args, restore, json).await,
     }

@@ -300,11 +300,18 @@ async fn list(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
     if json {
         return out::json(&nodes);
     }
+    let meta = cluster
+        .ask::<types::rpc::mgmtd::GetOverview>(&())
+        .await?
+        .meta;
     let rows = nodes.iter().map(|node| {
+        let stands_by = meta
+            .iter()
+            .any(|(id, state)| *id == node.id && state.stands_by);
         vec![
             node.id.to_string(),
             word(&node.kind),
-            word(&node.status),
+            word(&node.status) + if stands_by { ", stands by" } else { "" },
             node.addresses.join(","),
             node.tags.join(","),
         ]

@@ -10,6 +10,7 @@ use types::{
     health::{ChainCount, Check, Kind, Overview, Severity},
     id::NodeId,
     node::{Node, NodeKind, NodeStatus},
+    report::MetaState,
     routing::RoutingInfo,
     rpc::{
         meta::{LastBackup, ListDataSets},
@@ -52,11 +53,50 @@ struct Report {
     nodes: Vec<KindCount>,
     /// Storage nodes that can use RDMA. Clients with a card then use it.
     rdma_nodes: usize,
+    /// The metadata servers that have reported lately.
+    metadata_servers: Vec<MetaView>,
     chains: ChainCount,
     space: Space,
     /// The newest backup of the namespace; `None` when there is none or no metadata server answered.
     last_backup: Option<LastBackupView>,
 }
+
+/// A metadata server.
+#[derive(Debug, Serialize)]
+struct MetaView {
+    node: NodeId,
+    /// "foundationdb" or "embedded".
+    store: &'static str,
+    stands_by: bool,
+    /// The clients that have leases with it.
+    clients: u32,
+}
+
+impl MetaView {
+    fn new((node, state): (NodeId, MetaState)) -> Self {
+        Self {
+            node,
+            store: if state.is_on_foundationdb {
+                FOUNDATIONDB
+            } else {
+                "embedded"
+            },
+            stands_by: state.stands_by,
+            clients: state.clients,
+        }
+    }
+
+    fn text(&self) -> String {
+        match (self.stands_by, self.clients) {
+            (true, _) => format!("node {} stands by", self.node),
+            (false, 1) => format!("node {} serves 1 mount", self.node),
+            (false, count) => format!("node {} serves {count} mounts", self.node),
+        }
+    }
+}
+
+/// See `MetaView::store`.
+const FOUNDATIONDB: &str = "foundationdb";
 
 /// A backup.
 #[derive(Debug, Serialize)]
@@ -102,9 +142,16 @@ pub(crate) async fn run(env: &Env, args: &StatusArgs) -> anyhow::Result<()> {
             taken_ns,
             age_seconds: env.wall().0.saturating_sub(taken_ns) / 1_000_000_000,
         });
+    // The managers may know why no metadata server answers.
+    let causes = [Kind::MetaStoreFailed, Kind::MetaThrottled].map(Kind::id);
+    let is_explained = overview
+        .checks
+        .iter()
+        .any(|check| causes.contains(&&*check.id));
+    let failure = backup.as_ref().err().filter(|_| !is_explained);
     overview
         .checks
-        .extend(check_namespace(&backup, last_backup.as_ref(), &sets));
+        .extend(check_namespace(failure, last_backup.as_ref(), &sets));
     let jobs = std::mem::take(&mut overview.jobs);
     let report = Report {
         last_backup,
@@ -123,6 +170,14 @@ pub(crate) async fn run(env: &Env, args: &StatusArgs) -> anyhow::Result<()> {
         }
         out::say(&match (&report.last_backup, backup) {
             (Some(last), _) => format!("backup    {} old", out::duration(last.age_seconds)),
+            (None, _)
+                if report
+                    .metadata_servers
+                    .iter()
+                    .any(|it| it.store == FOUNDATIONDB) =>
+            {
+                "backup    by FoundationDB; see `fdbbackup status`".to_owned()
+            }
             (None, Ok(_)) => "backup    none; see `penstock admin backup create --help`".to_owned(),
             (None, Err(_)) => "backup    unknown".to_owned(),
         });
@@ -135,7 +190,7 @@ pub(crate) async fn run(env: &Env, args: &StatusArgs) -> anyhow::Result<()> {
 
 /// Checks what the metadata servers store. The managers do not know it.
 fn check_namespace(
-    backup: &Result<Option<u64>, Status>,
+    failure: Option<&Status>,
     last_backup: Option<&LastBackupView>,
     sets: &[(DataSet, DataSetUse)],
 ) -> Vec<Check> {
@@ -174,14 +229,14 @@ fn check_namespace(
             "penstock admin backup create --help",
         );
     }
-    if let Err(status) = backup {
+    if let Some(status) = failure {
         let text = format!("no metadata server answers: {}", status.message);
         checks.push(Check {
             id: Kind::MetaUnreachable.id().to_owned(),
             severity: Severity::Error,
             subject: "meta".to_owned(),
             text,
-            remedy: "start a metadata server, or read its log".to_owned(),
+            remedy: "if one runs, its /healthz and its log say why; otherwise start one".to_owned(),
         });
     }
     checks
@@ -195,7 +250,10 @@ fn build_report(
     overview: Overview,
 ) -> Report {
     let Overview {
-        mut checks, chains, ..
+        mut checks,
+        chains,
+        meta,
+        ..
     } = overview;
     checks.sort_by_key(|check| check.severity);
     let problems = checks
@@ -231,6 +289,7 @@ fn build_report(
             // Most clusters have no movers.
             .filter(|count| count.kind != NodeKind::Mover || count.total > 0)
             .collect(),
+        metadata_servers: meta.into_iter().map(MetaView::new).collect(),
         chains,
         space: Space {
             capacity_bytes: space.capacity_bytes / u64::from(replicas),
@@ -272,6 +331,10 @@ fn print(report: &Report) {
         })
         .collect();
     out::say(&format!("nodes     {}", nodes.join(", ")));
+    if report.metadata_servers.len() > 1 {
+        let servers: Vec<String> = report.metadata_servers.iter().map(MetaView::text).collect();
+        out::say(&format!("metadata  {}", servers.join(", ")));
+    }
     out::say(&match report.rdma_nodes {
         0 => "network   TCP".to_owned(),
         count => format!("network   RDMA with {count} storage nodes, TCP with others"),

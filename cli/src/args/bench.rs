@@ -167,6 +167,20 @@ pub(crate) struct MetaArgs {
     /// The number of clients. Several numbers, separated by commas, are measured one after the other.
     #[arg(long, value_name = "N", value_delimiter = ',', default_value = "1,16", value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub(crate) clients: Vec<u32>,
+    /// Where the namespace is stored.
+    #[arg(long, value_enum, default_value_t = super::BenchStore::Interval)]
+    pub(crate) store: super::BenchStore,
+    /// The number of metadata servers; more than one need FoundationDB.
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
+    pub(crate) servers: u32,
+    /// The cluster file for --store fdb. The benchmark leaves keys there that begin with "penstock-".
+    #[arg(
+        long,
+        value_name = "FILE",
+        env = "FDB_CLUSTER_FILE",
+        default_value = "/etc/foundationdb/fdb.cluster"
+    )]
+    pub(crate) fdb_cluster_file: PathBuf,
     /// The total number of files that the clients create.
     #[arg(long, value_name = "N", default_value_t = 20_000, value_parser = clap::value_parser!(u32).range(1..=100_000_000))]
     pub(crate) files: u32,

@@ -1,6 +1,6 @@
 //! `penstock bench meta`: measures operations on the namespace per second, without a mount.
 //!
-//! Clients in this process use one metadata server on the embedded store, over TCP on the loopback interface. Each
+//! Clients in this process use the metadata servers over TCP on the loopback interface. Each
 //! client has its own connection and performs one operation at a time, like a process on another machine.
 
 use std::{
@@ -35,7 +35,12 @@ use types::{
 };
 
 use super::{failure, on_servers};
-use crate::{args::MetaArgs, cluster, dev::temporary::Servers, out};
+use crate::{
+    args::{BenchStore, MetaArgs},
+    cluster,
+    dev::temporary::Servers,
+    out,
+};
 
 /// The goals apply to this number of clients.
 const GOAL_CLIENTS: u32 = 16;
@@ -49,9 +54,16 @@ const BYTES_IN_MEGABYTE: f64 = 1e6;
 
 /// Runs the command.
 pub(crate) async fn run(env: &Env, args: &MetaArgs) -> anyhow::Result<()> {
+    if args.store == BenchStore::Fdb {
+        crate::serve::foundationdb_program().context("--store fdb")?;
+    } else if args.servers > 1 {
+        anyhow::bail!(crate::error::Usage(
+            "--servers: only with --store fdb do several metadata servers serve".to_owned()
+        ));
+    }
     let scratch = Scratch::new(env, &args.dir)
         .with_context(|| format!("cannot write in {}", args.dir.display()))?;
-    let servers = Servers::plan(env, &scratch.path().join("cluster"), 1, 1)?;
+    let servers = Servers::plan_store(env, &scratch.path().join("cluster"), args)?;
     let work = async |servers: &mut Servers| measure(env, args, servers).await;
     let rows = on_servers(env, scratch, servers, work).await?;
     if args.json {
@@ -72,7 +84,7 @@ pub(crate) async fn run(env: &Env, args: &MetaArgs) -> anyhow::Result<()> {
 }
 
 async fn measure(env: &Env, args: &MetaArgs, servers: &mut Servers) -> anyhow::Result<Vec<Row>> {
-    out::progress("starting a manager, a metadata server and a storage node");
+    out::progress("starting the servers");
     servers.start(env, out::progress).await?;
     let mut rows = Vec::new();
     let counts: BTreeSet<u32> = args.clients.iter().copied().collect();
@@ -80,7 +92,7 @@ async fn measure(env: &Env, args: &MetaArgs, servers: &mut Servers) -> anyhow::R
         let end = Shutdown::new();
         let connected = (0..count).map(|_| connect(env, servers, &end));
         let clients = try_join_all(connected).await?;
-        let measured = rounds(env, args, &clients).await.map_err(failure);
+        let measured = rounds(env, args, &clients, servers).await;
         join_all(clients.iter().map(Client::end_session)).await;
         end.trigger();
         rows.extend(measured?);
@@ -107,19 +119,44 @@ async fn connect(env: &Env, servers: &Servers, end: &Shutdown) -> anyhow::Result
 }
 
 /// Performs all measurements with these clients.
-async fn rounds(env: &Env, args: &MetaArgs, clients: &[Client]) -> Result<Vec<Row>, Failure> {
+async fn rounds(
+    env: &Env,
+    args: &MetaArgs,
+    clients: &[Client],
+    servers: &mut Servers,
+) -> anyhow::Result<Vec<Row>> {
+    let mut load = Row::new(
+        "load",
+        "start of the server with an empty directory",
+        Unit::Seconds,
+    );
+    let loads = args.store == BenchStore::Chains
+        && args.clients.iter().max().map(|it| *it as usize) == Some(clients.len());
     let count = u32::try_from(clients.len())?;
     let mut rows = Action::ALL.map(|action| action.row(count));
     for round in 1..=args.rounds {
         out::progress(&format!("{}, round {round}", named(count)));
         let top = format!("clients-{count}-round-{round}");
         let directories = args.directories.unwrap_or(count);
-        let files = Arc::new(Files::new(&clients[0].meta, &top, directories, args.files).await?);
+        let files = Arc::new(
+            Files::new(&clients[0].meta, &top, directories, args.files)
+                .await
+                .map_err(failure)?,
+        );
         for (action, row) in Action::ALL.into_iter().zip(&mut rows) {
-            row.add(action.measure(env, args, clients, &files).await?, None);
+            row.add(
+                action
+                    .measure(env, args, clients, &files)
+                    .await
+                    .map_err(failure)?,
+                None,
+            );
+            if loads && action == Action::Create {
+                load.add(servers.replace_meta(env).await?.as_secs_f64(), None);
+            }
         }
     }
-    Ok(rows.into())
+    Ok(rows.into_iter().chain(loads.then_some(load)).collect())
 }
 
 fn named(clients: u32) -> String {

@@ -55,7 +55,7 @@ pub(crate) fn write_missing(paths: &Paths, state: &State) -> anyhow::Result<()> 
                 _ => paths.data(&service.name),
             };
             let fdb = state.fdb.as_ref();
-            let text = text(service, &data, &managers, &keys, fdb);
+            let text = text(service, &data, &managers, &keys, fdb, state.shape.kv);
             private::create_file(&service.config)
                 .and_then(|mut file| file.write_all(text.as_bytes()))
                 .with_context(|| format!("cannot write {}", service.config.display()))?;
@@ -85,6 +85,7 @@ fn text(
     managers: &[(u32, String)],
     keys: &Keys,
     fdb: Option<&FdbLocation>,
+    kv: crate::args::KvBackend,
 ) -> String {
     let word = service.kind.word();
     let mut table = Table::new();
@@ -133,7 +134,7 @@ fn text(
             fdb.cluster_file.display().to_string().into(),
         );
         set("fdb_prefix", fdb.prefix.clone().into());
-    } else if service.kind == ServiceKind::Meta {
+    } else if service.kind == ServiceKind::Meta && kv == crate::args::KvBackend::Embedded {
         // If this machine loses power, no program is left that has seen the last commits (protocol DU7).
         let sync = Table::from_iter([("interval".to_owned(), SYNC_INTERVAL_MS.into())]);
         let embedded = Table::from_iter([("sync".to_owned(), sync.into())]);
@@ -179,6 +180,7 @@ mod tests {
                 cluster_file: "/f".into(),
                 prefix: "p/".to_owned(),
             }),
+            crate::args::KvBackend::Fdb,
         )
     }
 

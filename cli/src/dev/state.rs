@@ -114,6 +114,19 @@ pub(crate) struct FdbLocation {
     pub(crate) prefix: String,
 }
 
+impl FdbLocation {
+    /// With a prefix that no other cluster has.
+    pub(crate) fn new(
+        env: &common::env::Env,
+        cluster_file: &std::path::Path,
+    ) -> std::io::Result<Self> {
+        Ok(Self {
+            cluster_file: std::path::absolute(cluster_file)?,
+            prefix: format!("penstock-{:016x}/", env.random_u64()),
+        })
+    }
+}
+
 impl State {
     pub(crate) fn new(paths: &Paths, shape: Shape, services: Vec<Service>) -> Self {
         Self {

@@ -15,9 +15,9 @@ use super::{
     paths::Paths,
     process::Lifetime,
     services::{self, Started},
-    state::{Service, ServiceKind, Shape, State},
+    state::{FdbLocation, Service, ServiceKind, Shape, State},
 };
-use crate::args::{KvBackend, Transport};
+use crate::args::{BenchStore, KvBackend, MetaArgs, Transport};
 
 /// How long it may take until the servers are ready and the chains exist.
 const START_LIMIT: Duration = Duration::from_secs(30);
@@ -50,8 +50,47 @@ impl Servers {
         meta: u32,
         protected: bool,
     ) -> anyhow::Result<Self> {
-        let paths = Paths::create(dir)?;
-        let shape = Shape {
+        Self::plan_shape(env, dir, Self::shape(storage, meta, protected), None)
+    }
+
+    /// Like `plan`, with another store for the namespace.
+    ///
+    /// # Errors
+    /// When the directory cannot be used.
+    pub(crate) fn plan_store(env: &Env, dir: &Path, args: &MetaArgs) -> anyhow::Result<Self> {
+        let (kv, storage) = match args.store {
+            BenchStore::Interval | BenchStore::Always => (KvBackend::Embedded, 1),
+            BenchStore::Chains => (KvBackend::Chains, 3),
+            BenchStore::Fdb => (KvBackend::Fdb, 1),
+        };
+        let fdb = (kv == KvBackend::Fdb)
+            .then(|| FdbLocation::new(env, &args.fdb_cluster_file))
+            .transpose()?;
+        let servers = Self::plan_shape(
+            env,
+            dir,
+            Shape {
+                kv,
+                ..Self::shape(storage, args.servers, true)
+            },
+            fdb,
+        )?;
+        for server in servers
+            .of(ServiceKind::Meta)
+            .filter(|_| args.store == BenchStore::Always)
+        {
+            let mut config: toml::Table = std::fs::read_to_string(&server.config)?.parse()?;
+            config.insert(
+                "embedded".to_owned(),
+                toml::Table::from_iter([("sync".to_owned(), "always".into())]).into(),
+            );
+            std::fs::write(&server.config, config.to_string())?;
+        }
+        Ok(servers)
+    }
+
+    fn shape(storage: u32, meta: u32, protected: bool) -> Shape {
+        Shape {
             storage,
             replicas: storage,
             meta,
@@ -61,9 +100,19 @@ impl Servers {
             kv: KvBackend::Embedded,
             bucket: false,
             protected,
-        };
+        }
+    }
+
+    fn plan_shape(
+        env: &Env,
+        dir: &Path,
+        shape: Shape,
+        fdb: Option<FdbLocation>,
+    ) -> anyhow::Result<Self> {
+        let paths = Paths::create(dir)?;
         let services = services::plan(env, &paths, &shape, &paths.mount())?;
-        let state = State::new(&paths, shape, services);
+        let mut state = State::new(&paths, shape, services);
+        state.fdb = fdb;
         configs::write_missing(&paths, &state)?;
         Ok(Self {
             paths,
@@ -83,6 +132,33 @@ impl Servers {
             services::start_servers(env, &self.paths, state, lifetime, deadline, report).await?;
         chains::ensure(env, &self.paths.cluster(), &state.shape, deadline).await?;
         Ok(())
+    }
+
+    /// Ends the metadata servers, and starts them with empty directories. Returns how long the start has taken.
+    ///
+    /// # Errors
+    /// When they do not end or start.
+    pub(crate) async fn replace_meta(&mut self, env: &Env) -> anyhow::Result<Duration> {
+        for server in self
+            .state
+            .services
+            .iter_mut()
+            .filter(|it| it.kind == ServiceKind::Meta)
+        {
+            services::end(env, server, START_LIMIT).await?;
+            std::fs::remove_dir_all(self.paths.data(&server.name))?;
+        }
+        let begun = env.now();
+        let started = services::start_servers(
+            env,
+            &self.paths,
+            &mut self.state,
+            Lifetime::UntilCommandEnds,
+            begun + 100 * START_LIMIT,
+            |_| (),
+        );
+        self._started.extend(started.await?);
+        Ok(env.now() - begun)
     }
 
     /// The cluster file, which clients need to connect.

@@ -75,13 +75,12 @@ pub(crate) async fn run(env: &Env, args: &DevUpArgs) -> anyhow::Result<()> {
 }
 
 fn check_store(args: &DevUpArgs) -> anyhow::Result<()> {
-    if args.kv == KvBackend::Fdb {
-        meta::check_foundationdb().context("--kv fdb")?;
+    if args.kv == Some(KvBackend::Fdb) {
+        crate::serve::foundationdb_program().context("--kv fdb")?;
     }
-    if args.meta.unwrap_or(1) > 1 && args.kv == KvBackend::Embedded {
+    if args.meta.unwrap_or(1) > 1 && args.kv == Some(KvBackend::Embedded) {
         bail!(Usage(
-            "--meta: the embedded key-value store supports only one metadata server; several servers need FoundationDB: \
-             use --kv fdb, or --meta 1"
+            "--meta: --kv embedded supports only one metadata server; use --kv chains, --kv fdb, or --meta 1"
                 .to_owned()
         ));
     }
@@ -91,6 +90,17 @@ fn check_store(args: &DevUpArgs) -> anyhow::Result<()> {
 fn load_or_plan(env: &Env, args: &DevUpArgs, paths: &Paths) -> anyhow::Result<State> {
     if let Some(mut state) = State::load(paths)? {
         check_shape(args, &state.shape)?;
+        let asked = std::path::absolute(&args.fdb_cluster_file)?;
+        if let Some(fdb) = state.fdb.as_ref().filter(|it| {
+            it.cluster_file != asked
+                && args.fdb_cluster_file != meta::MetaConfig::default().fdb_cluster_file
+        }) {
+            bail!(
+                "this cluster was created with --fdb-cluster-file {}; omit the option, or change `fdb_cluster_file` in the configuration of each \
+                 metadata server",
+                fdb.cluster_file.display()
+            );
+        }
         let transport = args.transport.unwrap_or(state.shape.transport);
         if transport != state.shape.transport && state.mount().running().is_some() {
             bail!(
@@ -110,7 +120,11 @@ fn load_or_plan(env: &Env, args: &DevUpArgs, paths: &Paths) -> anyhow::Result<St
         mgmtd: args.mgmtd.unwrap_or(1),
         chains: args.chains.unwrap_or(2 * storage),
         transport: args.transport.unwrap_or_default(),
-        kv: args.kv,
+        kv: args.kv.unwrap_or(if args.meta > Some(1) {
+            KvBackend::Chains
+        } else {
+            KvBackend::Embedded
+        }),
         bucket: args.bucket,
         protected: !args.open,
     };
@@ -123,11 +137,8 @@ fn load_or_plan(env: &Env, args: &DevUpArgs, paths: &Paths) -> anyhow::Result<St
     }
     let mount = paths.mount();
     let mut state = State::new(paths, shape, services::plan(env, paths, &shape, &mount)?);
-    if args.kv == KvBackend::Fdb {
-        state.fdb = Some(FdbLocation {
-            cluster_file: std::path::absolute(&args.fdb_cluster_file)?,
-            prefix: format!("penstock-{:016x}/", env.random_u64()),
-        });
+    if shape.kv == KvBackend::Fdb {
+        state.fdb = Some(FdbLocation::new(env, &args.fdb_cluster_file)?);
     }
     Ok(state)
 }
@@ -162,6 +173,11 @@ fn check_shape(args: &DevUpArgs, shape: &Shape) -> anyhow::Result<()> {
                  create another cluster with another --data"
             );
         }
+    }
+    if args.kv.is_some_and(|kv| kv != shape.kv) {
+        bail!(
+            "this cluster was created with another --kv; omit --kv, or create another cluster with another --data"
+        );
     }
     if args.open && shape.protected {
         bail!(

@@ -35,8 +35,6 @@ impl Listener for Confirms {
     }
 
     fn term_began(&self) {}
-
-    fn refused(&self) {}
 }
 
 #[tokio::main]
@@ -114,9 +112,7 @@ async fn connect(
         shutdown.signal(),
     );
     env.spawn_detached("leases", async move {
-        leases
-            .follow(meta, Duration::from_secs(1), signal, &Confirms)
-            .await;
+        leases.follow(meta, signal, &Confirms).await;
     });
     let files = FileSystem::new(client, PARALLEL);
     // Without a term, the client gets no leases.

@@ -7,6 +7,7 @@
 //!
 //! Locks, taken in this order: the table of inodes, the state of a file, the leases.
 
+pub(crate) mod deferred;
 pub(crate) mod inode;
 mod names;
 pub(crate) mod record;

@@ -239,9 +239,9 @@ impl Closes {
         };
         handle.set_writer(&mut writer, Writer::Ending(session));
         file.state.apply(|it| it.return_lease(self.ctx.env().now()));
-        let closing = self
-            .ctx
-            .change_inode::<Close>(&handle.identity, file.inode, &request);
+        let closing =
+            self.ctx
+                .change_inode::<Close>(draft.sender(&handle.identity), file.inode, &request);
         let inode = match closing.await {
             Ok(inode) => inode,
             // Another client has truncated the file. The next report finds out what is left.

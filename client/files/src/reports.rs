@@ -47,6 +47,32 @@ impl Reports {
         Ok(())
     }
 
+    /// Sends the deferred attributes of a file, before a request whose permissions depend on them.
+    pub(crate) async fn report_deferred(&self, inode: InodeId) -> Result<(), Status> {
+        match self.ctx.files.get(inode).filter(|file| file.has_deferred()) {
+            Some(file) => Box::pin(self.report_sent(&file)).await,
+            None => Ok(()),
+        }
+    }
+
+    /// The same for the file that has a name.
+    pub(crate) async fn report_deferred_of(
+        &self,
+        identity: &Identity,
+        parent: InodeId,
+        name: &[u8],
+    ) -> Result<(), Status> {
+        let inode = match self.ctx.cache.names.find(parent, name) {
+            Some(known) => known,
+            None if self.ctx.files.matching(OpenFile::has_deferred).is_empty() => None,
+            None => Box::pin(self.ctx.find(identity, parent, name)).await,
+        };
+        match inode {
+            Some(inode) => self.report_deferred(inode).await,
+            None => Ok(()),
+        }
+    }
+
     /// Whether the next report of a file makes the metadata server ask a chain that has no serving target.
     pub(crate) fn report_needs_absent_chain(&self, file: &OpenFile) -> bool {
         file.state.get(InodeState::is_unsure) && {
@@ -184,6 +210,7 @@ impl Reports {
                 ask_chains: false,
                 count_holes: false,
                 modified: Modified::Before,
+                attributes: None,
             }),
             durable: false,
         };

@@ -25,7 +25,7 @@ use types::{
 };
 
 use crate::{
-    cache::{inode::InodeState, record::LengthRecord},
+    cache::{deferred::Deferred, inode::InodeState, record::LengthRecord},
     closes::Closes,
     context::Context,
     locks::Locks,
@@ -166,6 +166,11 @@ impl Takeover {
         for length in handover.found::<LengthRecord>(Kind::Length) {
             if let Some(left) = left.get(&length.content.inode) {
                 left.file.state.resume(length);
+            }
+        }
+        for deferred in handover.found::<(InodeId, Deferred)>(Kind::Attributes) {
+            if let Some(left) = left.get(&deferred.content.0) {
+                left.file.state.resume_deferred(deferred);
             }
         }
         let this = self.clone();

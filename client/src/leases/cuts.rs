@@ -68,7 +68,7 @@ pub(super) struct Cut {
 /// See the module documentation.
 #[derive(Debug, Default)]
 pub(super) struct Cuts {
-    /// When the last `Poll` was sent that got an answer.
+    /// When the last `Follow` was sent that got an answer.
     polled: Option<Moment>,
     /// In the order of time.
     cuts: Vec<Cut>,
@@ -86,7 +86,7 @@ impl Cuts {
         });
     }
 
-    /// Takes the answer to a `Poll` that was sent at `sent`.
+    /// Takes the answer to a `Follow` that was sent at `sent`.
     pub(super) fn answered(&mut self, sent: Moment, away: Option<Away>, now: Moment) {
         let (before, Some(away)) = (self.polled.replace(sent), away) else {
             return;

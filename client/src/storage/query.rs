@@ -346,7 +346,20 @@ impl StorageClient {
         chain: ChainId,
         inode: InodeId,
     ) -> BoxFuture<'a, Result<u64, Status>> {
-        Box::pin(async move { self.shared.remove_on(chain, inode, &(0..=u32::MAX)).await })
+        self.remove_some_from(chain, inode, 0..=u32::MAX)
+    }
+
+    /// The same for the chunks with these indices.
+    ///
+    /// # Errors
+    /// See `remove_from`.
+    pub fn remove_some_from(
+        &self,
+        chain: ChainId,
+        inode: InodeId,
+        indices: RangeInclusive<u32>,
+    ) -> BoxFuture<'_, Result<u64, Status>> {
+        Box::pin(async move { self.shared.remove_on(chain, inode, &indices).await })
     }
 
     /// The chains of a layout, each once.

@@ -141,15 +141,30 @@ impl StorageClient {
         guard: Guard,
         mut record: AppendRecord<'_>,
     ) -> Result<usize, Status> {
+        self.append_counting(range, guard, Some(&mut record)).await
+    }
+
+    /// The same with `Guard::AtEnd`, for a process that has no successor.
+    ///
+    /// # Errors
+    /// See `append`.
+    pub async fn append_at_end(&self, range: WriteRange<'_>) -> Result<usize, Status> {
+        self.append_counting(range, Guard::AtEnd, None).await
+    }
+
+    async fn append_counting(
+        &self,
+        range: WriteRange<'_>,
+        guard: Guard,
+        record: Option<&mut AppendRecord<'_>>,
+    ) -> Result<usize, Status> {
         let first = range.first_part()?;
         let length = first.length as usize;
         let job = Job {
             guard,
             ..Job::write(range.layout, first, range.data.slice(0..length))
         };
-        let updated = self
-            .shared
-            .update(&job, Some(&mut record), None, self.deadline());
+        let updated = self.shared.update(&job, record, None, self.deadline());
         updated.await?;
         metrics::bytes_written(length);
         Ok(length)

@@ -76,21 +76,6 @@ impl Notifier {
         }
     }
 
-    /// Makes the kernel drop a name. Waits for operations that change the directory.
-    ///
-    /// # Errors
-    /// When the name is too long, or the file system is not mounted any more.
-    pub fn drop_name(&self, directory: u64, name: &[u8]) -> io::Result<()> {
-        let content = abi::fuse_notify_inval_entry_out {
-            parent: directory,
-            namelen: u32::try_from(name.len()).map_err(io::Error::other)?,
-            flags: 0,
-        };
-        let parts = [content.as_bytes(), name, &[0]];
-        self.notify(Code::FUSE_NOTIFY_INVAL_ENTRY, &parts)
-            .map(|_| ())
-    }
-
     /// Returns false if the kernel does not remember it.
     fn notify(&self, code: Code, content: &[&[u8]]) -> io::Result<bool> {
         match self.devices[0].send(0, code as i32, content) {

@@ -109,7 +109,7 @@ pub(super) fn attributes(
                 attributes: attr::of(inode),
                 valid,
                 // A program may read a page of the listing long after it was fetched.
-                named: core.listed_name_validity(inode.id, since),
+                named: std::time::Duration::ZERO,
             }
         });
         let mode = attr::file_type(entry.kind);

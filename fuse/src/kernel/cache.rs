@@ -63,9 +63,6 @@ pub(crate) enum Stale {
 pub(crate) trait Listener: Send + Sync {
     /// Returns when the kernel has dropped it. The result is false if it does not know the inode.
     fn drop_stale(&self, inode: InodeId, what: Stale) -> io::Result<bool>;
-
-    /// Returns when the kernel has dropped a name. Waits until no program changes the directory.
-    fn drop_name(&self, directory: InodeId, name: &[u8]) -> io::Result<()>;
 }
 
 /// The first version of Linux whose notifications wait for pages that are being written back.
@@ -98,10 +95,6 @@ impl Listener for Kernel {
                 .until_written_back(number, self.background_max)?;
         }
         Ok(is_known)
-    }
-
-    fn drop_name(&self, directory: InodeId, name: &[u8]) -> io::Result<()> {
-        self.notifier.drop_name(self.top.number(directory), name)
     }
 }
 
@@ -497,22 +490,6 @@ impl KernelCache {
         }
         // After that, it uses nothing that it was sent before.
         self.env.sleep(TERM).await;
-    }
-
-    /// Makes the kernel drop a name.
-    pub(crate) async fn drop_name(&self, user: u32, directory: InodeId, name: Box<[u8]>) {
-        let Some(listener) = self.listener.get().cloned() else {
-            return;
-        };
-        let permit = self.waiting.acquire(user).await;
-        let dropped = self.env.blocking(move || {
-            let dropped = listener.drop_name(directory, &name);
-            drop(permit);
-            dropped
-        });
-        if let Err(error) = dropped.await {
-            tracing::debug!(%directory, %error, "the kernel was not notified of a name");
-        }
     }
 
     /// Makes the kernel drop the pages and the attributes of a file.

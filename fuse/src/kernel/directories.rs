@@ -44,9 +44,9 @@ impl KnownDirectory {
 
     /// Whether a program that used a path to the directory at `at` reached this one, although a new one may have the
     /// same name. This is certain if the directory still existed after `at`, or if the kernel had no valid name for it
-    /// then. Names are valid for the time `validity`.
-    pub(crate) fn was_reached(self, at: Instant, validity: Duration) -> bool {
-        self.seen > at || at.saturating_duration_since(self.named) > validity + ON_THE_WAY
+    /// then.
+    pub(crate) fn was_reached(self, at: Instant) -> bool {
+        self.seen > at || at.saturating_duration_since(self.named) > ON_THE_WAY
     }
 }
 
@@ -63,11 +63,9 @@ mod tests {
         let start = Env::real().now();
         let mut known = KnownDirectory::new(start);
         // The name may lead to another directory by now.
-        assert!(!known.was_reached(start, SECOND));
-        assert!(!known.was_reached(start + SECOND, SECOND));
-        assert!(known.was_reached(start + 2 * SECOND, SECOND));
-        known.saw(start + SECOND);
-        assert!(known.was_reached(start, SECOND));
-        assert!(!known.was_reached(start + SECOND, SECOND));
+        assert!(!known.was_reached(start) && !known.was_reached(start + ON_THE_WAY));
+        assert!(known.was_reached(start + SECOND));
+        known.saw(start + ON_THE_WAY);
+        assert!(known.was_reached(start) && !known.was_reached(start + ON_THE_WAY));
     }
 }

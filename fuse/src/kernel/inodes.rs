@@ -59,10 +59,6 @@ struct Remembered {
     directory: Option<KnownDirectory>,
     /// The last known name, and the directory in which it is.
     name: Option<(InodeId, Box<[u8]>)>,
-    /// The change time that the inode had when this name was found to lead to it, after a program had locked the file.
-    named_ctime_ns: u64,
-    /// Programs lock the file here.
-    is_locked: bool,
     /// Programs have written the file past the kernel's cache.
     is_bypassed: bool,
 }
@@ -164,39 +160,6 @@ impl InodeTable {
         }
     }
 
-    /// The last known name of an inode, and the directory in which it is. `None` if the inode is unchanged since
-    /// `confirm_name`. The answer to a lookup confirms nothing: its attributes can be newer than its name.
-    pub(crate) fn doubtful_name(&self, inode: &Inode) -> Option<(InodeId, Box<[u8]>)> {
-        let table = self.inodes.lock();
-        let remembered = table.get(&inode.id)?;
-        let is_changed = remembered.named_ctime_ns != inode.times.ctime_ns;
-        remembered.name.clone().filter(|_| is_changed)
-    }
-
-    /// The last known name of an inode with these attributes leads to it.
-    pub(crate) fn confirm_name(&self, inode: &Inode) {
-        if let Some(remembered) = self.inodes.lock().get_mut(&inode.id) {
-            remembered.named_ctime_ns = inode.times.ctime_ns;
-        }
-    }
-
-    /// Notes that a program locks a file.
-    pub(crate) fn locks(&self, inode: InodeId) {
-        if let Some(remembered) = self.inodes.lock().get_mut(&inode) {
-            remembered.is_locked = true;
-        }
-    }
-
-    /// How long the kernel may use a name of an inode, given the usual time.
-    ///
-    /// Programs use files as locks: they lock the file, and then check that its name still leads to it. Another client may
-    /// have removed it and made another one. So the kernel does not keep the names of files that are locked here.
-    pub(crate) fn name_validity(&self, inode: InodeId, usual: Duration) -> Duration {
-        let table = self.inodes.lock();
-        let is_locked = table.get(&inode).is_some_and(|inode| inode.is_locked);
-        if is_locked { Duration::ZERO } else { usual }
-    }
-
     /// Notes that a name was changed, if it is that of this inode.
     pub(crate) fn renamed(&self, inode: InodeId, from: Name<'_>, to: Name<'_>) {
         let mut table = self.inodes.lock();
@@ -287,8 +250,7 @@ impl InodeTable {
             self.saw_directory(inode, since.asked);
         }
         let directory = self.inodes.lock().get(&inode).and_then(|it| it.directory);
-        let names = self.cache.leases().name_validity();
-        directory.is_some_and(|directory| directory.was_reached(at, names))
+        directory.is_some_and(|directory| directory.was_reached(at))
     }
 
     /// Notes that the kernel gets attributes of an inode that it may know from the previous process, or without a lookup.
@@ -418,7 +380,6 @@ mod tests {
     use super::*;
 
     const FILE: InodeId = InodeId(5);
-    const VALIDITY: Duration = Duration::from_secs(1);
 
     fn stamp(ctime_ns: u64) -> ContentStamp {
         let mut changed = inode();
@@ -485,25 +446,6 @@ mod tests {
         // Two directories that were moved into each other while this was noted.
         table.named(directory, directory, b"circle");
         assert_eq!(table.path(FILE), None);
-    }
-
-    /// A lock file that another client may have removed.
-    #[test]
-    fn the_name_of_a_locked_file_is_not_kept_and_doubtful_after_a_change() {
-        let (table, now) = remembered(1);
-        table.named(FILE, ROOT_INODE, b"job.lock");
-        assert_eq!(table.name_validity(FILE, VALIDITY), VALIDITY);
-        table.locks(FILE);
-        assert_eq!(table.name_validity(FILE, VALIDITY), Duration::ZERO);
-        let (mut locked, name) = (inode(), (ROOT_INODE, Box::from(&b"job.lock"[..])));
-        for time in [7, 8] {
-            locked.times.changed(time);
-            // The answer to a lookup has the attributes of a file that was removed in the meantime.
-            table.remember(&locked, now);
-            assert_eq!(table.doubtful_name(&locked), Some(name.clone()));
-            table.confirm_name(&locked);
-            assert_eq!(table.doubtful_name(&locked), None);
-        }
     }
 
     #[test]

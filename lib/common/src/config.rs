@@ -165,10 +165,12 @@ pub fn parse<C: Config>(text: &str) -> Result<C, ConfigError> {
 pub fn from_table<C: Config>(mut given: toml::Table) -> Result<C, ConfigError> {
     for removed in C::REMOVED {
         let (key, reason) = (removed.name, removed.reason);
-        if given
-            .remove(key)
-            .is_some_and(|value| value.as_str() != Some(removed.harmless))
-        {
+        if given.remove(key).is_some_and(|value| {
+            value
+                .as_str()
+                .map_or_else(|| value.to_string(), str::to_owned)
+                != removed.harmless
+        }) {
             return Err(ConfigError::Removed { key, reason });
         }
     }

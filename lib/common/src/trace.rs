@@ -268,6 +268,24 @@ pub fn step(name: &'static str, subject: Subject) -> StepGuard {
     StepGuard(begun.ok().flatten())
 }
 
+/// Runs `work` as a step that begins when it first has to wait. Work that does not wait costs no reading of the clock.
+pub async fn waiting<T>(name: &'static str, mut work: Work<'_, T>) -> T {
+    let mut begun = None;
+    std::future::poll_fn(|cx| {
+        let polled = work.as_mut().poll(cx);
+        if polled.is_pending() && begun.is_none() {
+            begun = Some(step(name, Subject::None));
+        }
+        polled
+    })
+    .await
+}
+
+/// Says that the current request ends now, unless another step begins. That saves a reading of the clock.
+pub fn ends_at(now: Instant) {
+    in_watched(|watched| watched.end_at(now));
+}
+
 /// Adds a step that has ended.
 pub fn add_step(name: &'static str, since: Instant, until: Instant) {
     if until.saturating_duration_since(since) >= STEP_MIN {

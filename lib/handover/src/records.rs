@@ -63,6 +63,8 @@ pub enum Kind {
     RingListener = 22,
     /// How far a file was written, while the metadata server does not know it.
     Length = 20,
+    /// Times, mode and owner of a file that the metadata server does not know.
+    Attributes = 24,
     /// Which length of an open file the kernel may have.
     KernelLength = 23,
     /// A session that has to be ended when its file is closed.

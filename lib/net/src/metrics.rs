@@ -1,8 +1,8 @@
 //! The names of this crate's metrics, and the only functions that record them.
 
-use std::{sync::LazyLock, time::Duration};
+use std::{cell::RefCell, collections::BTreeMap, sync::LazyLock, time::Duration};
 
-use ::metrics::{Counter, counter, gauge, histogram};
+use ::metrics::{Counter, Histogram, counter, gauge, histogram};
 
 /// Requests answered by a server, by method and result (`ok` or the name of the status code).
 const REQUESTS: &str = "net_requests_total";
@@ -21,18 +21,31 @@ const CLOSED: &str = "net_connections_closed_total";
 /// Connections a server holds now.
 const CONNECTIONS: &str = "net_server_connections";
 
+type ByMethodAndCode = BTreeMap<(&'static str, Option<u16>), (Counter, Histogram)>;
+
 pub(crate) fn request(
     method: &'static str,
     code: Option<types::status::StatusCode>,
     took: Duration,
 ) {
-    match code {
-        None => counter!(REQUESTS, "method" => method, "code" => "ok").increment(1),
-        Some(code) => {
-            counter!(REQUESTS, "method" => method, "code" => format!("{code:?}")).increment(1);
-        }
+    thread_local! {
+        /// Looking them up would take ten allocations.
+        static KNOWN: RefCell<ByMethodAndCode> = RefCell::default();
     }
-    histogram!(REQUEST_SECONDS, "method" => method).record(took.as_secs_f64());
+    let look_up = || {
+        let code = code.map_or("ok".to_owned(), |code| format!("{code:?}"));
+        (
+            counter!(REQUESTS, "method" => method, "code" => code),
+            histogram!(REQUEST_SECONDS, "method" => method),
+        )
+    };
+    KNOWN.with_borrow_mut(|known| {
+        let (requests, seconds) = known
+            .entry((method, code.map(|it| it as u16)))
+            .or_insert_with(look_up);
+        requests.increment(1);
+        seconds.record(took.as_secs_f64());
+    });
 }
 
 pub(crate) fn call(method: &'static str, code: Option<types::status::StatusCode>, took: Duration) {

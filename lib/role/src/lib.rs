@@ -12,6 +12,7 @@ mod heartbeat;
 mod key;
 mod key_store;
 mod presence;
+mod program;
 mod reporting;
 mod reports;
 mod role;
@@ -27,9 +28,10 @@ pub use crate::{
     key::{read_key, read_or_make_key, sync_name},
     key_store::KeyStore,
     presence::Presence,
+    program::main,
     reports::Reports,
     role::{Role, fast_endpoint, open_data_dir, tcp_endpoint},
-    run::{RunError, run},
+    run::{RunError, Serve, run},
     running::Running,
     settings::{Settings, SharedKey, check_setting, reference, shared_keys},
     starting::{Addresses, Starting},

@@ -6,6 +6,7 @@ use common::{
     env::Env,
     shutdown::{self, Shutdown, Termination},
 };
+use futures::future::BoxFuture;
 
 use crate::{reporting, role::Role, running::Running, settings::Settings};
 
@@ -36,8 +37,20 @@ pub enum RunError {
 /// # Errors
 /// See `RunError`.
 pub async fn run<R: Role>(env: &Env, config: R, settings: Settings<R>) -> Result<(), RunError> {
+    run_with(env, config, settings, R::serve).await
+}
+
+/// A function like `Role::serve`.
+pub type Serve<R> = fn(R, Env, Shutdown) -> BoxFuture<'static, Result<Running, <R as Role>::Error>>;
+
+pub(crate) async fn run_with<R: Role>(
+    env: &Env,
+    config: R,
+    settings: Settings<R>,
+    serve: Serve<R>,
+) -> Result<(), RunError> {
     let shutdown = Shutdown::new();
-    let starting = config.serve(env.clone(), shutdown.clone());
+    let starting = serve(config, env.clone(), shutdown.clone());
     let mut running = starting.await.map_err(|error| RunError::Start {
         description: R::DESCRIPTION,
         source: Box::new(error),

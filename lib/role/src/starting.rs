@@ -155,6 +155,11 @@ impl Starting {
         self.server.address()
     }
 
+    /// The best address for other processes.
+    pub fn advertised(&self) -> &str {
+        &self.advertised[0]
+    }
+
     /// Triggering this ends the server.
     pub fn shutdown(&self) -> &Shutdown {
         &self.shutdown

@@ -7,4 +7,5 @@ pub mod older;
 pub mod routing;
 pub mod routing_delta;
 pub mod setting;
+pub mod stored_namespace;
 pub mod target;

@@ -6,6 +6,9 @@
 
 use serde::{Serialize, de::DeserializeOwned};
 
+/// Most encodings are shorter, so they need one allocation.
+const USUAL_BYTES: usize = 256;
+
 /// A type that is stored or sent with a version.
 pub trait Versioned: Serialize + DeserializeOwned {
     /// The version that `encode` writes.
@@ -47,7 +50,8 @@ pub enum DecodeError {
 /// # Panics
 /// Never for the types of this project: postcard fails only for sequences of unknown length.
 pub fn encode<T: Versioned>(value: &T) -> Vec<u8> {
-    let bytes = T::VERSION.to_le_bytes().to_vec();
+    let mut bytes = Vec::with_capacity(USUAL_BYTES);
+    bytes.extend(T::VERSION.to_le_bytes());
     postcard::to_extend(value, bytes).expect("types of this crate have known lengths")
 }
 
@@ -76,7 +80,8 @@ pub fn decode<T: Versioned>(bytes: &[u8]) -> Result<T, DecodeError> {
 /// # Panics
 /// Like `encode`.
 pub fn encode_body<T: Serialize>(value: &T) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("types of this crate have known lengths")
+    postcard::to_extend(value, Vec::with_capacity(USUAL_BYTES))
+        .expect("types of this crate have known lengths")
 }
 
 /// Decodes the output of `encode_body`. Additional bytes are refused, because they would be fields that this release

@@ -9,6 +9,7 @@
 use std::{fmt, sync::Arc};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::DeserializeOwned};
+use smallvec::SmallVec;
 
 use crate::{
     codec::{self, DecodeError},
@@ -45,12 +46,18 @@ impl Tag {
     pub const WRITE_LEASE: Self = Self::optional(2);
     /// In a reply of a metadata server: a `Vec<(InodeId, Capability)>` for a client with a grant (protocol AU12).
     pub const CAPABILITIES: Self = Self::optional(3);
+    /// In a request to a metadata server: the client's term, as a `u64`. Only in this term does it get leases (protocol UN4).
+    pub const TERM: Self = Self::optional(4);
+    /// In a reply with `CACHEABLE`: a `Vec<Fact>` about directories that the client must not cache all the same (protocol UN4).
+    pub const EXCEPT: Self = Self::optional(5);
 
     /// All tags that this release knows, with their names in `docs/internals/format/extensions.md`.
-    pub const ALL: [(Self, &str); 3] = [
+    pub const ALL: [(Self, &str); 5] = [
         (Self::CACHEABLE, "CACHEABLE"),
         (Self::WRITE_LEASE, "WRITE_LEASE"),
         (Self::CAPABILITIES, "CAPABILITIES"),
+        (Self::TERM, "TERM"),
+        (Self::EXCEPT, "EXCEPT"),
     ];
 
     /// A tag that older releases may ignore.
@@ -87,17 +94,19 @@ impl From<TooNew> for Status {
 #[error("the extensions have more than {BYTES_MAX} bytes")]
 pub struct TooLarge;
 
-type Entry = (Tag, Vec<u8>);
+type Entry = (Tag, SmallVec<[u8; 16]>);
+/// Most requests have one short entry, which then needs no allocation of its own.
+type Entries = SmallVec<[Entry; 1]>;
 
 /// See the module documentation. The tags are sorted by their numbers. An empty list allocates nothing, and is encoded as one byte.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Extensions(Option<Arc<Vec<Entry>>>);
+pub struct Extensions(Option<Arc<Entries>>);
 
 impl Extensions {
     /// The empty list.
     pub const NONE: Self = Self(None);
 
-    fn of(entries: Vec<Entry>) -> Result<Self, TooLarge> {
+    fn of(entries: Entries) -> Result<Self, TooLarge> {
         let size =
             postcard::serialize_with_flavor(&entries, postcard::ser_flavors::Size::default());
         match size.is_ok_and(|size| size <= BYTES_MAX) {
@@ -107,7 +116,7 @@ impl Extensions {
     }
 
     fn entries(&self) -> &[Entry] {
-        self.0.as_deref().map_or(&[], Vec::as_slice)
+        self.0.as_deref().map_or(&[], SmallVec::as_slice)
     }
 
     fn find(&self, tag: Tag) -> Result<usize, usize> {
@@ -133,7 +142,10 @@ impl Extensions {
     /// # Errors
     /// When the list would become too large. It is unchanged then.
     pub fn set<T: Serialize>(&mut self, tag: Tag, value: &T) -> Result<(), TooLarge> {
-        let (mut entries, entry) = (self.entries().to_vec(), (tag, codec::encode_body(value)));
+        let (mut entries, entry) = (
+            Entries::from(self.entries()),
+            (tag, codec::encode_body(value)[..].into()),
+        );
         match self.find(tag) {
             Ok(index) => entries[index] = entry,
             Err(index) => entries.insert(index, entry),
@@ -147,7 +159,7 @@ impl Extensions {
     /// # Panics
     /// If they do not fit, which takes hundreds of them.
     pub fn marks(tags: &[Tag]) -> Self {
-        let mut entries: Vec<Entry> = tags.iter().map(|tag| (*tag, Vec::new())).collect();
+        let mut entries: Entries = tags.iter().map(|tag| (*tag, SmallVec::new())).collect();
         entries.sort_by_key(|(tag, _)| tag.number);
         entries.dedup_by_key(|(tag, _)| tag.number);
         Self::of(entries).expect("callers name a few tags")
@@ -201,7 +213,7 @@ impl<'de> serde::de::Visitor<'de> for ListVisitor {
 
     fn visit_seq<A: serde::de::SeqAccess<'de>>(self, mut list: A) -> Result<Extensions, A::Error> {
         use serde::de::Error as _;
-        let mut entries: Vec<Entry> = Vec::new();
+        let mut entries = Entries::new();
         while let Some(entry) = list.next_element::<Entry>()? {
             if (entries.last()).is_some_and(|last| last.0.number >= entry.0.number) {
                 return Err(A::Error::custom("the extensions are not sorted by tag"));

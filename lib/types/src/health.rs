@@ -62,6 +62,8 @@ kinds! {
     ChainUnavailable = "chain-unavailable", Error;
     /// No metadata server is alive.
     MetaUnavailable = "meta-unavailable", Error;
+    /// A metadata server cannot use its store: FoundationDB or the chain of the log does not answer, or its disk has failed.
+    MetaStoreFailed = "meta-store-failed", Error;
     /// A disk has refused data, and still has no space for it. Other programs may have filled its file system. Or a metadata server
     /// refuses changes for lack of space.
     DiskRefusing = "disk-refusing", Error;
@@ -92,6 +94,10 @@ kinds! {
     LinkCut = "link-cut", Warning;
     /// For 10 s, each round trip between two storage nodes has taken five times as long as is typical, and more than 20 ms.
     LinkSlow = "link-slow", Warning;
+    /// FoundationDB throttles: a transaction waits for more than 0.25 s before it can begin.
+    MetaThrottled = "meta-throttled", Warning;
+    /// In the last ten minutes, metadata servers have retired one that still ran. They could not reach it, or it was suspended.
+    MetaRetired = "meta-retired", Warning;
     /// A server has refused a setting.
     SettingRefused = "setting-refused", Warning;
     /// An upgrade has not been finished for 7 days.
@@ -166,6 +172,8 @@ pub struct Overview {
     pub chains: ChainCount,
     /// The active jobs and the last ones that have ended, oldest first.
     pub jobs: Vec<JobProgress>,
+    /// What the metadata servers have reported last.
+    pub meta: Vec<(crate::id::NodeId, crate::report::MetaState)>,
 }
 
 #[cfg(test)]

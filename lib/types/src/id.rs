@@ -49,6 +49,8 @@ ids! {
     ChannelSeq(u64);
     /// Chosen at random whenever a process starts, so that others notice a restart.
     BootId(u64);
+    /// A metadata server from its start until it ends or is retired (protocol MS7). Random.
+    ProcessId(u128);
 }
 
 /// Ids that are chosen at random once and never change. They are displayed as 32 hexadecimal digits.

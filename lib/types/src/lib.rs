@@ -27,6 +27,6 @@ pub mod version;
 mod key;
 
 pub use self::{
-    cluster::{chain, job, node, older, routing, routing_delta, setting, target},
+    cluster::{chain, job, node, older, routing, routing_delta, setting, stored_namespace, target},
     namespace::{acl, data_set, dentry, inode, layout, lease, limit, lock, session, upload, user},
 };

@@ -40,6 +40,25 @@ pub struct Measurements {
     pub refusing: Vec<DiskIndex>,
     /// Why a storage node cannot store the map (protocol RM1).
     pub map_failure: Option<String>,
+    /// The state of a metadata server.
+    pub meta: Option<MetaState>,
+}
+
+/// What a metadata server does, and how its store works.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MetaState {
+    /// Its store is FoundationDB.
+    pub is_on_foundationdb: bool,
+    /// Another server serves instead of it (protocol LE8).
+    pub stands_by: bool,
+    /// The clients that have a term with it.
+    pub clients: u32,
+    /// Why it cannot use its store.
+    pub store_failure: Option<String>,
+    /// How much longer than an urgent read an ordinary one has taken, in milliseconds. It rises when FoundationDB throttles.
+    pub throttled_ms: u32,
+    /// How often other servers have retired it in the last ten minutes although it ran (protocol MS7).
+    pub retirements: u32,
 }
 
 /// The bytes per second that clients ask of a disk.

@@ -501,19 +501,91 @@ fn backup_messages() {
 }
 
 #[test]
+fn messages_between_metadata_servers() {
+    let (client, inode) = (ClientId(2), InodeId(7));
+    let changer = Some(meta::Changer {
+        client,
+        expected: None,
+    });
+    let (process, facts) = (types::id::ProcessId(5), vec![Fact::Directory(inode)]);
+    on_the_wire(
+        &meta::TellRequest {
+            id: 1,
+            process,
+            changer,
+            facts,
+        },
+        "0105010200010807",
+    );
+    on_the_wire(
+        &meta::Reader {
+            inode,
+            client,
+            session: SessionId(3),
+            grant: None,
+        },
+        "07020300",
+    );
+    on_the_wire(
+        &meta::DoneRequest {
+            id: 1,
+            ending: meta::Ending::Unknown,
+        },
+        "0102",
+    );
+    let (files, wait) = (vec![inode], meta::RecallWait::Looks);
+    on_the_wire(
+        &meta::RecallRequest {
+            reader: client,
+            writer: ClientId(3),
+            moves: 4,
+            files,
+            since: Some(9),
+            wait,
+        },
+        "0203040107010901",
+    );
+    on_the_wire(
+        &meta::RecallReply {
+            was_written: true,
+            ended: 9,
+        },
+        "0109",
+    );
+    on_the_wire(&meta::AskRequest::Unused(vec![(client, inode)]), "01010207");
+    let limit = types::limit::LimitId {
+        kind: types::limit::LimitKind::Cache,
+        top: inode,
+    };
+    let needed = types::limit::Amount { bytes: 5, files: 1 };
+    on_the_wire(
+        &meta::AdmitRequest {
+            id: 1,
+            limit,
+            needed,
+            spare_bytes: 6,
+            directory: None,
+        },
+        "01010705010600",
+    );
+}
+
+#[test]
 fn messages_about_leases() {
     on_the_wire(
-        &meta::PollRequest {
+        &meta::FollowRequest {
             term: 300,
             confirmed: 2,
             open: vec![(InodeId(7), Some(SessionId(2)))],
             ends: false,
             has_reported: true,
+            has_asked: false,
+            moves: 3,
         },
-        "ac0202010701020001",
+        "ac02020107010200010003",
     );
     on_the_wire(
-        &meta::PollReply {
+        &meta::FollowReply {
             term: 5,
             notices: vec![
                 Fact::Name(InodeId(1), b"a".to_vec()),

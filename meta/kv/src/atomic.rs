@@ -24,7 +24,7 @@ impl AtomicOp {
             Self::Add(delta) => old.wrapping_add_signed(delta),
             Self::Max(other) => old.max(other),
         };
-        Bytes::copy_from_slice(&new.to_le_bytes())
+        crate::arena::number(new)
     }
 }
 

@@ -20,8 +20,8 @@ use crate::{
 };
 
 /// A transaction that wants to commit.
-#[derive(Debug)]
-pub(crate) struct CommitRequest {
+#[derive(Clone, Debug, Default)]
+pub struct CommitRequest {
     /// The version that it has read; `None` when it has read nothing for conflict.
     pub(crate) read_version: Option<CommitVersion>,
     pub(crate) reads: Vec<KeyRange>,
@@ -62,22 +62,21 @@ impl<'a, B: Base> Batch<'a, B> {
         if let Some(read_version) = request.read_version {
             resolver.check(read_version, &request.reads)?;
         }
-        let written = self.apply(version, &request.writes)?;
-        resolver.record(version, written);
-        Ok(())
+        self.apply(resolver, version, &request.writes)
     }
 
     pub(crate) fn into_changes(self) -> Changes {
         self.changes
     }
 
-    /// Applies the writes, and returns the ranges that they change.
+    /// Applies the writes, and tells the resolver what they change.
     fn apply(
         &mut self,
+        resolver: &mut Resolver,
         version: CommitVersion,
         writes: &WriteBuffer,
-    ) -> Result<Vec<KeyRange>, KvError> {
-        let mut written = writes.conflicts().to_vec();
+    ) -> Result<(), KvError> {
+        resolver.record(version, writes.conflicts().iter().cloned());
         for range in writes.cleared() {
             for key in self.base.keys(&range)? {
                 self.changes.insert(key, None);
@@ -86,7 +85,7 @@ impl<'a, B: Base> Batch<'a, B> {
             for (_key, change) in self.changes.range_mut::<[u8], _>(bounds) {
                 *change = None;
             }
-            written.push(range);
+            resolver.record(version, [range]);
         }
         for (key, pending) in writes.points() {
             let value = match pending {
@@ -95,14 +94,14 @@ impl<'a, B: Base> Batch<'a, B> {
                 Pending::Atomic(ops) => apply_all(ops, self.current(key)?),
             };
             self.changes.insert(key.clone(), value);
-            written.push(KeyRange::single(key));
+            resolver.record_key(version, key);
         }
         for stamped in writes.stamped() {
             let key = stamped.with(Versionstamp::new(version, 0));
-            written.push(KeyRange::single(&key));
+            resolver.record_key(version, &key);
             self.changes.insert(key, Some(stamped.value.clone()));
         }
-        Ok(written)
+        Ok(())
     }
 
     fn current(&self, key: &[u8]) -> Result<Option<Bytes>, KvError> {
@@ -135,9 +134,8 @@ mod tests {
         let mut writes = WriteBuffer::default();
         write(&mut writes);
         CommitRequest {
-            read_version: None,
-            reads: Vec::new(),
             writes,
+            ..CommitRequest::default()
         }
     }
 
@@ -164,7 +162,7 @@ mod tests {
         let late = CommitRequest {
             read_version: Some(CommitVersion(0)),
             reads: vec![KeyRange::single(b"b")],
-            writes: WriteBuffer::default(),
+            ..CommitRequest::default()
         };
         assert_eq!(
             batch.admit(&mut resolver, CommitVersion(5), &late),

@@ -137,6 +137,19 @@ impl EmbeddedKv {
         Ok(Arc::new(Self { shared, ends }))
     }
 
+    /// Whether a store in `dir` is open, or is closed and still has readers.
+    pub fn is_open(dir: &Path) -> bool {
+        open::is_open(dir)
+    }
+
+    /// This store as the cache of a log. It needs `SyncPolicy::Chains`.
+    pub fn as_cache(self: &Arc<Self>) -> Arc<dyn crate::logged::Cache> {
+        Arc::new(crate::logged::CacheOf {
+            store: self.clone(),
+            backend: self.shared.clone(),
+        })
+    }
+
     /// The state of the store.
     pub fn status(&self) -> EmbeddedStatus {
         let (committed, synced) = self.shared.sync.versions();
@@ -214,10 +227,6 @@ impl Backend for OpenStore {
     type Snapshot = SharedView;
     const IS_REMOTE: bool = false;
 
-    fn env(&self) -> &Env {
-        &self.env
-    }
-
     fn snapshot(self: &Arc<Self>) -> Result<SharedView, KvError> {
         self.failure.check()?;
         Ok(SharedView {
@@ -226,7 +235,11 @@ impl Backend for OpenStore {
         })
     }
 
-    async fn commit(&self, request: CommitRequest) -> Result<CommitVersion, KvError> {
+    async fn commit(
+        &self,
+        _snapshot: Option<SharedView>,
+        request: CommitRequest,
+    ) -> Result<CommitVersion, KvError> {
         let jobs = self.jobs.lock().clone().ok_or(KvError::Closed)?;
         let (reply, answer) = oneshot::channel();
         // The store closes only when `jobs` was dropped, so it also waits for a commit on this thread.

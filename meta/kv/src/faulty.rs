@@ -16,7 +16,6 @@ use std::{
 };
 
 use async_trait::async_trait;
-use bytes::Bytes;
 use common::{
     env::{Env, yield_to_ready_tasks},
     sync::Mutex,
@@ -27,7 +26,8 @@ use crate::{
     error::KvError,
     key::KeyRange,
     transaction::{
-        CommitVersion, ConflictSets, Frozen, Kv, RangeOptions, RangePage, ReadMode, Transaction,
+        CommitVersion, ConflictSets, Frozen, Kv, RangeOptions, RangePage, ReadMode, Reads,
+        Transaction,
     },
 };
 
@@ -155,6 +155,14 @@ impl FaultyKv {
     pub fn script(&self, faults: impl IntoIterator<Item = Option<Fault>>) {
         self.plan.script.lock().extend(faults);
     }
+
+    fn wrap(&self, inner: Box<dyn Transaction>) -> Box<dyn Transaction> {
+        Box::new(FaultyTransaction {
+            inner,
+            plan: self.plan.clone(),
+            prefetched: BTreeSet::new(),
+        })
+    }
 }
 
 impl Plan {
@@ -202,11 +210,15 @@ impl Plan {
 #[async_trait]
 impl Kv for FaultyKv {
     fn begin(&self) -> Box<dyn Transaction> {
-        Box::new(FaultyTransaction {
-            inner: self.inner.begin(),
-            plan: self.plan.clone(),
-            prefetched: BTreeSet::new(),
-        })
+        self.wrap(self.inner.begin())
+    }
+
+    fn begin_urgent(&self) -> Box<dyn Transaction> {
+        self.wrap(self.inner.begin_urgent())
+    }
+
+    fn set_server_count(&self, count: usize) {
+        self.inner.set_server_count(count);
     }
 
     async fn sync(&self) -> Result<(), KvError> {
@@ -242,9 +254,11 @@ impl FaultyTransaction {
 
 #[async_trait]
 impl Transaction for FaultyTransaction {
-    async fn get(&mut self, key: &[u8], mode: ReadMode) -> Result<Option<Bytes>, KvError> {
-        self.plan.answer_read(self.prefetched.contains(key)).await;
-        self.inner.get(key, mode).await
+    fn get<'a>(&'a mut self, key: &'a [u8], mode: ReadMode) -> crate::transaction::Read<'a> {
+        crate::transaction::Read::later(async move {
+            self.plan.answer_read(self.prefetched.contains(key)).await;
+            self.inner.get(key, mode).await
+        })
     }
 
     /// Makes callers behave as they do with a remote store.
@@ -252,11 +266,24 @@ impl Transaction for FaultyTransaction {
         true
     }
 
-    async fn prefetch(&mut self, keys: Vec<Vec<u8>>) -> Result<(), KvError> {
-        self.plan.round_trips.fetch_add(1, Ordering::Relaxed);
+    async fn prefetch(&mut self, reads: Reads) -> Result<(), KvError> {
+        let begins = reads.ranges.iter().map(|range| range.begin.to_vec());
+        let before = self.prefetched.len();
+        self.prefetched
+            .extend(begins.chain(reads.keys.iter().cloned()));
+        if self.prefetched.len() > before {
+            self.plan.round_trips.fetch_add(1, Ordering::Relaxed);
+        }
         self.plan.answer().await;
-        self.prefetched.extend(keys.iter().cloned());
-        self.inner.prefetch(keys).await
+        self.inner.prefetch(reads).await
+    }
+
+    fn rehearsal(&mut self) -> Option<Box<dyn Transaction>> {
+        self.inner.rehearsal()
+    }
+
+    fn batch_size(&mut self, most: usize) -> usize {
+        self.inner.batch_size(most)
     }
 
     async fn get_range(
@@ -265,7 +292,9 @@ impl Transaction for FaultyTransaction {
         options: RangeOptions,
         mode: ReadMode,
     ) -> Result<RangePage, KvError> {
-        self.plan.answer_read(false).await;
+        self.plan
+            .answer_read(self.prefetched.contains(&*range.begin))
+            .await;
         self.inner.get_range(range, options, mode).await
     }
 

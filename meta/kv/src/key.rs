@@ -7,6 +7,8 @@ use std::fmt;
 
 use bytes::Bytes;
 
+use crate::arena::brief;
+
 /// The end of the keys of users. No key of a user starts with this byte.
 pub const KEY_SPACE_END: &[u8] = b"\xff";
 
@@ -36,17 +38,15 @@ impl KeyRange {
     /// Every key that starts with `prefix`.
     pub fn prefix(prefix: &[u8]) -> Self {
         Self {
-            begin: Bytes::copy_from_slice(prefix),
+            begin: brief(prefix, &[]),
             end: prefix_end(prefix),
         }
     }
 
     /// One key.
     pub fn single(key: &[u8]) -> Self {
-        Self {
-            begin: Bytes::copy_from_slice(key),
-            end: successor(key),
-        }
+        let end = successor(key);
+        Self::new(end.slice(..key.len()), end)
     }
 
     /// True when the range contains no key.
@@ -93,10 +93,7 @@ impl fmt::Debug for KeyRange {
 
 /// The smallest key greater than `key`.
 pub fn successor(key: &[u8]) -> Bytes {
-    let mut next = Vec::with_capacity(key.len() + 1);
-    next.extend_from_slice(key);
-    next.push(0);
-    next.into()
+    brief(key, &[0])
 }
 
 /// The first key after all those that start with `prefix`.
@@ -105,9 +102,7 @@ pub fn prefix_end(prefix: &[u8]) -> Bytes {
     let Some(last) = kept else {
         return Bytes::from_static(KEY_SPACE_END);
     };
-    let mut end = prefix[..=last].to_vec();
-    end[last] += 1;
-    end.into()
+    brief(&prefix[..last], &[prefix[last] + 1])
 }
 
 /// Appends a number in an encoding that sorts like the numbers.

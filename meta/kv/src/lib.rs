@@ -3,7 +3,8 @@
 //! It stores bytes and knows nothing about inodes. The rules are those of FoundationDB: optimistic transactions with a
 //! read version, conflict ranges and versionstamps, commits with an unknown result, and limits of 5 seconds and 10 MB.
 //! So FoundationDB itself is one of the implementations. `mem` stores the data in memory, `embedded` on the disk of one
-//! machine, and `fdb` in FoundationDB.
+//! machine, and `remote` in a database like FoundationDB, whose client is in the crate `kv_fdb`. `logged` makes one of the
+//! first two the cache of a replicated log.
 
 pub mod key;
 pub mod limits;
@@ -13,6 +14,7 @@ pub mod error;
 pub mod retry;
 pub mod transaction;
 
+mod arena;
 mod atomic;
 mod batch;
 mod metrics;
@@ -22,13 +24,15 @@ mod write_buffer;
 
 pub mod embedded;
 pub mod faulty;
-pub mod fdb;
+pub mod logged;
 pub mod mem;
+pub mod remote;
 
 pub use error::{AsKvError, ErrorClass, KvError};
 pub use key::KeyRange;
-pub use retry::transact;
+pub use retry::{transact, transact_urgently};
 pub use transaction::{
-    CommitVersion, ConflictSets, Frozen, Kv, RangeOptions, RangePage, ReadMode, Transaction,
+    CommitVersion, ConflictSets, Frozen, Kv, RangeOptions, RangePage, Read, ReadMode, Reads,
+    Transaction, read_all, rehearse,
 };
 pub use versionstamp::Versionstamp;

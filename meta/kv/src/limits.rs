@@ -12,7 +12,7 @@ pub const KEY_BYTES_MAX: usize = 10_000 - PREFIX_BYTES_MAX - 4;
 pub const VALUE_BYTES_MAX: usize = 100_000;
 /// The most bytes of all written keys and values and all conflict ranges of a transaction together.
 pub const TRANSACTION_BYTES_MAX: usize = 10_000_000;
-/// How long a transaction can live after its first read. Later reads and a later commit fail with `TooOld`.
+/// How long a transaction can live after its first read. Later reads and a later commit may fail with `TooOld`.
 pub const TRANSACTION_AGE_MAX: Duration = Duration::from_secs(5);
 /// A page of a range read ends after about this many bytes, even if its limit of items is not reached.
 pub const PAGE_BYTES_MAX: usize = 1 << 20;

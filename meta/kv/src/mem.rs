@@ -12,7 +12,10 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use common::{env::Env, sync::Mutex};
+use common::{
+    env::{Env, Instant},
+    sync::Mutex,
+};
 
 use crate::{
     batch::{Base, Batch, CommitRequest},
@@ -25,9 +28,9 @@ use crate::{
 };
 
 /// The store in memory.
-pub struct MemKv(Arc<MemStore>);
+pub struct MemKv(pub(crate) Arc<MemStore>);
 
-struct MemStore {
+pub(crate) struct MemStore {
     env: Env,
     state: Mutex<MemData>,
 }
@@ -48,6 +51,12 @@ type Versions = Vec<(CommitVersion, Option<Bytes>)>;
 impl MemKv {
     /// An empty store.
     pub fn new() -> Arc<Self> {
+        // Only the clock is used, which is that of tokio.
+        Self::with_clock(&Env::real())
+    }
+
+    /// The same for a clock that has another speed.
+    pub fn with_clock(env: &Env) -> Arc<Self> {
         let state = MemData {
             keys: BTreeMap::new(),
             current: CommitVersion(0),
@@ -56,10 +65,30 @@ impl MemKv {
             log: VecDeque::new(),
         };
         Arc::new(Self(Arc::new(MemStore {
-            // Only the clock is used, and all environments have the same one (that of tokio).
-            env: Env::real(),
+            env: env.clone(),
             state: Mutex::new(state),
         })))
+    }
+
+    /// This store as the cache of a log.
+    pub fn as_cache(self: &Arc<Self>) -> Arc<dyn crate::logged::Cache> {
+        Arc::new(crate::logged::CacheOf {
+            store: self.clone(),
+            backend: self.0.clone(),
+        })
+    }
+
+    /// Another store with the same content.
+    pub fn copy(&self) -> Arc<Self> {
+        let (copy, from) = (Self::with_clock(&self.0.env), self.0.state.lock());
+        let last = |(key, versions): (&Bytes, &Versions)| {
+            Some((
+                key.clone(),
+                vec![(CommitVersion(0), Some(value_at(versions, from.current)?))],
+            ))
+        };
+        copy.0.state.lock().keys = from.keys.iter().filter_map(last).collect();
+        copy
     }
 
     /// Whether there was a commit since the last `sync`.
@@ -131,9 +160,10 @@ impl Frozen for MemCopy {
     }
 }
 
-struct MemSnapshot {
+pub(crate) struct MemSnapshot {
     shared: Arc<MemStore>,
-    version: CommitVersion,
+    pub(crate) version: CommitVersion,
+    taken: Instant,
 }
 
 impl MemSnapshot {
@@ -141,7 +171,15 @@ impl MemSnapshot {
         if self.version < state.resolver.oldest() {
             return Err(KvError::TooOld);
         }
-        Ok(())
+        self.check_age()
+    }
+
+    /// This store is as strict as FoundationDB, so that tests notice transactions which take too long.
+    fn check_age(&self) -> Result<(), KvError> {
+        match self.shared.env.now().duration_since(self.taken) > limits::TRANSACTION_AGE_MAX {
+            true => Err(KvError::TooOld),
+            false => Ok(()),
+        }
     }
 }
 
@@ -213,19 +251,30 @@ impl Backend for MemStore {
     type Snapshot = MemSnapshot;
     const IS_REMOTE: bool = false;
 
-    fn env(&self) -> &Env {
-        &self.env
-    }
-
     fn snapshot(self: &Arc<Self>) -> Result<MemSnapshot, KvError> {
         Ok(MemSnapshot {
+            // First, so that the transaction never seems younger than its version.
+            taken: self.env.now(),
             version: self.state.lock().current,
             shared: self.clone(),
         })
     }
 
-    async fn commit(&self, request: CommitRequest) -> Result<CommitVersion, KvError> {
+    async fn commit(
+        &self,
+        snapshot: Option<MemSnapshot>,
+        request: CommitRequest,
+    ) -> Result<CommitVersion, KvError> {
+        snapshot.iter().try_for_each(MemSnapshot::check_age)?;
         self.state.lock().commit(&self.env, &request)
+    }
+}
+
+impl crate::logged::Cacheable for MemStore {
+    fn check(&self, request: &CommitRequest) -> Result<(), KvError> {
+        request.read_version.map_or(Ok(()), |version| {
+            self.state.lock().resolver.check(version, &request.reads)
+        })
     }
 }
 

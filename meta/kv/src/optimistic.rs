@@ -1,12 +1,11 @@
 //! The transaction that all stores use. It buffers writes, remembers reads, and passes both to its store when it
 //! commits.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use common::env::{Env, Instant};
-use futures::future::try_join_all;
+use futures::FutureExt as _;
 
 use crate::{
     atomic::AtomicOp,
@@ -14,13 +13,20 @@ use crate::{
     error::KvError,
     key::{KEY_SPACE_END, KeyRange},
     limits,
-    transaction::{CommitVersion, ConflictSets, RangeOptions, RangePage, ReadMode, Transaction},
+    transaction::{
+        CommitVersion, ConflictSets, RangeOptions, RangePage, Read, ReadMode, Reads, Transaction,
+    },
     versionstamp::Versionstamp,
     write_buffer::{Own, WriteBuffer, apply_all},
 };
 
+/// Most transactions read no more keys for conflict.
+const USUAL_READS: usize = 8;
+/// The fewest items that are asked of a remote store in a range that the transaction has written.
+const PAGE_MIN: usize = 16;
+
 /// A version of a store.
-pub(crate) trait Snapshot: Send + Sync + 'static {
+pub(crate) trait Snapshot: Sized + Send + Sync + 'static {
     fn version(&self) -> impl Future<Output = Result<CommitVersion, KvError>> + Send;
 
     fn get(&self, key: &[u8]) -> impl Future<Output = Result<Option<Bytes>, KvError>> + Send;
@@ -31,6 +37,21 @@ pub(crate) trait Snapshot: Send + Sync + 'static {
         range: &KeyRange,
         options: RangeOptions,
     ) -> impl Future<Output = Result<RangePage, KvError>> + Send;
+
+    /// See `Transaction::prefetch`.
+    fn prefetch(&self, _reads: Reads) -> impl Future<Output = Result<(), KvError>> + Send {
+        std::future::ready(Ok(()))
+    }
+
+    /// See `Transaction::rehearsal`.
+    fn rehearsal(&self) -> Option<Self> {
+        None
+    }
+
+    /// See `Transaction::batch_size`.
+    fn batch_size(&mut self, most: usize) -> usize {
+        most
+    }
 }
 
 /// A store as its transactions use it.
@@ -39,13 +60,13 @@ pub(crate) trait Backend: Send + Sync + 'static {
     /// Whether a snapshot is read over the network.
     const IS_REMOTE: bool;
 
-    fn env(&self) -> &Env;
-
     /// The current version of the store. It includes every commit that was acknowledged before.
     fn snapshot(self: &Arc<Self>) -> Result<Self::Snapshot, KvError>;
 
+    /// `snapshot` is what the transaction has read, if anything.
     fn commit(
         &self,
+        snapshot: Option<Self::Snapshot>,
         request: CommitRequest,
     ) -> impl Future<Output = Result<CommitVersion, KvError>> + Send;
 }
@@ -53,9 +74,7 @@ pub(crate) trait Backend: Send + Sync + 'static {
 pub(crate) struct OptimisticTransaction<B: Backend> {
     backend: Arc<B>,
     /// The snapshot. It is taken at the first read.
-    view: Option<View<B::Snapshot>>,
-    /// Values that were read from the snapshot in advance.
-    prefetched: BTreeMap<Vec<u8>, Option<Bytes>>,
+    snapshot: Option<B::Snapshot>,
     reads: Vec<KeyRange>,
     read_bytes: usize,
     writes: WriteBuffer,
@@ -64,17 +83,11 @@ pub(crate) struct OptimisticTransaction<B: Backend> {
     finished: bool,
 }
 
-struct View<S> {
-    snapshot: S,
-    taken: Instant,
-}
-
 impl<B: Backend> OptimisticTransaction<B> {
     pub(crate) fn new(backend: Arc<B>) -> Self {
         Self {
             backend,
-            view: None,
-            prefetched: BTreeMap::new(),
+            snapshot: None,
             reads: Vec::new(),
             read_bytes: 0,
             writes: WriteBuffer::default(),
@@ -84,21 +97,17 @@ impl<B: Backend> OptimisticTransaction<B> {
     }
 
     /// Takes the snapshot if that has not been done yet.
-    fn open_view(&mut self) -> Result<(), KvError> {
+    fn take_snapshot(&mut self) -> Result<(), KvError> {
         self.check_usable()?;
-        if self.view.is_none() {
-            // The time is read first, so that the transaction never seems younger than its snapshot. The resolver
-            // relies on that.
-            let taken = self.backend.env().now();
-            let snapshot = self.backend.snapshot()?;
-            self.view = Some(View { snapshot, taken });
+        if self.snapshot.is_none() {
+            self.snapshot = Some(self.backend.snapshot()?);
         }
-        self.check_age()
+        Ok(())
     }
 
     fn snapshot(&self) -> &B::Snapshot {
-        let view = self.view.as_ref();
-        &view.expect("every read opens the view first").snapshot
+        let snapshot = self.snapshot.as_ref();
+        snapshot.expect("every read takes the snapshot first")
     }
 
     fn check_usable(&self) -> Result<(), KvError> {
@@ -108,18 +117,11 @@ impl<B: Backend> OptimisticTransaction<B> {
         self.failure.clone().map_or(Ok(()), Err)
     }
 
-    fn check_age(&self) -> Result<(), KvError> {
-        let now = self.backend.env().now();
-        match &self.view {
-            Some(view) if now.duration_since(view.taken) > limits::TRANSACTION_AGE_MAX => {
-                Err(KvError::TooOld)
-            }
-            _ => Ok(()),
-        }
-    }
-
     fn note_read(&mut self, range: KeyRange, mode: ReadMode) {
         if mode == ReadMode::Serializable && !range.is_empty() {
+            if self.reads.is_empty() {
+                self.reads.reserve(USUAL_READS);
+            }
             self.read_bytes += range.begin.len() + range.end.len();
             self.reads.push(range);
         }
@@ -140,6 +142,22 @@ impl<B: Backend> OptimisticTransaction<B> {
         }
     }
 
+    async fn read(&mut self, key: &[u8], mode: ReadMode) -> Result<Option<Bytes>, KvError> {
+        check_key(key)?;
+        self.take_snapshot()?;
+        let base = match self.writes.own(key) {
+            Own::Value(value) => return Ok(value),
+            Own::Atomic(_) | Own::Nothing => self.snapshot().get(key).await?,
+        };
+        if mode == ReadMode::Serializable {
+            self.note_read(KeyRange::single(key), mode);
+        }
+        match self.writes.own(key) {
+            Own::Atomic(ops) => Ok(apply_all(ops, base)),
+            Own::Value(_) | Own::Nothing => Ok(base),
+        }
+    }
+
     /// A page of the store, combined with the transaction's own writes.
     async fn merged_page(
         &self,
@@ -151,8 +169,19 @@ impl<B: Backend> OptimisticTransaction<B> {
         }
         let mut items = Vec::new();
         let mut left = range.clone();
+        let mut asked = options;
+        if B::IS_REMOTE {
+            // Otherwise each key that the transaction has removed would cost a round trip. With few different limits, pages are read once.
+            let limit = options
+                .limit
+                .saturating_add(self.writes.points_in(range).count());
+            asked.limit = limit
+                .max(PAGE_MIN)
+                .checked_next_power_of_two()
+                .unwrap_or(usize::MAX);
+        }
         loop {
-            let stored = self.snapshot().page(&left, options).await?;
+            let stored = self.snapshot().page(&left, asked).await?;
             let rest = stored.rest(&left, options.reverse);
             let covered = match &rest {
                 None => left.clone(),
@@ -182,37 +211,44 @@ impl<B: Backend> OptimisticTransaction<B> {
 
 #[async_trait]
 impl<B: Backend> Transaction for OptimisticTransaction<B> {
-    async fn get(&mut self, key: &[u8], mode: ReadMode) -> Result<Option<Bytes>, KvError> {
-        check_key(key)?;
-        self.open_view()?;
-        let base = match self.writes.own(key) {
-            Own::Value(value) => return Ok(value),
-            Own::Atomic(_) | Own::Nothing => match self.prefetched.get(key) {
-                Some(value) => value.clone(),
-                None => self.snapshot().get(key).await?,
-            },
-        };
-        self.note_read(KeyRange::single(key), mode);
-        match self.writes.own(key) {
-            Own::Atomic(ops) => Ok(apply_all(ops, base)),
-            Own::Value(_) | Own::Nothing => Ok(base),
+    fn get<'a>(&'a mut self, key: &'a [u8], mode: ReadMode) -> Read<'a> {
+        if B::IS_REMOTE {
+            return Read::later(self.read(key, mode));
         }
+        Read::now(
+            self.read(key, mode)
+                .now_or_never()
+                .expect("a local store reads a key without waiting"),
+        )
     }
 
     fn is_remote(&self) -> bool {
         B::IS_REMOTE
     }
 
-    async fn prefetch(&mut self, mut keys: Vec<Vec<u8>>) -> Result<(), KvError> {
-        keys.iter().try_for_each(|key| check_key(key))?;
-        self.open_view()?;
-        keys.retain(|key| !self.prefetched.contains_key(key));
-        keys.sort_unstable();
-        keys.dedup();
-        let snapshot = self.snapshot();
-        let values = try_join_all(keys.iter().map(|key| snapshot.get(key))).await?;
-        self.prefetched.extend(keys.into_iter().zip(values));
-        Ok(())
+    async fn prefetch(&mut self, reads: Reads) -> Result<(), KvError> {
+        reads.keys.iter().try_for_each(|key| check_key(key))?;
+        reads.ranges.iter().try_for_each(check_range)?;
+        self.take_snapshot()?;
+        self.snapshot().prefetch(reads).await
+    }
+
+    fn rehearsal(&mut self) -> Option<Box<dyn Transaction>> {
+        self.take_snapshot().ok()?;
+        let snapshot = Some(self.snapshot().rehearsal()?);
+        let backend = self.backend.clone();
+        Some(Box::new(Self {
+            snapshot,
+            ..Self::new(backend)
+        }))
+    }
+
+    fn batch_size(&mut self, most: usize) -> usize {
+        if let Err(error) = self.take_snapshot() {
+            self.fail(error);
+        }
+        let snapshot = self.snapshot.as_mut();
+        snapshot.map_or(most, |snapshot| snapshot.batch_size(most))
     }
 
     async fn get_range(
@@ -222,7 +258,7 @@ impl<B: Backend> Transaction for OptimisticTransaction<B> {
         mode: ReadMode,
     ) -> Result<RangePage, KvError> {
         check_range(&range)?;
-        self.open_view()?;
+        self.take_snapshot()?;
         if range.is_empty() || options.limit == 0 {
             return Ok(RangePage {
                 items: Vec::new(),
@@ -277,7 +313,7 @@ impl<B: Backend> Transaction for OptimisticTransaction<B> {
     }
 
     fn add_read_conflict(&mut self, range: KeyRange) {
-        match check_range(&range).and_then(|()| self.open_view()) {
+        match check_range(&range).and_then(|()| self.take_snapshot()) {
             Ok(()) => self.note_read(range, ReadMode::Serializable),
             Err(error) => self.fail(error),
         }
@@ -303,14 +339,14 @@ impl<B: Backend> Transaction for OptimisticTransaction<B> {
     async fn commit(&mut self) -> Result<CommitVersion, KvError> {
         self.check_usable()?;
         self.finished = true;
-        let read_version = match &self.view {
-            Some(view) => Some(view.snapshot.version().await?),
+        let snapshot = self.snapshot.take();
+        let read_version = match &snapshot {
+            Some(snapshot) => Some(snapshot.version().await?),
             None => None,
         };
         if self.writes.is_empty() {
             return Ok(read_version.unwrap_or_default());
         }
-        self.check_age()?;
         if self.writes.bytes() + self.read_bytes > limits::TRANSACTION_BYTES_MAX {
             return Err(KvError::TooLarge);
         }
@@ -319,7 +355,7 @@ impl<B: Backend> Transaction for OptimisticTransaction<B> {
             reads: std::mem::take(&mut self.reads),
             writes: std::mem::take(&mut self.writes),
         };
-        self.backend.commit(request).await
+        self.backend.commit(snapshot, request).await
     }
 }
 

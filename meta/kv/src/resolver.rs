@@ -7,7 +7,6 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     ops::Bound::{Excluded, Included},
-    sync::Arc,
     time::Duration,
 };
 
@@ -18,16 +17,19 @@ use crate::{error::KvError, key::KeyRange, limits, transaction::CommitVersion};
 /// The interval at which the current version is stored with its time. These samples determine the oldest version.
 const SAMPLE_EVERY: Duration = Duration::from_millis(100);
 
-/// The most writes that are remembered. Each takes about 100 bytes.
+/// The most writes that are remembered. Each takes about 150 bytes.
 pub(crate) const ENTRIES_MAX: usize = 100_000;
+
+/// Most keys need no allocation.
+type Key = smallvec::SmallVec<[u8; 32]>;
 
 #[derive(Debug)]
 pub(crate) struct Resolver {
     /// The last version that wrote each key. The keys are copies, because a reference could keep the memory of a whole
     /// table alive.
-    points: BTreeMap<Arc<[u8]>, CommitVersion>,
+    points: BTreeMap<Key, CommitVersion>,
     /// The same writes in order of versions. An entry without an equal one in `points` was overwritten.
-    point_log: VecDeque<(CommitVersion, Arc<[u8]>)>,
+    point_log: VecDeque<(CommitVersion, Key)>,
     /// Written ranges in order of versions. A check searches them from the newest one back to the read version.
     ranges: VecDeque<(CommitVersion, KeyRange)>,
     /// All writes up to this version were forgotten.
@@ -93,17 +95,26 @@ impl Resolver {
             .any(|(_key, version)| *version > read_version)
     }
 
-    /// Remembers the writes of a commit. Each call must have a higher version than the one before.
-    pub(crate) fn record(&mut self, version: CommitVersion, writes: Vec<KeyRange>) {
+    /// Remembers writes of a commit. No call may have a lower version than the one before.
+    pub(crate) fn record(
+        &mut self,
+        version: CommitVersion,
+        writes: impl IntoIterator<Item = KeyRange>,
+    ) {
         for range in writes {
             if range.is_single() {
-                let key: Arc<[u8]> = range.begin.as_ref().into();
-                self.points.insert(key.clone(), version);
-                self.point_log.push_back((version, key));
+                self.record_key(version, &range.begin);
             } else if !range.is_empty() {
                 self.ranges.push_back((version, range));
             }
         }
+    }
+
+    /// The same for one key.
+    pub(crate) fn record_key(&mut self, version: CommitVersion, key: &[u8]) {
+        let key: Key = key.into();
+        self.points.insert(key.clone(), version);
+        self.point_log.push_back((version, key));
     }
 
     /// Forgets old writes. `current` is the last committed version at the time `now`. Must be called after each commit

@@ -38,6 +38,36 @@ pub async fn transact<'env, T, E, F>(
     env: &Env,
     kv: &dyn Kv,
     deadline: Instant,
+    body: F,
+) -> Result<T, E>
+where
+    E: From<KvError> + AsKvError,
+    F: for<'a> FnMut(&'a mut (dyn Transaction + 'env)) -> BoxFuture<'a, Result<T, E>> + Send,
+{
+    repeat(env, || kv.begin(), deadline, body).await
+}
+
+/// The same with `Kv::begin_urgent`.
+///
+/// # Errors
+/// See `transact`.
+pub async fn transact_urgently<'env, T, E, F>(
+    env: &Env,
+    kv: &dyn Kv,
+    deadline: Instant,
+    body: F,
+) -> Result<T, E>
+where
+    E: From<KvError> + AsKvError,
+    F: for<'a> FnMut(&'a mut (dyn Transaction + 'env)) -> BoxFuture<'a, Result<T, E>> + Send,
+{
+    repeat(env, || kv.begin_urgent(), deadline, body).await
+}
+
+async fn repeat<'env, T, E, F>(
+    env: &Env,
+    begin: impl Fn() -> Box<dyn Transaction>,
+    deadline: Instant,
     mut body: F,
 ) -> Result<T, E>
 where
@@ -46,7 +76,7 @@ where
 {
     let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
     loop {
-        let mut txn = kv.begin();
+        let mut txn = begin();
         let outcome = match body(&mut *txn).await {
             Ok(value) => match txn.commit().await {
                 Ok(_version) => return Ok(value),

@@ -5,17 +5,24 @@
 //! transaction ends it. If a `commit` future is dropped, it is unknown whether the commit takes effect, as with error
 //! 1021.
 
-use std::{fmt, sync::Arc};
+use std::{
+    fmt,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::{BoxFuture, Either, Ready, join_all, ready};
 
 use crate::{
     error::KvError,
     key::{KeyRange, successor},
 };
 
-/// The position of a commit in the order of all commits. It increases with every commit that writes.
+/// The position of a commit in the order of all commits. It increases with every commit that writes. Transactions that
+/// share a commit (protocol RO2) have the same version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CommitVersion(pub u64);
 
@@ -29,7 +36,7 @@ pub enum ReadMode {
 }
 
 /// How much of a range to read, and from which end.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RangeOptions {
     /// The most items of a page. A page can have fewer although there are more items: see `RangePage::more`.
     pub limit: usize,
@@ -81,11 +88,66 @@ pub struct ConflictSets {
     pub writes: Vec<KeyRange>,
 }
 
+/// What a transaction is about to read.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Reads {
+    /// Single keys.
+    pub keys: Vec<Vec<u8>>,
+    /// Short ranges, which are read from their first key.
+    pub ranges: Vec<KeyRange>,
+}
+
+impl From<Vec<Vec<u8>>> for Reads {
+    fn from(keys: Vec<Vec<u8>>) -> Self {
+        let ranges = Vec::new();
+        Self { keys, ranges }
+    }
+}
+
+type Value = Result<Option<Bytes>, KvError>;
+
+/// The future of `Transaction::get`. That of a local store needs no allocation.
+#[must_use = "the result may be an error, or may not be there yet"]
+pub struct Read<'a>(Either<Ready<Value>, BoxFuture<'a, Value>>);
+
+impl<'a> Read<'a> {
+    pub(crate) fn now(value: Value) -> Self {
+        Self(Either::Left(ready(value)))
+    }
+
+    /// A read that may have to wait.
+    pub fn later(read: impl Future<Output = Value> + Send + 'a) -> Self {
+        Self(Either::Right(Box::pin(read)))
+    }
+}
+
+impl Future for Read<'_> {
+    type Output = Value;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Value> {
+        Pin::new(&mut self.0).poll(cx)
+    }
+}
+
+impl fmt::Debug for Read<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Read")
+    }
+}
+
 /// A store.
 #[async_trait]
 pub trait Kv: Send + Sync + fmt::Debug + 'static {
     /// Starts a transaction. It reads the store as it is at its first read.
     fn begin(&self) -> Box<dyn Transaction>;
+
+    /// The same for the few transactions that keep servers and clients alive. They do not wait when the store throttles all others.
+    fn begin_urgent(&self) -> Box<dyn Transaction> {
+        self.begin()
+    }
+
+    /// Tells the store how many servers use it, so that they can share the capacity of a key (protocol RO1).
+    fn set_server_count(&self, _count: usize) {}
 
     /// Returns once everything committed before the call is on stable storage.
     ///
@@ -125,16 +187,24 @@ pub trait Transaction: Send {
     ///
     /// # Errors
     /// `TooOld`, `Unavailable`, or a permanent error.
-    async fn get(&mut self, key: &[u8], mode: ReadMode) -> Result<Option<Bytes>, KvError>;
+    fn get<'a>(&'a mut self, key: &'a [u8], mode: ReadMode) -> Read<'a>;
 
     /// Whether each read needs a round trip over the network. Then `prefetch` saves time.
     fn is_remote(&self) -> bool;
 
-    /// Reads keys in advance, all at once, so that later calls of `get` need not wait. Does not affect conflicts.
+    /// Reads in advance, all at once, so that later calls of `get` and `get_range` need not wait. Does not affect conflicts.
     ///
     /// # Errors
     /// Those of `get`.
-    async fn prefetch(&mut self, keys: Vec<Vec<u8>>) -> Result<(), KvError>;
+    async fn prefetch(&mut self, reads: Reads) -> Result<(), KvError>;
+
+    /// For a remote store: another transaction on the same version, without the writes of this one. What it reads, this one gets without
+    /// waiting. It must not be committed. See `rehearse`.
+    fn rehearsal(&mut self) -> Option<Box<dyn Transaction>>;
+
+    /// How many items this transaction should process, if it is a batch of up to `most`. The number is halved whenever such a batch has
+    /// become too old, and grows again when batches are fast.
+    fn batch_size(&mut self, most: usize) -> usize;
 
     /// A page of a range, including the transaction's own writes, but without its versionstamped keys. In
     /// `Serializable` mode the range that the page covers is added to the read conflicts, so that keys which are added
@@ -183,4 +253,40 @@ pub trait Transaction: Send {
     /// # Errors
     /// `Conflict`, `TooOld`, `CommitUnknown`, `Unavailable`, or a permanent error.
     async fn commit(&mut self) -> Result<CommitVersion, KvError>;
+}
+
+/// All items of a range, which must be small enough for the memory.
+///
+/// # Errors
+/// Those of `Transaction::get`.
+pub async fn read_all(
+    txn: &mut dyn Transaction,
+    range: KeyRange,
+    mode: ReadMode,
+) -> Result<Vec<(Bytes, Bytes)>, KvError> {
+    let options = RangeOptions::default();
+    let mut page = txn.get_range(range.clone(), options, mode).await?;
+    while let Some(rest) = page.rest(&range, false) {
+        let next = txn.get_range(rest, options, mode).await?;
+        page.items.extend(next.items);
+        page.more = next.more;
+    }
+    Ok(page.items)
+}
+
+/// Prepares a transaction on a remote store for a loop over `items`, so that the loop does not read key after key. It runs `work` for all
+/// items at the same time, and drops the results and the writes. So the whole loop needs as many round trips as one item.
+pub async fn rehearse<'env, I, T, F>(
+    txn: &mut dyn Transaction,
+    items: impl IntoIterator<Item = I>,
+    work: F,
+) where
+    F: for<'a> Fn(&'a mut (dyn Transaction + 'env), I) -> BoxFuture<'a, T>,
+{
+    let rehearsals = items.into_iter();
+    let rehearsals = rehearsals.map_while(|item| Some((txn.rehearsal()?, item)));
+    let (mut txns, items): (Vec<_>, Vec<_>) = rehearsals.unzip();
+    let runs = txns.iter_mut().zip(items);
+    let runs: Vec<_> = runs.map(|(txn, item)| work(&mut **txn, item)).collect();
+    join_all(runs).await;
 }

@@ -2,7 +2,7 @@
 //!
 //! A stamp consists of the commit version (8 bytes) and the position in a batch with the same version (2 bytes), both
 //! big-endian. So stamps sort in the order of commits. Our own stores give each transaction a version of its own, and
-//! the position is always 0.
+//! the position is always 0. Transactions that share a commit on a remote store have the same stamp.
 
 use crate::transaction::CommitVersion;
 

@@ -8,8 +8,10 @@ use std::{
 };
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 
 use crate::{
+    arena::Arena,
     atomic::AtomicOp,
     key::{KeyRange, successor},
     versionstamp::Versionstamp,
@@ -21,7 +23,7 @@ pub(crate) enum Pending {
     Set(Bytes),
     Clear,
     /// Operations that are applied in this order to the value at commit time.
-    Atomic(Vec<AtomicOp>),
+    Atomic(SmallVec<[AtomicOp; 1]>),
 }
 
 /// A key that contains the versionstamp of the commit.
@@ -67,6 +69,7 @@ pub(crate) struct WriteBuffer {
     stamped: Vec<StampedKey>,
     conflicts: Vec<KeyRange>,
     bytes: usize,
+    arena: Arena,
 }
 
 impl WriteBuffer {
@@ -112,14 +115,13 @@ impl WriteBuffer {
 
     pub(crate) fn set(&mut self, key: &[u8], value: &[u8]) {
         self.bytes += key.len() + value.len();
-        let pending = Pending::Set(Bytes::copy_from_slice(value));
-        self.points.insert(Bytes::copy_from_slice(key), pending);
+        let pending = Pending::Set(self.arena.copy(value));
+        self.points.insert(self.arena.copy(key), pending);
     }
 
     pub(crate) fn clear(&mut self, key: &[u8]) {
         self.bytes += key.len();
-        self.points
-            .insert(Bytes::copy_from_slice(key), Pending::Clear);
+        self.points.insert(self.arena.copy(key), Pending::Clear);
     }
 
     pub(crate) fn atomic(&mut self, key: &[u8], op: AtomicOp) {
@@ -128,16 +130,41 @@ impl WriteBuffer {
             Own::Value(value) => Some(value),
             Own::Atomic(_) | Own::Nothing => None,
         };
-        let key = Bytes::copy_from_slice(key);
+        let key = self.arena.copy(key);
         if let Some(value) = known {
             let pending = Pending::Set(op.apply(value.as_deref()));
             self.points.insert(key, pending);
             return;
         }
-        let unknown = || Pending::Atomic(Vec::new());
+        let unknown = || Pending::Atomic(SmallVec::new());
         if let Pending::Atomic(ops) = self.points.entry(key).or_insert_with(unknown) {
-            ops.push(op);
+            match (ops.last_mut(), op) {
+                (Some(AtomicOp::Add(sum)), AtomicOp::Add(delta)) => *sum = sum.wrapping_add(delta),
+                (Some(AtomicOp::Max(most)), AtomicOp::Max(value)) => *most = value.max(*most),
+                _ => ops.push(op),
+            }
         }
+    }
+
+    /// Adds the writes of a later transaction.
+    pub(crate) fn append(&mut self, later: &Self) {
+        later.cleared().for_each(|range| self.clear_range(&range));
+        for (key, pending) in later.points() {
+            match pending {
+                Pending::Set(value) => self.set(key, value),
+                Pending::Clear => self.clear(key),
+                Pending::Atomic(ops) => ops.iter().for_each(|op| self.atomic(key, *op)),
+            }
+        }
+        self.stamped.extend_from_slice(&later.stamped);
+        self.conflicts.extend_from_slice(&later.conflicts);
+    }
+
+    /// True when a transaction that has read `range` conflicts with these writes.
+    pub(crate) fn conflicts_with(&self, range: &KeyRange) -> bool {
+        self.touches(range)
+            || self.conflicts.iter().any(|other| other.overlaps(range))
+            || self.stamped.iter().any(|key| key.range().overlaps(range))
     }
 
     pub(crate) fn clear_range(&mut self, range: &KeyRange) {
@@ -175,6 +202,13 @@ impl WriteBuffer {
             suffix: Bytes::copy_from_slice(suffix),
             value: Bytes::copy_from_slice(value),
         });
+    }
+
+    /// Turns the versionstamped keys into ordinary ones.
+    pub(crate) fn fill_stamps(&mut self, stamp: Versionstamp) {
+        for key in std::mem::take(&mut self.stamped) {
+            self.set(&key.with(stamp), &key.value);
+        }
     }
 
     pub(crate) fn add_conflict(&mut self, range: KeyRange) {
@@ -243,7 +277,7 @@ impl WriteBuffer {
         seen
     }
 
-    fn points_in(&self, range: &KeyRange) -> impl Iterator<Item = (&Bytes, &Pending)> {
+    pub(crate) fn points_in(&self, range: &KeyRange) -> impl Iterator<Item = (&Bytes, &Pending)> {
         let bounds = (!range.is_empty())
             .then(|| (Included(range.begin.as_ref()), Excluded(range.end.as_ref())));
         bounds

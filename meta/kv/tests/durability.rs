@@ -47,7 +47,7 @@ async fn a_commit_is_synced_early_only_on_request() {
 
 /// DU7.
 #[tokio::test]
-async fn by_default_commits_are_synced_before_they_are_acknowledged() {
+async fn commits_can_be_synced_before_they_are_acknowledged() {
     let dir = tempfile::tempdir().unwrap();
     let kv = support::open(dir.path()).await;
     for number in 0..10 {

@@ -22,6 +22,7 @@ async fn commits_are_refused_while_the_device_is_nearly_full() {
     support::close(kv).await;
     let full = EmbeddedConfig {
         space_reserve_bytes: u64::MAX,
+        sync: kv::embedded::SyncPolicy::Always,
         ..EmbeddedConfig::default()
     };
     let kv = support::try_reopen(dir.path(), full).await.unwrap();

@@ -9,5 +9,6 @@ mod durability;
 mod failure;
 mod fdb;
 mod frozen;
+mod rounds;
 mod stores;
 mod support;

@@ -96,3 +96,46 @@ async fn the_embedded_store_conforms() {
 async fn the_embedded_store_conforms_when_it_always_syncs() {
     embedded(SyncPolicy::Always).await;
 }
+
+/// Protocol NL2.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_logged_store_conforms_and_its_log_makes_an_equal_cache() {
+    let (env, dir) = (Env::real(), tempfile::tempdir().unwrap());
+    let store = support::open_with(dir.path(), EmbeddedConfig::default()).unwrap();
+    let (logged, follower) = (kv::logged::LoggedKv::new(&env), MemKv::new());
+    let mut commits = store.as_cache().serve(&logged);
+    let kv: Arc<dyn Kv> = logged;
+    let read = async || kv.begin().get(b"a", ReadMode::Snapshot).await;
+    assert!(matches!(read().await, Err(KvError::Unavailable { .. })));
+    commits.set_valid_until(env.now() + Duration::from_secs(3600));
+    let logging = async {
+        for position in 0_u64.. {
+            let (batch, position) = (commits.next().await, position.to_le_bytes());
+            follower
+                .as_cache()
+                .apply(&[batch.entry().into()], &position)
+                .await
+                .unwrap();
+            commits.apply(batch, &position).await.unwrap();
+        }
+    };
+    tokio::select! {
+        () = logging => {}
+        () = conformance::run_all(&env, &kv) => {}
+    }
+    let all = async |kv: &dyn Kv| {
+        let records = kv::read_all(&mut *kv.begin(), KeyRange::all(), ReadMode::Snapshot)
+            .await
+            .unwrap();
+        (
+            records,
+            kv::logged::position(&*kv.freeze().unwrap().unwrap())
+                .await
+                .unwrap()
+                .unwrap(),
+        )
+    };
+    assert!(all(&*kv).await == all(&*follower).await);
+    drop(commits);
+    assert_eq!(read().await, Err(KvError::Closed));
+}

@@ -51,7 +51,14 @@ pub(crate) async fn try_reopen(
 }
 
 pub(crate) async fn open(dir: &Path) -> Arc<EmbeddedKv> {
-    let opened = try_reopen(dir, EmbeddedConfig::default()).await;
+    let opened = try_reopen(
+        dir,
+        EmbeddedConfig {
+            sync: SyncPolicy::Always,
+            ..EmbeddedConfig::default()
+        },
+    )
+    .await;
     opened.unwrap()
 }
 

@@ -477,7 +477,7 @@ async fn empty_tree(namespace: &Namespace, entry: Entry) -> Result<(), MetaError
             Box::pin(remove_tree::empty(txn, ctx, entry.inode))
         });
         let is_gone = is_gone.await?;
-        namespace.end_closed(ctx, until).await;
+        namespace.end_closed(&ctx.open_elsewhere, until).await;
         if is_gone {
             return clear_entries(namespace, &[entry]).await;
         }

@@ -95,7 +95,9 @@ impl OrphanRemover {
 
     async fn look_at(&mut self, chain: ChainId, from: ChunkId) -> Result<(), MetaError> {
         let namespace = self.namespace.clone();
-        let page = namespace.chunks.files_on(chain, from).await?;
+        let mut page = namespace.chunks.files_on(chain, from).await?;
+        page.files
+            .retain(|inode| !types::stored_namespace::owns(*inode));
         if let Some(next) = page.next {
             self.chains.insert(chain, next);
         }

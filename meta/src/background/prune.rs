@@ -16,7 +16,6 @@ use kv::{KeyRange, Kv as _, RangeOptions, ReadMode, transact};
 use types::{
     extension::Extensions,
     id::{ClientId, RequestId},
-    lease::{SILENCE_LIMIT, TERM},
     lock::OwnedLocks,
     rpc::Caller,
     session::{CLIENT_GONE_AFTER, FileSession},
@@ -299,47 +298,5 @@ impl Worker for ResultPruner {
 
     fn status(&self) -> String {
         format!("{} removed", self.removed)
-    }
-}
-
-/// The background worker that forgets the clients of the previous server that have not come back. Runs once, when their leases are
-/// over.
-#[derive(Debug)]
-pub(crate) struct LeaseForgetter {
-    namespace: Arc<Namespace>,
-    clients: Vec<ClientId>,
-    are_over: bool,
-}
-
-impl LeaseForgetter {
-    pub(crate) fn new(namespace: &Arc<Namespace>, clients: Vec<ClientId>) -> Self {
-        Self {
-            namespace: namespace.clone(),
-            clients,
-            are_over: false,
-        }
-    }
-}
-
-impl Worker for LeaseForgetter {
-    fn name(&self) -> &'static str {
-        "lease-forgetter"
-    }
-
-    async fn step(&mut self) -> Next {
-        if !std::mem::replace(&mut self.are_over, true) {
-            return Next::Wait(SILENCE_LIMIT);
-        }
-        match self.namespace.forget_leased(&self.clients).await {
-            Ok(()) => Next::Done,
-            Err(error) => {
-                tracing::warn!(%error, "clients without leases are still noted");
-                Next::Wait(TERM * 10)
-            }
-        }
-    }
-
-    fn status(&self) -> String {
-        format!("{} clients", self.clients.len())
     }
 }

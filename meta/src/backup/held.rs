@@ -84,7 +84,12 @@ impl<'a> HeldFiles<'a> {
                 next,
             };
         }
-        if let Some(first) = page.files.front() {
+        // The files of the namespace come last.
+        if let Some(first) = page
+            .files
+            .front()
+            .filter(|it| !types::stored_namespace::owns(it.inode))
+        {
             self.chains.insert((first.inode, chain), page);
         }
         Ok(())

@@ -120,6 +120,11 @@ impl Snapshots {
         self.kept.lock().remove(&client);
     }
 
+    /// Drops all snapshots, because their store is closed.
+    pub(crate) fn clear(&self) {
+        self.kept.lock().clear();
+    }
+
     /// Drops the snapshots that were not read lately. Returns the number of the others.
     pub fn drop_unused(&self) -> usize {
         let now = self.env.now();

@@ -16,6 +16,7 @@ use types::{
     grant::Grant,
     id::{ClientId, InodeId, SessionId},
     inode::Inode,
+    rpc::meta,
 };
 
 use crate::{
@@ -108,7 +109,7 @@ impl OpenElsewhere {
     }
 
     /// To be called before clients are told that the file is about to be removed.
-    pub(super) fn asks(&self, inode: InodeId) {
+    pub(crate) fn asks(&self, inode: InodeId) {
         self.files.lock().entry(inode).or_insert_with(|| {
             self.all.0.lock().entry(inode).or_default().operations += 1;
             Vec::new()
@@ -137,6 +138,45 @@ impl OpenElsewhere {
             has_new |= !known.is_empty();
         }
         has_new
+    }
+
+    /// All clients that have said that they have one of the files open, for the server that removes these.
+    pub(crate) fn answers(&self) -> Vec<meta::Reader> {
+        let (mut files, all, mut answers) = (self.files.lock(), self.all.0.lock(), Vec::new());
+        for (inode, known) in &mut *files {
+            let Some(asked) = all.get(inode) else {
+                continue;
+            };
+            let open = asked
+                .readers
+                .iter()
+                .filter(|(_, session)| !asked.ended.contains(session));
+            *known = open.map(|(client, session)| (*client, *session)).collect();
+            answers.extend(known.iter().map(|(client, session)| meta::Reader {
+                inode: *inode,
+                client: *client,
+                session: *session,
+                grant: asked.grants.get(client).map(|grant| Grant::clone(grant)),
+            }));
+        }
+        answers
+    }
+
+    /// Takes such an answer of another server.
+    pub(super) fn add_answer(
+        &self,
+        meta::Reader {
+            inode,
+            client,
+            session,
+            grant,
+        }: meta::Reader,
+    ) {
+        self.all.answer(
+            client,
+            grant.map(Arc::new).as_ref(),
+            Opened { inode, session },
+        );
     }
 
     /// The clients that have a file open.

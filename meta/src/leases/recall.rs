@@ -9,10 +9,11 @@ use common::env::Instant;
 use kv::KvError;
 use types::{
     id::{ClientId, InodeId, SessionId},
+    rpc::meta::{RecallReply, RecallRequest, RecallWait},
     timeouts::{META_ATTEMPT_LIMIT, exceeds},
 };
 
-use super::LeaseServer;
+use super::{Asking, LeaseServer, writers::CONTENDED};
 use crate::leases::Opened;
 
 /// How long a request waits for a write lease. Then it goes on without attributes, or its client sends it again.
@@ -68,24 +69,22 @@ impl LeaseServer {
 
     /// Whether another client has the write lease of one of these files, or had it when `ended_leases` returned this number.
     pub(super) fn were_written(&self, inodes: &[InodeId], client: ClientId, number: u64) -> bool {
-        let writers = &self.table.lock().writers;
-        inodes.iter().any(|inode| {
-            writers.other(*inode, client).is_some()
-                || writers.has_ended_since(*inode, client, number)
-        })
+        self.table
+            .lock()
+            .writers
+            .were_written(inodes, client, number)
     }
 
     /// Whether another client has the write lease of a file, or may have it from the previous server.
     pub(crate) fn has_other_writer(&self, inode: InodeId, client: ClientId) -> bool {
-        let (now, mut table) = (self.env.now(), self.table.lock());
-        table.writers.other(inode, client).is_some() || table.has_earlier(client, now)
+        let has_lease = self.table.lock().writers.other(inode, client).is_some();
+        has_lease || self.has_earlier(client)
     }
 
     /// To be called before `were_written` by a transaction that stores sessions of these files.
     pub(super) fn opening(&self, client: ClientId, inodes: Vec<InodeId>) -> Opening<'_> {
-        let writers = &mut self.table.lock().writers;
         for inode in &inodes {
-            writers.opens(*inode, client);
+            self.table.lock().writers.opens(*inode, client);
         }
         Opening {
             leases: self,
@@ -96,11 +95,15 @@ impl LeaseServer {
 
     /// Gives a client the write lease of a file that it opens with this session. See `Table::grant_write_lease`. Unless the file is new, the caller checks
     /// afterwards that no other client has it open for writing.
-    pub(crate) fn grant_write_lease(&self, client: ClientId, opened: Opened, is_new: bool) -> bool {
-        let now = self.env.now();
-        self.table
-            .lock()
-            .grant_write_lease(client, opened, is_new, now)
+    pub(crate) fn grant_write_lease(&self, asking: Asking, opened: Opened, is_new: bool) -> bool {
+        let now = if is_new { asking.begun } else { self.env.now() };
+        // Otherwise a `Recall` may have come since the session was stored, and be forgotten.
+        let is_in_time = asking.begun + CONTENDED > now;
+        is_in_time
+            && self
+                .table
+                .lock()
+                .grant_write_lease(asking.client, opened, is_new, now)
     }
 
     /// The same for a client that has old data of the file, whatever others know of it.
@@ -121,14 +124,69 @@ impl LeaseServer {
 
     /// Whether other clients than this one may have write leases of the previous server.
     pub(super) fn has_earlier(&self, client: ClientId) -> bool {
-        let now = self.env.now();
-        self.table.lock().has_earlier(client, now)
+        self.table.lock().has_earlier(client, || self.env.now())
     }
 
     /// See `Table::assume_earlier`.
     pub(super) fn assume_earlier(&self, writer: ClientId, inode: InodeId) {
         let fresh = SessionId(self.env.random_u128());
         self.table.lock().assume_earlier(writer, inode, fresh);
+    }
+
+    /// Answers for the write leases of a client whose record names this server, or a server that is gone (protocol MS9). `None` if the record
+    /// has changed since. The files get no write lease with the sessions that they have now.
+    ///
+    /// # Errors
+    /// Those of `recall`.
+    pub(crate) async fn answer_recall(
+        &self,
+        request: &RecallRequest,
+        deadline: Instant,
+    ) -> Result<Option<RecallReply>, KvError> {
+        let RecallRequest {
+            reader,
+            writer,
+            files,
+            ..
+        } = request;
+        let was_written = {
+            let (now, mut table) = (self.env.now(), self.table.lock());
+            if table
+                .homes
+                .get(writer)
+                .is_none_or(|known| known.home.moves != request.moves)
+            {
+                return Ok(None);
+            }
+            for inode in files {
+                if !self.env.makes_mistake("lend-after-recall") {
+                    table.writers.contend(*inode, now);
+                }
+                if !self.env.makes_mistake("forget-moved-leases") {
+                    table.assume_earlier(*writer, *inode, SessionId(self.env.random_u128()));
+                }
+            }
+            request
+                .since
+                .is_none_or(|since| table.writers.were_written(files, *reader, since))
+        };
+        let patience = match request.wait {
+            RecallWait::No => None,
+            RecallWait::Looks => Some(Patience::Looks),
+            RecallWait::Needs => Some(Patience::Needs(deadline)),
+        };
+        if let Some(patience) = patience.filter(|_| was_written) {
+            self.recall(*reader, files, patience).await?;
+        }
+        let table = self.table.lock();
+        // If the client has left meanwhile, its new server has the leases.
+        let has_left = was_written
+            && table
+                .homes
+                .get(writer)
+                .is_none_or(|known| known.home.moves != request.moves);
+        let ended = table.writers.ended();
+        Ok((!has_left).then_some(RecallReply { was_written, ended }))
     }
 
     /// Waits until no other client than this one has the write lease of these files any more.

@@ -11,8 +11,13 @@ use types::{id::ClientId, lease::Fact};
 const SLOTS: usize = 4096;
 
 /// When a request began to read. See `Recent`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Ticket(u64);
+
+impl Ticket {
+    /// No request has an earlier one.
+    pub(super) const FIRST: Self = Self(0);
+}
 
 /// What a slot counts changes of.
 #[derive(Clone, Copy, Debug, Hash)]
@@ -27,7 +32,7 @@ enum Part {
 #[derive(Clone, Debug, Default)]
 struct Slot {
     /// Their authors. `None` stands for several clients, or for this server.
-    under_way: Vec<Option<ClientId>>,
+    under_way: smallvec::SmallVec<[Option<ClientId>; 2]>,
     /// The number of the last change that has ended, and its author.
     last: (u64, Option<ClientId>),
     /// The number of the last change by another author than that one.
@@ -61,6 +66,12 @@ impl Recent {
 
     pub(super) fn ticket(&self) -> Ticket {
         Ticket(self.ended)
+    }
+
+    /// A ticket that no request has yet.
+    pub(super) fn next_ticket(&mut self) -> Ticket {
+        self.ended += 1;
+        self.ticket()
     }
 
     pub(super) fn begin(&mut self, author: Option<ClientId>, facts: &[Fact]) {

@@ -39,6 +39,8 @@ struct Ended {
     has_others: bool,
     /// When it was heard in its last term.
     last: Heard,
+    /// What it is told if it comes from another server.
+    away: Option<Duration>,
 }
 
 /// See the module documentation.
@@ -80,6 +82,7 @@ impl Silence {
             known: Some(last),
             has_others,
             last,
+            away: None,
         };
         self.note(client, ended).last = last;
     }
@@ -87,6 +90,32 @@ impl Silence {
     /// Notes that a client knows of its term, or has ended.
     pub(super) fn forget(&mut self, client: ClientId) {
         self.ended.remove(&client);
+    }
+
+    /// Notes that this server answers for a client of another one from now on. `is_gone` says that its write leases have been ended.
+    pub(super) fn arrived(&mut self, client: ClientId, is_gone: bool, now: Instant) {
+        let known = self.ended.get(&client).and_then(|ended| ended.known);
+        let longest = now
+            .saturating_duration_since(known.unwrap_or(self.began).at)
+            .max(SILENCE_LIMIT);
+        let ended = Ended {
+            last: Heard {
+                at: now,
+                ..self.heard
+            },
+            away: Some(if is_gone { longest } else { Duration::ZERO }),
+            ..self.unknown()
+        };
+        *self.note(client, ended) = ended;
+    }
+
+    fn unknown(&self) -> Ended {
+        Ended {
+            known: None,
+            has_others: true,
+            last: self.began,
+            away: None,
+        }
     }
 
     /// Whether a client without a term has been silent for so long that its write leases end.
@@ -103,12 +132,10 @@ impl Silence {
         if has_term && !self.ended.contains_key(&client) {
             return None;
         }
-        let unknown = Ended {
-            known: None,
-            has_others: true,
-            last: self.began,
-        };
-        let ended = *self.note(client, unknown);
+        let ended = *self.note(client, self.unknown());
+        if ended.away.is_some() {
+            return ended.away;
+        }
         let (away, was_reachable) = self.since(ended.known.unwrap_or(self.began));
         let is_cut = away >= CUT_OFF && (was_reachable || !ended.has_others);
         (is_cut || ended.known.is_none()).then_some(away)

@@ -1,34 +1,39 @@
 //! A store whose commits wait until clients have been told what changes.
 //!
-//! It finds out what changes by the keys that a transaction writes. So it covers all operations, also those that run in the
-//! background. In the same way, it finds the files that a transaction reads although another client has their write lease.
+//! It finds out what changes by the keys that a transaction writes (`changes`). So it covers all operations, also those that run in the
+//! background. In the same way, it finds the files that a transaction reads although another client has their write lease. If several
+//! servers share the store, `elsewhere` adds their clients.
+
+mod changes;
+mod elsewhere;
 
 use std::{
-    collections::BTreeSet,
+    collections::BTreeMap,
     fmt,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU32, Ordering},
+        atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
     },
 };
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use common::env::Instant;
+use common::{env::Instant, sync::Mutex};
 use kv::{
-    AsKvError as _, CommitVersion, ConflictSets, Frozen, KeyRange, Kv, KvError, RangeOptions,
-    RangePage, ReadMode, Transaction,
+    CommitVersion, ConflictSets, Frozen, KeyRange, Kv, KvError, RangeOptions, RangePage, Read,
+    ReadMode, Reads, Transaction,
 };
+use smallvec::SmallVec;
 use types::{
-    id::{ClientId, InodeId},
-    lease::Fact,
+    id::{ClientId, InodeId, ProcessId},
+    rpc::meta::{Changer, Ending, RecallWait},
 };
 
-use super::{LeaseServer, OpenElsewhere, Patience, Reading};
-use crate::store::{
-    dentry, directory_times,
-    garbage::{self, Garbage},
-    inode, lacking, session, split_inode_key, subdirectories, xattr,
+use self::{changes::Changes, elsewhere::Elsewhere};
+use super::{LeaseServer, OpenElsewhere, Reading, recall::Patience, shared::Pending};
+use crate::{
+    error::MetaError,
+    store::{inode, session, split_inode_key},
 };
 
 /// How often a change runs again because it has found write leases. Those that it finds after that were given while it ran. Otherwise a
@@ -44,26 +49,77 @@ pub(crate) struct Author {
     /// See `Hold::expected`. Before any other file is removed, the author is asked whether it has the file open.
     pub(crate) expected: Option<InodeId>,
     pub(crate) reading: Reading,
+    /// See `Operation::is_read`.
+    pub(crate) is_read: bool,
+    /// Other requests wait for the transaction, perhaps that of a writer. So it fails instead of waiting for a write lease at another server.
+    pub(crate) is_batch: bool,
+    /// The inode that the operation may create, if the client has a term. Otherwise 0.
+    pub(crate) fresh: InodeId,
+}
+
+impl Author {
+    pub(crate) fn new(client: ClientId, deadline: Instant) -> Self {
+        Self {
+            client,
+            deadline,
+            expected: None,
+            reading: Reading::Attributes,
+            is_read: false,
+            is_batch: false,
+            fresh: InodeId(0),
+        }
+    }
+
+    fn changer(self) -> Changer {
+        let Self {
+            client, expected, ..
+        } = self;
+        Changer { client, expected }
+    }
 }
 
 /// See the module documentation. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct LeasedKv {
     inner: Arc<dyn Kv>,
-    leases: Arc<LeaseServer>,
-    author: Option<Author>,
-    /// `None` if the transaction removes no files.
-    open_elsewhere: Option<Arc<OpenElsewhere>>,
-    recalled: Arc<Recalled>,
+    scope: Arc<Scope>,
 }
 
-/// The write leases that an operation has met.
-#[derive(Debug, Default)]
-struct Recalled {
-    /// How many of its attempts have met some.
-    count: AtomicU32,
+/// What the transactions of one operation have in common.
+struct Scope {
+    leases: Arc<LeaseServer>,
+    author: Option<Author>,
+    /// `None` if they remove no files.
+    open_elsewhere: Option<Arc<OpenElsewhere>>,
+    /// How many of them have met write leases.
+    recalls: AtomicU32,
     /// The operation has read files that other clients write since then.
     has_old: AtomicBool,
+    /// See `LeasedKv::is_alone`.
+    is_alone: AtomicBool,
+    /// The last `RecallReply::ended` of other servers.
+    ended: Mutex<BTreeMap<ProcessId, u64>>,
+    /// Servers whose clients have answered with sessions. They are told `Done` when these are stored.
+    answered: Mutex<Vec<Pending>>,
+}
+
+impl Scope {
+    fn new(
+        leases: Arc<LeaseServer>,
+        author: Option<Author>,
+        open_elsewhere: Option<Arc<OpenElsewhere>>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            leases,
+            author,
+            open_elsewhere,
+            recalls: AtomicU32::new(0),
+            has_old: AtomicBool::new(false),
+            is_alone: AtomicBool::new(false),
+            ended: Mutex::default(),
+            answered: Mutex::default(),
+        })
+    }
 }
 
 impl fmt::Debug for LeasedKv {
@@ -74,44 +130,50 @@ impl fmt::Debug for LeasedKv {
 
 impl LeasedKv {
     pub(crate) fn new(inner: Arc<dyn Kv>, leases: Arc<LeaseServer>) -> Self {
-        Self {
-            inner,
-            leases,
-            author: None,
-            open_elsewhere: None,
-            recalled: Arc::default(),
-        }
+        let scope = Scope::new(leases, None, None);
+        Self { inner, scope }
     }
 
     /// The store for the transactions of one operation.
     pub(crate) fn on_behalf_of(&self, author: Option<Author>, open: &Arc<OpenElsewhere>) -> Self {
         Self {
-            author,
-            open_elsewhere: Some(open.clone()),
-            recalled: Arc::default(),
-            ..self.clone()
+            inner: self.inner.clone(),
+            scope: Scope::new(self.scope.leases.clone(), author, Some(open.clone())),
         }
     }
 
     /// Whether the result of the operation can be older than what other clients have written. Then the client must not keep it.
     pub(crate) fn has_old(&self) -> bool {
-        self.recalled.has_old.load(Ordering::Relaxed)
+        self.scope.has_old.load(Relaxed)
+    }
+
+    /// On a shared store: whether the operation has opened a file that no other client has open for writing, and that no client of another
+    /// server may know.
+    pub(crate) fn is_alone(&self) -> bool {
+        self.scope.is_alone.load(Relaxed)
+    }
+
+    fn wrap(scope: &Arc<Scope>, inner: Box<dyn Transaction>) -> Box<LeasedTransaction> {
+        Box::new(LeasedTransaction {
+            begun: scope.leases.ended_leases(),
+            inner,
+            elsewhere: scope.leases.peers().map(|_| Box::default()),
+            scope: scope.clone(),
+            read: SmallVec::new(),
+            opened: Vec::new(),
+            changes: Changes::default(),
+        })
     }
 }
 
 #[async_trait]
 impl Kv for LeasedKv {
     fn begin(&self) -> Box<dyn Transaction> {
-        Box::new(LeasedTransaction {
-            begun: self.leases.ended_leases(),
-            inner: self.inner.begin(),
-            leases: self.leases.clone(),
-            author: self.author,
-            open_elsewhere: self.open_elsewhere.clone(),
-            recalled: self.recalled.clone(),
-            read: Vec::new(),
-            opened: Vec::new(),
-        })
+        Self::wrap(&self.scope, self.inner.begin())
+    }
+
+    fn begin_urgent(&self) -> Box<dyn Transaction> {
+        Self::wrap(&self.scope, self.inner.begin_urgent())
     }
 
     async fn sync(&self) -> Result<(), KvError> {
@@ -129,177 +191,224 @@ impl Kv for LeasedKv {
 
 struct LeasedTransaction {
     inner: Box<dyn Transaction>,
-    leases: Arc<LeaseServer>,
-    author: Option<Author>,
-    open_elsewhere: Option<Arc<OpenElsewhere>>,
-    recalled: Arc<Recalled>,
+    scope: Arc<Scope>,
     /// What `LeaseServer::ended_leases` returned at the beginning.
     begun: u64,
     /// The inodes that the transaction has read, and those of which it stores sessions. Empty if it has no author.
-    read: Vec<InodeId>,
+    read: SmallVec<[InodeId; 4]>,
     opened: Vec<InodeId>,
+    changes: Changes,
+    /// Set if several servers share the store.
+    elsewhere: Option<Box<Elsewhere>>,
+}
+
+/// A transaction can only fail with errors of the store.
+fn as_kv(error: MetaError) -> KvError {
+    match error {
+        MetaError::Kv(error) => error,
+        error => KvError::Corrupt {
+            detail: error.to_string(),
+        },
+    }
 }
 
 impl LeasedTransaction {
-    /// Notes that the transaction reads a record.
-    async fn reads(&mut self, key: &[u8]) -> Result<(), KvError> {
-        let (Some(author), Some((inode, _))) = (self.author, split_inode_key(inode::PREFIX, key))
-        else {
-            return Ok(());
-        };
-        self.read.push(inode);
-        if !self.leases.has_earlier(author.client) {
-            return Ok(());
+    /// Reads an inode whose writer may have a lease of the previous server.
+    async fn get_assuming(
+        &mut self,
+        client: ClientId,
+        inode: InodeId,
+        mode: ReadMode,
+    ) -> Result<Option<Bytes>, KvError> {
+        let writer = session::only_writer(&mut *self.inner, inode)
+            .await
+            .map_err(as_kv)?;
+        if let Some(writer) = writer.filter(|writer| *writer != client) {
+            self.scope.leases.assume_earlier(writer, inode);
         }
-        let writer = session::only_writer(&mut *self.inner, inode).await;
-        let writer = writer.map_err(|error| {
-            let detail = error.to_string();
-            let known = error.as_kv_error().cloned();
-            known.unwrap_or(KvError::Corrupt { detail })
-        })?;
-        if let Some(writer) = writer.filter(|writer| *writer != author.client) {
-            self.leases.assume_earlier(writer, inode);
-        }
-        Ok(())
+        self.inner.get(&inode::key(inode), mode).await
     }
 
-    /// What to wait for because other clients have written what the transaction has read. It runs again after that.
-    fn patience(&mut self, author: Author) -> Option<Patience> {
-        let is_written = self
-            .leases
-            .were_written(&self.read, author.client, self.begun);
-        if !is_written || self.leases.env.makes_mistake("skip-recall") {
-            return None;
+    /// How long to wait if other clients have written what the transaction has read. It runs again after that, unless this is `No`.
+    fn wait(&self, author: Author) -> RecallWait {
+        match (author.reading, self.scope.recalls.load(Relaxed)) {
+            (Reading::Content, _) | (Reading::Attributes, 0) => RecallWait::Needs,
+            (_, ..RECALLS_MAX) if self.changes.writes => RecallWait::Needs,
+            (Reading::Names, 0) => RecallWait::Looks,
+            _ => RecallWait::No,
         }
-        let before = self.recalled.count.fetch_add(1, Ordering::Relaxed);
-        let changes = !self.inner.conflicts().writes.is_empty();
-        let needs = Some(Patience::Needs(author.deadline));
-        match (author.reading, before) {
-            (Reading::Content, _) | (Reading::Attributes, 0) => needs,
-            (_, ..RECALLS_MAX) if changes => needs,
-            (Reading::Names, 0) => Some(Patience::Looks),
-            _ => {
-                self.recalled.has_old.store(true, Ordering::Relaxed);
-                None
-            }
-        }
+    }
+
+    /// Notes that other clients have written what the transaction has read. Returns whether it runs again.
+    fn was_written(&self, wait: RecallWait) -> bool {
+        self.scope.recalls.fetch_add(1, Relaxed);
+        self.scope.has_old.fetch_or(wait == RecallWait::No, Relaxed);
+        wait != RecallWait::No
     }
 
     /// Commits when all other clients have been told what changes.
     async fn commit_announced(&mut self) -> Result<CommitVersion, KvError> {
-        if let Some(serving) = self.leases.serving()
-            && !self.inner.conflicts().writes.is_empty()
-        {
-            serving.check(&mut *self.inner).await?;
-        }
-        let open = self.open_elsewhere.as_deref();
-        let changed = match self.leases.are_granted() {
-            true => changed(&self.inner.conflicts().writes, open),
+        let scope = self.scope.clone();
+        let (author, open) = (scope.author, scope.open_elsewhere.as_deref());
+        let facts = self
+            .changes
+            .take_facts(author.map_or(InodeId(0), |it| it.fresh), open);
+        let tells = match self.elsewhere.is_some() && self.changes.writes {
+            true => Box::pin(self.prepare(&facts)).await?,
             false => Vec::new(),
         };
-        if changed.is_empty() {
+        if facts.is_empty() {
             return self.inner.commit().await;
         }
-        let announced = self.leases.announce(self.author, changed).await;
+        let announcing = scope
+            .leases
+            .announce(author.map(Author::changer), facts, false);
+        let (mut announced, mut told) = match tells.is_empty() {
+            true => (announcing.await, Vec::new()),
+            false => {
+                let (announced, told) = Box::pin(futures::future::join(
+                    announcing,
+                    elsewhere::tell(&scope, tells),
+                ))
+                .await;
+                (announced, told?)
+            }
+        };
         if open.is_some_and(OpenElsewhere::take_answers) {
             // The operation runs again, and keeps the content.
+            scope
+                .answered
+                .lock()
+                .extend(told.into_iter().filter(|it| it.has_readers));
             return Err(KvError::Conflict);
         }
+        let mut end = |ending| {
+            announced.ending = ending;
+            told.iter_mut().for_each(|it| it.ending = ending);
+        };
+        end(Ending::Unknown);
         let committed = self.inner.commit().await;
-        announced.notify_late();
+        let env = &scope.leases.env;
+        end(match (&committed, author) {
+            (Err(KvError::CommitUnknown), _) if !env.makes_mistake("done-after-unknown") => {
+                Ending::Unknown
+            }
+            (_, Some(author)) if author.deadline <= env.now() => Ending::Late,
+            _ => Ending::Known,
+        });
         committed
     }
-}
 
-/// What a transaction changes that writes these ranges.
-fn changed(writes: &[KeyRange], open: Option<&OpenElsewhere>) -> Vec<Fact> {
-    let mut facts: BTreeSet<Fact> = writes.iter().filter_map(fact).collect();
-    let Some(open) = open else {
-        return facts.into_iter().collect();
-    };
-    for inode in open.take_wanted() {
-        open.asks(inode);
-        facts.insert(Fact::File(inode));
-    }
-    let queued = writes
-        .iter()
-        .filter_map(|range| garbage::parse(&range.begin));
-    for entry in queued.filter(|entry| entry.garbage == Garbage::Remove) {
-        // The garbage collector writes these keys too, without the inode.
-        if facts.contains(&Fact::Inode(entry.inode)) {
-            open.asks(entry.inode);
-            facts.insert(Fact::File(entry.inode));
+    async fn commit_recalling(&mut self) -> Result<CommitVersion, KvError> {
+        let leases = self.scope.leases.clone();
+        let Some(author) = self
+            .scope
+            .author
+            .filter(|_| !leases.env.makes_mistake("skip-recall"))
+        else {
+            return self.commit_announced().await;
+        };
+        if self.elsewhere.is_some() {
+            Box::pin(self.recall_elsewhere(author)).await?;
+            return self.commit_announced().await;
         }
-    }
-    facts.into_iter().collect()
-}
-
-/// A range that is longer than one key always belongs to one inode.
-fn fact(range: &KeyRange) -> Option<Fact> {
-    let key = &*range.begin;
-    let prefix = *key.first_chunk::<4>()?;
-    let (inode, rest) = split_inode_key(prefix, key)?;
-    match prefix {
-        dentry::PREFIX if *range == KeyRange::single(key) => Some(Fact::Name(inode, rest.to_vec())),
-        dentry::PREFIX => Some(Fact::Names(inode)),
-        inode::PREFIX
-        | directory_times::PREFIX
-        | subdirectories::PREFIX
-        | xattr::PREFIX
-        | lacking::PREFIX => Some(Fact::Inode(inode)),
-        _ => None,
+        let opening = leases.opening(author.client, std::mem::take(&mut self.opened));
+        let wait = self.wait(author);
+        if !leases.were_written(&self.read, author.client, self.begun) || !self.was_written(wait) {
+            return self.commit_announced().await;
+        }
+        drop(opening);
+        let patience = match wait {
+            RecallWait::Needs => Patience::Needs(author.deadline),
+            RecallWait::Looks | RecallWait::No => Patience::Looks,
+        };
+        leases.recall(author.client, &self.read, patience).await?;
+        Err(KvError::Conflict)
     }
 }
 
 #[async_trait]
 impl Transaction for LeasedTransaction {
-    async fn get(&mut self, key: &[u8], mode: ReadMode) -> Result<Option<Bytes>, KvError> {
-        self.reads(key).await?;
-        self.inner.get(key, mode).await
+    fn get<'a>(&'a mut self, key: &'a [u8], mode: ReadMode) -> Read<'a> {
+        if self.elsewhere.is_some() {
+            return Read::later(self.get_shared(key, mode));
+        }
+        if let (Some(author), Some((inode, _))) =
+            (self.scope.author, split_inode_key(inode::PREFIX, key))
+        {
+            self.read.push(inode);
+            if self.scope.leases.has_earlier(author.client) {
+                return Read::later(self.get_assuming(author.client, inode, mode));
+            }
+        }
+        self.inner.get(key, mode)
     }
 
     fn is_remote(&self) -> bool {
         self.inner.is_remote()
     }
 
-    async fn prefetch(&mut self, keys: Vec<Vec<u8>>) -> Result<(), KvError> {
-        self.inner.prefetch(keys).await
+    async fn prefetch(&mut self, reads: Reads) -> Result<(), KvError> {
+        match self.elsewhere {
+            Some(_) => self.prefetch_shared(reads).await,
+            None => self.inner.prefetch(reads).await,
+        }
     }
 
-    async fn get_range(
-        &mut self,
+    fn rehearsal(&mut self) -> Option<Box<dyn Transaction>> {
+        let mut rehearsal = LeasedKv::wrap(&self.scope, self.inner.rehearsal()?);
+        rehearsal.elsewhere = self
+            .elsewhere
+            .as_ref()
+            .map(|it| Box::new(it.for_rehearsal()));
+        Some(rehearsal)
+    }
+
+    fn batch_size(&mut self, most: usize) -> usize {
+        self.inner.batch_size(most)
+    }
+
+    /// Not `async`, so that it needs no box of its own.
+    fn get_range<'a: 'b, 'b>(
+        &'a mut self,
         range: KeyRange,
         options: RangeOptions,
         mode: ReadMode,
-    ) -> Result<RangePage, KvError> {
-        self.inner.get_range(range, options, mode).await
+    ) -> futures::future::BoxFuture<'b, Result<RangePage, KvError>> {
+        self.inner.get_range(range, options, mode)
     }
 
     fn set(&mut self, key: &[u8], value: &[u8]) {
-        if self.author.is_some() {
+        if self.scope.author.is_some() {
             let opened = split_inode_key(session::PREFIX, key);
             self.opened.extend(opened.map(|(inode, _)| inode));
         }
+        self.changes.key(key, Some(value));
         self.inner.set(key, value);
     }
 
     fn clear(&mut self, key: &[u8]) {
+        self.changes.key(key, None);
         self.inner.clear(key);
     }
 
     fn clear_range(&mut self, range: KeyRange) {
+        self.changes.range(&range);
         self.inner.clear_range(range);
     }
 
     fn atomic_add(&mut self, key: &[u8], delta: i64) {
+        self.changes.key(key, None);
         self.inner.atomic_add(key, delta);
     }
 
     fn atomic_max(&mut self, key: &[u8], value: u64) {
+        self.changes.key(key, None);
         self.inner.atomic_max(key, value);
     }
 
     fn set_versionstamped_key(&mut self, prefix: &[u8], suffix: &[u8], value: &[u8]) {
+        self.changes.writes = true;
         self.inner.set_versionstamped_key(prefix, suffix, value);
     }
 
@@ -308,6 +417,7 @@ impl Transaction for LeasedTransaction {
     }
 
     fn add_write_conflict(&mut self, range: KeyRange) {
+        self.changes.range(&range);
         self.inner.add_write_conflict(range);
     }
 
@@ -316,16 +426,6 @@ impl Transaction for LeasedTransaction {
     }
 
     async fn commit(&mut self) -> Result<CommitVersion, KvError> {
-        let Some(author) = self.author else {
-            return self.commit_announced().await;
-        };
-        let leases = self.leases.clone();
-        let opening = leases.opening(author.client, std::mem::take(&mut self.opened));
-        let Some(patience) = self.patience(author) else {
-            return self.commit_announced().await;
-        };
-        drop(opening);
-        leases.recall(author.client, &self.read, patience).await?;
-        Err(KvError::Conflict)
+        self.commit_recalling().await
     }
 }

@@ -3,6 +3,8 @@
 //! **A client that may use a fact is in `holders`,** until it has confirmed a notice about the whole lease, or its term is
 //! over. A change is committed only when each holder besides its author has confirmed the notice, or its term is over.
 
+mod holders;
+
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
     sync::Arc,
@@ -12,25 +14,23 @@ use std::{
 use common::env::Instant;
 use tokio::sync::Notify;
 use types::{
-    id::{ClientId, InodeId, SessionId},
+    id::{ClientId, InodeId, ProcessId, SessionId},
     lease::{Fact, TERM},
-    rpc::meta::{Away, PollReply, PollRequest},
+    rpc::meta::{Away, FollowReply, FollowRequest},
 };
 
+pub(crate) use self::holders::Granted;
+use self::holders::Holder;
 use super::{
+    busy::Busy,
     earlier::Earlier,
-    recent::{Recent, Ticket},
+    marks::Marks,
+    recent::Recent,
     silence::{Heard, Silence},
-    store::Author,
     writers::{TermId, Writers},
 };
-use crate::leases::Opened;
+use crate::{leases::Opened, store::server::leased::Home};
 
-/// After so many notices about single facts of a lease, the next one ends the whole lease. Otherwise clients that each
-/// create one file in a directory would all be told of each other's files.
-const NOTICES_MAX: u32 = 64;
-/// The most leases of all clients together: about 400 MB.
-const HELD_MAX: usize = 4_000_000;
 /// How often the write leases of clients that are gone are removed, if no other client wants them.
 const SWEEP_EVERY: Duration = Duration::from_secs(5);
 /// A client with more notices that it has not confirmed gets no further term.
@@ -58,7 +58,7 @@ struct Term {
     last: u64,
     /// The number of its leases.
     held: usize,
-    /// Wakes a `Poll` that waits for notices.
+    /// Wakes a `Follow` that waits for notices.
     wake: Arc<Notify>,
 }
 
@@ -80,7 +80,7 @@ impl Term {
         self.last += 1;
         self.notices.push_back(Notice {
             number: self.last,
-            fact,
+            fact: fact.for_client(),
             sent: now,
         });
         self.is_last |= self.notices.len() > WAITING_MAX;
@@ -94,13 +94,12 @@ impl Term {
     }
 }
 
-/// A client that may know something that belongs to a lease.
-#[derive(Clone, Copy, Debug, Default)]
-struct Holder {
-    /// How many notices it got.
-    notified: u32,
-    /// The notice that ended its lease. Once this is confirmed, it is no holder any more.
-    ended_by: Option<u64>,
+/// What this server knows of the record of a client for which it answers (`homes`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Known {
+    pub(super) home: Home,
+    /// It is certain that the store has this record, or a newer one.
+    pub(super) is_stored: bool,
 }
 
 /// Notices that a change waits for, with the terms of the clients.
@@ -116,11 +115,11 @@ pub(super) struct Awaited {
     pub(super) since: Instant,
 }
 
-/// The begin of a `Poll`.
+/// The begin of a `Follow`.
 #[derive(Debug)]
 pub(super) struct Begun {
     /// The answer if there is nothing to wait for.
-    pub(super) reply: PollReply,
+    pub(super) reply: FollowReply,
     /// Set if the client can wait for notices.
     pub(super) wake: Option<Arc<Notify>>,
 }
@@ -141,10 +140,20 @@ pub(super) struct Table {
     /// When the write leases of clients that are gone were last removed.
     swept: Instant,
     pub(super) earlier: Earlier,
+    busy: Busy,
+    /// `None` if no other server uses the store.
+    pub(super) marks: Option<Marks>,
+    /// This server in the records of the store. `None` while it must not write any.
+    pub(super) process: Option<ProcessId>,
+    /// No term is begun or prolonged after this time.
+    pub(super) valid_until: Option<Instant>,
+    /// The server is about to end, and grants no leases.
+    pub(super) is_ending: bool,
+    pub(super) homes: BTreeMap<ClientId, Known>,
 }
 
 impl Table {
-    pub(super) fn new(now: Instant) -> Self {
+    pub(super) fn new(process: ProcessId, now: Instant) -> Self {
         Self {
             recent: Recent::default(),
             terms: BTreeMap::new(),
@@ -155,7 +164,13 @@ impl Table {
             checked_shares: now,
             silence: Silence::new(now),
             swept: now,
-            earlier: Earlier::new([], now),
+            earlier: Earlier::new(BTreeMap::new(), now),
+            busy: Busy::default(),
+            marks: None,
+            process: Some(process),
+            valid_until: None,
+            is_ending: false,
+            homes: BTreeMap::new(),
         }
     }
 
@@ -163,7 +178,7 @@ impl Table {
     pub(super) fn poll(
         &mut self,
         client: ClientId,
-        request: &PollRequest,
+        request: &FollowRequest,
         now: Instant,
         until: Instant,
         new: TermId,
@@ -172,8 +187,7 @@ impl Table {
         let heard = self.hears(now);
         if request.ends {
             // The client sends no data any more.
-            self.writers.end_all(|writer| writer == client);
-            self.earlier.forget(client);
+            self.end_write_leases(client);
         }
         let current = self.current.get(&client).copied();
         let term = current.filter(|term| *term == request.term);
@@ -183,6 +197,9 @@ impl Table {
             self.silence.forget(client);
             if request.has_reported && self.earlier.forget(client) {
                 self.writers.end_earlier();
+            }
+            if request.has_asked {
+                self.earlier.has_asked(client);
             }
             let confirmed = request.confirmed;
             while term
@@ -200,7 +217,7 @@ impl Table {
                 self.forget_ended(now);
                 self.silence.forget(client);
                 return Begun {
-                    reply: PollReply::default(),
+                    reply: FollowReply::default(),
                     wake: None,
                 };
             }
@@ -221,7 +238,7 @@ impl Table {
             self.terms.insert(new, Term::new(client, until, heard));
             self.current.insert(client, new);
         }
-        let reply = PollReply {
+        let reply = FollowReply {
             away: away.map(|away| Away {
                 ms: u64::try_from(away.as_millis()).unwrap_or(u64::MAX),
                 now_ns,
@@ -232,7 +249,7 @@ impl Table {
     }
 
     /// Whether a request confirms notices for the first time. Otherwise its answers are old, because it is a copy.
-    pub(super) fn confirms(&self, client: ClientId, request: &PollRequest) -> bool {
+    pub(super) fn confirms(&self, client: ClientId, request: &FollowRequest) -> bool {
         let term = self.terms.get(&request.term);
         let first = term
             .filter(|term| term.client == client)
@@ -249,11 +266,11 @@ impl Table {
     }
 
     /// What to tell the client in this term.
-    pub(super) fn notices(&self, id: TermId) -> PollReply {
+    pub(super) fn notices(&self, id: TermId) -> FollowReply {
         let Some(term) = self.terms.get(&id) else {
-            return PollReply::default();
+            return FollowReply::default();
         };
-        PollReply {
+        FollowReply {
             term: id,
             notices: term
                 .notices
@@ -305,6 +322,11 @@ impl Table {
     /// Ends the write leases of the clients that are gone.
     fn sweep(&mut self, now: Instant) {
         self.swept = now;
+        self.busy.prune(now);
+        // Other servers may hear these clients. Their records decide (`homes`).
+        if self.marks.is_some() {
+            return;
+        }
         let is_gone = |client| !self.current.contains_key(&client) && self.silence.is_gone(client);
         self.writers.end_all(is_gone);
         let gone: Vec<ClientId> = self.earlier.writers().filter(|it| is_gone(*it)).collect();
@@ -313,102 +335,61 @@ impl Table {
         }
     }
 
+    /// Ends the write leases of a client, or leaves them to another server.
+    pub(super) fn end_write_leases(&mut self, client: ClientId) {
+        self.writers.end_all(|writer| writer == client);
+        self.earlier.forget(client);
+    }
+
+    /// Whether this server has heard nothing from a client for so long that its write leases end.
+    pub(super) fn is_silent(&self, client: ClientId) -> bool {
+        !self.current.contains_key(&client) && self.silence.is_gone(client)
+    }
+
+    /// Notes that this server answers for a client from now on. `before` is its record until now.
+    pub(super) fn arrived(&mut self, client: ClientId, before: Option<Home>, now: Instant) {
+        if before.is_some_and(|home| Some(home.process) == self.process)
+            && self.homes.get(&client).is_some_and(|it| it.is_stored)
+        {
+            return;
+        }
+        // Without other servers, `earlier` has had all clients since the start.
+        if self.marks.is_some() {
+            self.silence.arrived(client, before.is_none(), now);
+            if before.is_some() {
+                self.earlier.add_writer(client);
+            }
+        }
+    }
+
+    /// Whether the store says that a client has come here with this request.
+    pub(super) fn is_home(&self, client: ClientId, moves: u64) -> bool {
+        let known = self.homes.get(&client).filter(|known| known.is_stored);
+        known.is_some_and(|known| {
+            Some(known.home.process) == self.process && known.home.moves == moves
+        })
+    }
+
+    /// Makes this server begin as another process (protocol MS7). The terms of the old one are not prolonged.
+    pub(super) fn retire(&mut self) {
+        (self.process, self.marks) = (None, Some(Marks::default()));
+        self.terms.values_mut().for_each(|term| term.is_last = true);
+    }
+
+    /// How many clients have a term.
+    pub(super) fn client_count(&self, now: Instant) -> usize {
+        self.current
+            .keys()
+            .filter(|client| self.has_term(**client, now))
+            .count()
+    }
+
     pub(super) fn has_term(&self, client: ClientId, now: Instant) -> bool {
         let term = self
             .current
             .get(&client)
             .and_then(|term| self.terms.get(term));
         term.is_some_and(|term| term.until > now)
-    }
-
-    pub(super) fn grant(
-        &mut self,
-        client: ClientId,
-        ticket: Ticket,
-        facts: &[Fact],
-        now: Instant,
-    ) -> bool {
-        let Some(id) = self.current.get(&client).copied() else {
-            return false;
-        };
-        let recent = &mut self.recent;
-        if facts
-            .iter()
-            .any(|fact| recent.may_lack(client, ticket, fact))
-        {
-            return false;
-        }
-        let (clients, is_full) = (self.current.len(), self.held >= HELD_MAX);
-        let Some(term) = self.terms.get_mut(&id).filter(|term| term.until > now) else {
-            return false;
-        };
-        if is_full {
-            if self.checked_shares + TERM <= now {
-                self.checked_shares = now;
-                // The clients that have more than their share begin anew.
-                for term in self.terms.values_mut() {
-                    term.is_last |= term.held > HELD_MAX / clients / 2;
-                }
-            }
-            return false;
-        }
-        for fact in facts {
-            let holders = self.holders.entry(fact.lease()).or_default();
-            if holders.insert(id, Holder::default()).is_none() {
-                term.held += 1;
-                self.held += 1;
-            }
-        }
-        true
-    }
-
-    /// Tells all clients besides the author that may know one of these facts.
-    pub(super) fn notify(
-        &mut self,
-        author: Option<Author>,
-        facts: &[Fact],
-        now: Instant,
-    ) -> Notified {
-        let mut notified = Notified::new();
-        for fact in facts {
-            let lease = fact.lease();
-            let Some(holders) = self.holders.get_mut(&lease) else {
-                continue;
-            };
-            holders.retain(|id, holder| {
-                let Some(term) = self.terms.get_mut(id).filter(|term| term.until > now) else {
-                    return true;
-                };
-                let is_author = author.is_some_and(|author| author.client == term.client);
-                if let Fact::File(inode) = fact {
-                    // Never replaced by the end of the lease, because the client has to answer it.
-                    if !is_author || author.is_some_and(|author| author.expected != Some(*inode)) {
-                        notified.push((*id, term.notify(fact.clone(), now)));
-                    }
-                    return true;
-                }
-                if is_author {
-                    return true;
-                }
-                if let Some(number) = holder.ended_by {
-                    if term.has_confirmed(number) {
-                        term.held -= 1;
-                        self.held -= 1;
-                        return false;
-                    }
-                    notified.push((*id, number));
-                    return true;
-                }
-                holder.notified += 1;
-                let ends = holder.notified > NOTICES_MAX;
-                let notice = if ends { lease.clone() } else { fact.clone() };
-                let number = term.notify(notice, now);
-                holder.ended_by = ends.then_some(number);
-                notified.push((*id, number));
-                true
-            });
-        }
-        notified
     }
 
     /// Tells one client. Returns false if it has no term, so that it does not hear it.
@@ -438,7 +419,7 @@ impl Table {
         }
         let facts = [Fact::Inode(inode)];
         if !is_new {
-            if self.earlier.terms_end(Some(client), now).is_some() {
+            if self.earlier.terms_end(Some(client), false, now).is_some() {
                 return false;
             }
             let holders = self.holders.get(&facts[0].lease());
@@ -475,7 +456,7 @@ impl Table {
                 continue;
             };
             let id = self.current.get(&client).copied();
-            if id.is_none() && self.silence.is_gone(client) {
+            if self.is_silent(client) {
                 self.sweep(now);
             }
             let Some((writer, since)) = self.writers.recall(inode, now) else {
@@ -500,11 +481,11 @@ impl Table {
     }
 
     /// Whether other clients than this one may have write leases of the previous server.
-    pub(super) fn has_earlier(&mut self, client: ClientId, now: Instant) -> bool {
+    pub(super) fn has_earlier(&mut self, client: ClientId, now: impl FnOnce() -> Instant) -> bool {
         let has_others = |table: &Self| table.earlier.writers().any(|other| other != client);
         if has_others(self) {
             // Otherwise clients that are gone would stay while no client polls.
-            self.hears(now);
+            self.hears(now());
         }
         has_others(self)
     }
@@ -534,6 +515,11 @@ impl Table {
         });
         let terms = notified.iter().filter_map(|(id, _)| self.terms.get(id));
         terms.map(|term| term.until).min()
+    }
+
+    /// The last term of a client.
+    pub(super) fn term_of(&self, client: ClientId) -> Option<TermId> {
+        self.current.get(&client).copied()
     }
 
     /// The number of leases, as counted and as stored.

@@ -8,20 +8,69 @@ use std::pin::pin;
 use futures::FutureExt as _;
 use types::{id::InodeId, lease::CUT_OFF};
 
-use super::*;
-use crate::leases::Opened;
+use super::{recall::Patience, table::Known, *};
+use crate::{leases::Opened, store::server::leased::Home};
 
 const READER: ClientId = ClientId(1);
 const WRITER: ClientId = ClientId(2);
 const DIRECTORY: InodeId = InodeId(5);
 
-fn author(client: ClientId) -> Option<Author> {
-    Some(Author {
-        client,
-        deadline: Env::real().now() + Duration::from_secs(1000),
-        expected: None,
-        reading: Reading::Attributes,
-    })
+fn author(client: ClientId) -> Option<Changer> {
+    let expected = None;
+    Some(Changer { client, expected })
+}
+
+/// What the service does, without a store.
+impl LeaseServer {
+    async fn renew(&self, client: ClientId, request: FollowRequest) -> FollowReply {
+        let home = Home {
+            process: self.process().unwrap(),
+            ..Home::default()
+        };
+        self.table.lock().homes.insert(
+            client,
+            Known {
+                home,
+                is_stored: true,
+            },
+        );
+        self.poll(client, &request).await.unwrap()
+    }
+
+    fn succeed(&self, clients: Vec<ClientId>) {
+        self.take_over(&Vec::from_iter(
+            clients.into_iter().map(|client| (client, Home::default())),
+        ));
+    }
+
+    fn ticket(&self) -> Ticket {
+        self.table.lock().recent.ticket()
+    }
+
+    fn present(&self, client: ClientId) -> Asking {
+        let term = self.table.lock().term_of(client);
+        self.asking(client, term.unwrap_or(0), self.env.now())
+    }
+
+    /// Whether the client may keep all of these facts.
+    fn lends(&self, client: ClientId, ticket: Ticket, facts: &[Fact]) -> bool {
+        let granted = self.grant(
+            Asking {
+                ticket,
+                ..self.present(client)
+            },
+            facts,
+        );
+        granted.is_cacheable && granted.except.is_empty()
+    }
+
+    fn lends_file(&self, client: ClientId, opened: Opened, is_new: bool) -> bool {
+        self.grant_write_lease(self.present(client), opened, is_new)
+    }
+
+    async fn change(&self, author: Option<Changer>, facts: Vec<Fact>) -> Announced<'_> {
+        self.announce(author, facts, false).await
+    }
 }
 
 fn name(text: &str) -> Fact {
@@ -32,13 +81,13 @@ fn name(text: &str) -> Fact {
 struct Client<'a> {
     leases: &'a LeaseServer,
     id: ClientId,
-    last: PollReply,
+    last: FollowReply,
     has_reported: bool,
 }
 
 impl<'a> Client<'a> {
     async fn new(leases: &'a LeaseServer, id: ClientId) -> Self {
-        let last = leases.poll(id, PollRequest::default()).await;
+        let last = leases.renew(id, FollowRequest::default()).await;
         Self {
             leases,
             id,
@@ -49,21 +98,22 @@ impl<'a> Client<'a> {
 
     /// Confirms the notices that it has, and waits for more. Returns those.
     async fn poll(&mut self) -> Vec<Fact> {
-        let request = PollRequest {
+        let request = FollowRequest {
             term: self.last.term,
             confirmed: self.last.last,
             open: Vec::new(),
             ends: false,
             has_reported: self.has_reported,
+            ..FollowRequest::default()
         };
-        self.last = self.leases.poll(self.id, request).await;
+        self.last = self.leases.renew(self.id, request).await;
         self.last.notices.clone()
     }
 
     fn reads(&self, fact: &Fact) -> bool {
         let ticket = self.leases.ticket();
         self.leases
-            .grant(self.id, ticket, std::slice::from_ref(fact))
+            .lends(self.id, ticket, std::slice::from_ref(fact))
     }
 }
 
@@ -75,9 +125,9 @@ async fn a_change_waits_until_all_others_have_confirmed() {
     let writer = Client::new(&leases, WRITER).await;
     assert!(reader.reads(&name("a")) && writer.reads(&name("a")));
     // Without a term, there are no leases.
-    assert!(!leases.grant(ClientId(9), leases.ticket(), &[name("a")]));
+    assert!(!leases.lends(ClientId(9), leases.ticket(), &[name("a")]));
 
-    let mut change = pin!(leases.announce(author(WRITER), vec![name("b")]));
+    let mut change = pin!(leases.change(author(WRITER), vec![name("b")]));
     assert!(change.as_mut().now_or_never().is_none());
     // While it is under way, others must not keep answers about the name or the whole directory. Other names are not concerned.
     for fact in [name("b"), Fact::Names(DIRECTORY)] {
@@ -93,7 +143,7 @@ async fn a_change_waits_until_all_others_have_confirmed() {
     drop(announced);
     assert!(reader.reads(&name("b")));
     // Its own changes concern no other client.
-    let own = leases.announce(author(WRITER), vec![Fact::Inode(InodeId(7))]);
+    let own = leases.change(author(WRITER), vec![Fact::Inode(InodeId(7))]);
     assert!(own.now_or_never().is_some());
 }
 
@@ -108,20 +158,20 @@ async fn a_silent_client_is_waited_for_until_its_term_is_over() {
     env.sleep(TERM / 4).await;
     let mut again = Client::new(&leases, READER).await;
     assert_ne!(again.last.term, reader.last.term);
-    drop(leases.announce(author(WRITER), vec![name("a")]).await);
+    drop(leases.change(author(WRITER), vec![name("a")]).await);
     assert_eq!(env.now() - begun, TERM + MARGIN);
     assert!(again.poll().now_or_never().is_none());
     assert!(again.reads(&name("a")));
     // It ends in order, so that no change waits.
-    let end = PollRequest {
+    let end = FollowRequest {
         term: again.last.term,
         confirmed: 0,
         open: Vec::new(),
         ends: true,
-        has_reported: false,
+        ..FollowRequest::default()
     };
-    leases.poll(READER, end).await;
-    let changed = leases.announce(author(WRITER), vec![name("a")]);
+    leases.renew(READER, end).await;
+    let changed = leases.change(author(WRITER), vec![name("a")]);
     assert!(changed.now_or_never().is_some());
     assert_eq!(leases.table.lock().counts(), (0, 0));
 }
@@ -184,9 +234,9 @@ async fn a_new_server_waits_for_the_clients_of_its_predecessor() {
         (vec![READER, WRITER], TERM + MARGIN),
     ] {
         let leases = LeaseServer::new(&env);
-        leases.follow(earlier);
+        leases.succeed(earlier);
         let begun = env.now();
-        drop(leases.announce(author(WRITER), vec![name("a")]).await);
+        drop(leases.change(author(WRITER), vec![name("a")]).await);
         assert_eq!(env.now() - begun, expected);
     }
 }
@@ -200,7 +250,7 @@ async fn after_many_notices_a_lease_ends_until_the_client_reads_again() {
     let mut notices = Vec::new();
     for number in 0..100 {
         let fact = name(&number.to_string());
-        let mut change = pin!(leases.announce(author(WRITER), vec![fact]));
+        let mut change = pin!(leases.change(author(WRITER), vec![fact]));
         while change.as_mut().now_or_never().is_none() {
             let polled = reader.poll().now_or_never();
             notices.extend(polled.unwrap_or_default());
@@ -222,7 +272,7 @@ async fn a_write_lease_ends_what_others_are_reading() {
     );
     let (file, session) = (InodeId(300), SessionId(1));
     let reading = leases.ticket();
-    assert!(leases.grant_write_lease(
+    assert!(leases.lends_file(
         WRITER,
         Opened {
             inode: file,
@@ -230,8 +280,8 @@ async fn a_write_lease_ends_what_others_are_reading() {
         },
         false
     ));
-    assert!(!leases.grant(READER, reading, &[Fact::Inode(file)]));
-    assert!(leases.grant(WRITER, reading, &[Fact::Inode(file)]));
+    assert!(!leases.lends(READER, reading, &[Fact::Inode(file)]));
+    assert!(leases.lends(WRITER, reading, &[Fact::Inode(file)]));
 }
 
 /// Protocol DU8.
@@ -242,13 +292,13 @@ async fn a_client_is_asked_before_it_removes_a_file_that_it_does_not_expect() {
     let (file, attributes) = (InodeId(7), Fact::Inode(InodeId(7)));
     let removal = || vec![attributes.clone(), Fact::File(file)];
     assert!(writer.reads(&attributes));
-    let expects = author(WRITER).map(|author| Author {
+    let expects = author(WRITER).map(|author| Changer {
         expected: Some(file),
         ..author
     });
-    assert!(leases.announce(expects, removal()).now_or_never().is_some());
+    assert!(leases.change(expects, removal()).now_or_never().is_some());
 
-    let mut change = pin!(leases.announce(author(WRITER), removal()));
+    let mut change = pin!(leases.change(author(WRITER), removal()));
     assert!(change.as_mut().now_or_never().is_none());
     assert_eq!(writer.poll().await, [Fact::File(file)]);
     assert!(writer.poll().now_or_never().is_none());
@@ -267,23 +317,118 @@ async fn a_lease_goes_on_while_the_client_has_one_of_its_files_open() {
         let mut reader = Client::new(&leases, READER).await;
         assert!(reader.reads(&Fact::Inode(file)));
         let notify = |fact: &Fact| {
-            let change = leases.announce(author(WRITER), vec![fact.clone()]);
+            let change = leases.change(author(WRITER), vec![fact.clone()]);
             change.now_or_never().is_none()
         };
         // These changes do not wait for their notices to be confirmed.
         (0..100).for_each(|_| assert!(notify(&neighbour)));
         assert_eq!(reader.poll().await.last(), Some(&neighbour.lease()));
-        let request = PollRequest {
+        let request = FollowRequest {
             term: reader.last.term,
             confirmed: reader.last.last,
             open: Vec::from_iter(is_open.then_some((file, None))),
-            ..PollRequest::default()
+            ..FollowRequest::default()
         };
         leases.note_open_files(READER, None, &request);
-        assert!(leases.poll(READER, request).now_or_never().is_none());
+        assert!(leases.renew(READER, request).now_or_never().is_none());
         assert_eq!(
             [notify(&neighbour), notify(&Fact::File(file))],
             [is_open; 2]
         );
     }
+}
+
+/// Protocol UN1 and UN4.
+#[tokio::test(start_paused = true)]
+async fn leases_belong_to_the_term_of_the_request_and_a_directory_has_its_own() {
+    let leases = LeaseServer::new(&Env::seeded(1));
+    let reader = Client::new(&leases, READER).await;
+    let attributes = [Fact::Directory(DIRECTORY)];
+    let other_term = leases.asking(READER, reader.last.term + 1, leases.env.now());
+    assert!(!leases.grant(other_term, &attributes).is_cacheable && reader.reads(&attributes[0]));
+    // It knows neither the names nor the files with neighbouring ids.
+    let change = leases.change(
+        author(WRITER),
+        vec![name("a"), Fact::Inode(InodeId(DIRECTORY.0 + 1))],
+    );
+    let _under_way = change.now_or_never().unwrap();
+    let granted = leases.grant(
+        leases.present(READER),
+        &[name("a"), Fact::Inode(InodeId(1000))],
+    );
+    assert_eq!(
+        (granted.is_cacheable, granted.except),
+        (true, vec![name("a")])
+    );
+}
+
+/// Protocol UN3.
+#[tokio::test(start_paused = true)]
+async fn a_busy_directory_has_no_leases_for_a_while_but_its_files_have() {
+    let env = Env::seeded(1);
+    let leases = LeaseServer::new(&env);
+    let mut reader = Client::new(&leases, READER).await;
+    let tell = async || drop(leases.announce(author(WRITER), vec![name("a")], true).await);
+    for _ in 1..busy::CHANGES {
+        tell().await;
+    }
+    env.sleep(busy::PAUSE).await;
+    for _ in 1..busy::CHANGES {
+        tell().await;
+    }
+    assert!(reader.reads(&Fact::Directory(DIRECTORY)));
+    tell().await;
+    assert_eq!(reader.poll().await, [Fact::Inode(DIRECTORY)]);
+    let until = env.now() + busy::BUSY;
+    while env.now() < until {
+        assert!(!reader.reads(&name("b")) && reader.reads(&Fact::Inode(InodeId(1000))));
+        reader.poll().await;
+    }
+    assert!(reader.reads(&name("b")));
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_an_orderly_end_only_removals_wait_until_the_clients_have_asked_for_their_open_files()
+{
+    let leases = LeaseServer::new(&Env::seeded(1));
+    let mut reader = Client::new(&leases, READER).await;
+    let silent = Client::new(&leases, WRITER).await;
+    assert!(reader.reads(&name("a")) && silent.reads(&name("a")));
+    let confirms = async {
+        assert_eq!(reader.poll().await, [Fact::Names(DIRECTORY)]);
+        assert!(!reader.reads(&name("a")));
+        reader.poll().await;
+    };
+    assert_eq!(
+        tokio::join!(leases.end_leases(), confirms).0,
+        [WRITER].into()
+    );
+
+    leases.take_over(&[(
+        READER,
+        Home {
+            has_ended: true,
+            ..Home::default()
+        },
+    )]);
+    assert!(
+        leases
+            .change(author(WRITER), vec![name("a")])
+            .now_or_never()
+            .is_some()
+    );
+    let mut removal = pin!(leases.change(author(WRITER), vec![Fact::File(InodeId(7))]));
+    let term = Client::new(&leases, READER).await.last.term;
+    assert!(removal.as_mut().now_or_never().is_none());
+    leases
+        .renew(
+            READER,
+            FollowRequest {
+                term,
+                has_asked: true,
+                ..FollowRequest::default()
+            },
+        )
+        .await;
+    assert!(removal.now_or_never().is_some());
 }

@@ -25,7 +25,7 @@ const OPENS_MAX: usize = 64;
 const SESSIONS_MAX: usize = 1024;
 /// After another client has used a file, no client gets its write lease for this long. Otherwise a program that opens the file again and
 /// again would always have it, and others would never read the file.
-const CONTENDED: Duration = Duration::from_secs(10);
+pub(super) const CONTENDED: Duration = Duration::from_secs(10);
 /// With more such files, those that are contended no more are forgotten.
 const CONTENDED_MAX: usize = 10_000;
 /// Inodes share this number of slots by their ids.
@@ -48,6 +48,8 @@ pub(super) struct Writers {
     files: HashMap<InodeId, Writer>,
     /// When another client has last used these files.
     contended: HashMap<InodeId, Instant>,
+    /// How many of them were left when old ones were last forgotten.
+    contended_left: usize,
     /// The clients whose sessions of these files are being committed.
     opening: HashMap<InodeId, Vec<ClientId>>,
     /// The clients that were asked for a lease and have given back none since then.
@@ -65,6 +67,7 @@ impl Default for Writers {
         Self {
             files: HashMap::new(),
             contended: HashMap::new(),
+            contended_left: 0,
             opening: HashMap::new(),
             unanswered: BTreeMap::new(),
             ended: 0,
@@ -170,14 +173,20 @@ impl Writers {
         inode: InodeId,
         now: Instant,
     ) -> Option<(&mut Writer, Instant)> {
+        self.contend(inode, now);
         let writer = self.files.get_mut(&inode)?;
-        if self.contended.len() >= CONTENDED_MAX {
-            self.contended.retain(|_, since| *since + CONTENDED > now);
-        }
-        self.contended.insert(inode, now);
         let first = *self.unanswered.entry(writer.client).or_insert(now);
         let since = *writer.recalled.get_or_insert(first);
         Some((writer, since))
+    }
+
+    /// Notes that another client uses a file, so that no client gets its lease for a while.
+    pub(super) fn contend(&mut self, inode: InodeId, now: Instant) {
+        if self.contended.len() >= CONTENDED_MAX.max(2 * self.contended_left) {
+            self.contended.retain(|_, since| *since + CONTENDED > now);
+            self.contended_left = self.contended.len();
+        }
+        self.contended.insert(inode, now);
     }
 
     /// Notes that a client has given back a lease, or has come back.
@@ -205,6 +214,14 @@ impl Writers {
     pub(super) fn end_earlier(&mut self) {
         self.ended += 1;
         self.ended_earlier = self.ended;
+    }
+
+    /// Whether another client has the write lease of one of these files, or had it when `ended` returned this number.
+    pub(super) fn were_written(&self, inodes: &[InodeId], client: ClientId, number: u64) -> bool {
+        let was_written = |inode: &InodeId| {
+            self.other(*inode, client).is_some() || self.has_ended_since(*inode, client, number)
+        };
+        inodes.iter().any(was_written)
     }
 
     /// To be called before a transaction reads. See `has_ended_since`.

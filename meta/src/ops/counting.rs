@@ -9,7 +9,7 @@ use types::{
     limit::{Amount, LimitId, LimitKind},
 };
 
-use super::Context;
+use super::{Context, resolve};
 use crate::{
     error::{MetaError, Need},
     limiters::Growth,
@@ -210,6 +210,7 @@ pub(super) async fn enter(
     name: Option<&[u8]>,
 ) -> Result<(), MetaError> {
     let mut tops = limit::member(txn, directory).await?.tops;
+    resolve::prefetch_change(txn, directory, None).await?;
     let old = limit::member(txn, inode).await?;
     let mut new = old.clone();
     if inode.nlink > 1 {

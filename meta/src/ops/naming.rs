@@ -48,7 +48,7 @@ pub(super) async fn give_name(
     }
     match naming {
         Naming::Create => {
-            store::server::counters::count(txn, inode.id, 1);
+            store::server::counters::count(txn, ctx.node, 1);
             if inode.kind() == FileKind::Directory {
                 store::subdirectories::count(txn, directory.id, 1);
             }

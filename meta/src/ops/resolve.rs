@@ -3,7 +3,7 @@
 //! The order of the checks is that of Linux: search permission, existence, write permission. A removed directory is
 //! reported as `Stale`, and the client's kernel then resolves the path again.
 
-use kv::{ReadMode, Transaction};
+use kv::{ReadMode, Reads, Transaction};
 use types::{
     dentry::{Dentry, NAME_LENGTH_MAX},
     id::InodeId,
@@ -45,10 +45,11 @@ pub fn keys(parent: InodeId, name: &[u8]) -> Vec<Vec<u8>> {
     ]
 }
 
-/// The keys that are read to change a name: also the content of the directory, which is part of the result.
+/// The keys that are read to change a name: also the content of the directory, which is part of the result, and its quota.
 pub fn keys_to_change(parent: InodeId, name: &[u8]) -> Vec<Vec<u8>> {
     let mut keys = keys(parent, name);
     keys.extend(store::content_keys(parent));
+    keys.push(store::limit::member_key(parent));
     keys
 }
 
@@ -131,7 +132,9 @@ pub async fn lookup_name(
 ) -> Result<NameLookup, MetaError> {
     check_name(name)?;
     let directory = directory(txn, who, parent, ReadMode::Serializable).await?;
-    let Some(dentry) = store::dentry::load(txn, parent, name, ReadMode::Serializable).await? else {
+    let dentry = store::dentry::load(txn, parent, name, ReadMode::Serializable).await?;
+    prefetch_change(txn, &directory, dentry.as_ref()).await?;
+    let Some(dentry) = dentry else {
         return Ok(NameLookup::Free(directory));
     };
     let inode = store::inode::require(txn, dentry.inode, ReadMode::Serializable).await?;
@@ -140,6 +143,32 @@ pub async fn lookup_name(
         dentry,
         inode,
     })))
+}
+
+/// Reads at once what a change of a name needs after `keys_to_change`: the inode with its sessions, and the limits of the directory.
+pub async fn prefetch_change(
+    txn: &mut dyn Transaction,
+    directory: &Inode,
+    dentry: Option<&Dentry>,
+) -> Result<(), MetaError> {
+    if !txn.is_remote() {
+        return Ok(());
+    }
+    let tops = store::limit::member(txn, directory).await?.tops;
+    let mut reads = Reads::from(store::limit::keys_of(tops));
+    if let Some(&Dentry { inode, kind }) = dentry {
+        reads.keys.push(store::inode::key(inode).to_vec());
+        reads.keys.extend(
+            directory
+                .is_counted()
+                .then(|| store::limit::member_key(inode)),
+        );
+        match kind {
+            FileKind::Directory => reads.keys.extend(store::content_keys(inode)),
+            _ => reads.ranges.push(store::session::range(inode)),
+        }
+    }
+    Ok(txn.prefetch(reads).await?)
 }
 
 /// Looks up a name that must exist. Conflicts when the name or one of the inodes changes.

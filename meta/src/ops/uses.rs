@@ -36,6 +36,7 @@ pub(super) async fn check(
     let uses = uses.ok_or(MetaError::NotPermitted {
         reason: "the grant of this client does not allow the request",
     })?;
+    store::inode::prefetch(txn, uses.inodes.iter().map(|(inode, _)| *inode)).await?;
     let mut may_list = true;
     for (inode, used) in uses.inodes {
         // Without a conflict, because the tree of an inode with content never changes. The operation reports an inode that does not exist.

@@ -63,6 +63,7 @@ mod tests {
             ask_chains: false,
             count_holes: false,
             modified: Modified::Now,
+            attributes: None,
         }
     }
 

@@ -33,7 +33,7 @@ const UNDER_WAY_SHARE: u64 = 32;
 const ASKED_MAX: usize = 256;
 
 impl Namespace {
-    /// Waits until an operation can add to a directory.
+    /// Waits until an operation can add to a directory. This server decides that.
     ///
     /// # Errors
     /// `QuotaExceeded`. A cache never refuses.
@@ -120,7 +120,8 @@ impl Namespace {
             })
         });
         let (last, holders) = found.await?;
-        self.leases.ask_for_unused(holders, deadline).await;
+        self.ask_for_unused(holders.into_iter().collect(), deadline)
+            .await?;
         Ok(last)
     }
 
@@ -157,7 +158,7 @@ impl Namespace {
         *search = after;
         *from_ns = evicted.next_ns;
         self.wake_collector(ctx);
-        self.end_closed(ctx, deadline).await;
+        self.end_closed(&ctx.open_elsewhere, deadline).await;
         Ok(evicted)
     }
 }

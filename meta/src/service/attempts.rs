@@ -2,25 +2,22 @@
 //!
 //! The loop knows the operation only as `dyn Attempt`. Otherwise it would be compiled for each of more than fifty operations.
 
-use std::sync::atomic::Ordering;
+use std::sync::{Arc, atomic::Ordering};
 
-use common::{
-    env::Instant,
-    sync::Mutex,
-    trace::{self, Subject},
-};
+use common::{env::Instant, sync::Mutex, trace};
 use futures::future::BoxFuture;
-use kv::{Transaction, transact};
+use kv::{ReadMode, Transaction, transact};
 use types::{
     id::{InodeId, SessionId},
     rpc::Caller,
 };
 
-use super::{Namespace, Ran, author_of, leasing::NewWriteLease};
+use super::{Namespace, Ran, leasing::NewWriteLease};
 use crate::{
     error::MetaError,
-    leases::{Author, Patience, Reading},
+    leases::{Asking, Author, Reading},
     ops::{self, Context, Operation},
+    store,
 };
 
 /// One run of an operation in a transaction. It keeps the response of the last run.
@@ -53,14 +50,17 @@ impl<M: Operation> Attempt for Typed<'_, M> {
 
 /// What the loop has to know of a request.
 struct Plan {
-    makes_inode: bool,
+    fresh: InodeId,
     /// Its `reading` is that of a client with leases.
     author: Author,
     session: Option<SessionId>,
+    /// `None` if the client gets no leases.
+    asking: Option<Asking>,
 }
 
 struct Committed<'a> {
     is_new: bool,
+    is_alone: bool,
     /// Other clients have written files whose attributes a listing contains.
     has_old_attributes: bool,
     leased: NewWriteLease<'a>,
@@ -73,12 +73,31 @@ impl Namespace {
         deadline: Instant,
         request: &M::Request,
     ) -> Result<Ran<M::Response>, MetaError> {
+        self.run_asking::<M>(caller, deadline, request, &mut None)
+            .await
+    }
+
+    /// The same for a client that may get leases. `asking` is renewed if the request has to wait before it reads.
+    pub(super) async fn run_asking<M: Operation>(
+        &self,
+        caller: &Caller,
+        deadline: Instant,
+        request: &M::Request,
+        asking: &mut Option<Asking>,
+    ) -> Result<Ran<M::Response>, MetaError> {
+        let fresh = match M::MAKES_INODE {
+            true => self.fresh_inode(asking, deadline).await?,
+            false => InodeId(0),
+        };
         let plan = Plan {
-            makes_inode: M::MAKES_INODE,
+            fresh,
+            asking: *asking,
             author: Author {
                 expected: M::hold(request).and_then(|hold| hold.expected),
                 reading: M::READING,
-                ..author_of(caller, deadline)
+                is_read: M::is_read(request),
+                fresh: asking.map_or(InodeId(0), |_| fresh),
+                ..Author::new(caller.client, deadline)
             },
             session: M::session(request),
         };
@@ -91,8 +110,37 @@ impl Namespace {
             M::drop_attributes(&mut response);
         }
         committed.leased.keep_if(M::written(request, &response));
-        let is_new = committed.is_new;
-        Ok(Ran { response, is_new })
+        let (is_new, is_alone) = (committed.is_new, committed.is_alone);
+        Ok(Ran {
+            response,
+            is_new,
+            is_alone,
+        })
+    }
+
+    /// An id for a new inode. A client with leases has a group of its own (protocol UN2), which is marked before its first id is used.
+    async fn fresh_inode(
+        &self,
+        asking: &mut Option<Asking>,
+        deadline: Instant,
+    ) -> Result<InodeId, MetaError> {
+        let fresh = self.ids.next(asking.map(|it| it.client), deadline).await?;
+        if let Some(asking) = asking {
+            self.leases.mark_group(fresh, asking).await;
+        }
+        Ok(fresh)
+    }
+
+    /// Waits for a while until no other client has the write lease of a file.
+    async fn recall(&self, author: Author, inode: InodeId) -> Result<(), MetaError> {
+        let reading = Reading::Names;
+        let kv = self
+            .kv
+            .on_behalf_of(Some(Author { reading, ..author }), &Arc::default());
+        let load = transact(&self.env, &kv, author.deadline, |txn| {
+            Box::pin(store::inode::load(txn, inode, ReadMode::Snapshot))
+        });
+        load.await.map(drop)
     }
 
     async fn commit(
@@ -103,22 +151,19 @@ impl Namespace {
         attempt: &dyn Attempt,
     ) -> Result<Committed<'_>, MetaError> {
         self.served.fetch_add(1, Ordering::Relaxed);
-        let fresh = match plan.makes_inode {
-            true => self.ids.next(deadline).await?,
-            false => InodeId(0),
-        };
+        let fresh = plan.fresh;
         let (mut ctx, mut author) = (self.context(caller, fresh), plan.author);
         if author.reading == Reading::Names && !self.leases.has_term(caller.client) {
             // A library client lists a directory for the attributes.
             author.reading = Reading::Attributes;
         }
         let kv = self.kv.on_behalf_of(Some(author), &ctx.open_elsewhere);
-        let leased = NewWriteLease::new(self, caller.client, fresh, plan.session);
+        let leased = NewWriteLease::new(self, plan.asking, fresh, plan.session);
         let result = loop {
             let result = {
                 let ctx = &ctx;
-                let _step = trace::step("transaction", Subject::None);
-                transact(&self.env, &kv, deadline, |txn| attempt.run(txn, ctx)).await
+                let run = transact(&self.env, &kv, deadline, |txn| attempt.run(txn, ctx));
+                trace::waiting("transaction", std::pin::pin!(run)).await
             };
             match result {
                 Err(MetaError::Needs(need)) => self.satisfy(&mut ctx, need, deadline).await?,
@@ -127,15 +172,16 @@ impl Namespace {
         };
         ctx.admissions.clear();
         self.wake_collector(&ctx);
-        self.end_closed(&ctx, deadline).await;
+        self.end_closed(&ctx.open_elsewhere, deadline).await;
         let hides_names = ctx.hides_names.load(Ordering::Relaxed);
         let is_new = !ctx.replayed.load(Ordering::Relaxed) && !kv.has_old();
         if let Err(MetaError::ProgramWritten { inode }) = &result {
             // Its client may have closed it, and is about to end the session. The caller asks again.
-            let (inodes, patience) = ([*inode], Patience::Looks);
-            self.leases.recall(caller.client, &inodes, patience).await?;
+            Box::pin(self.recall(author, *inode)).await?;
             // Until then, it cannot end sessions of the previous server.
-            self.leases.until_terms_end(Some(caller.client)).await;
+            self.leases
+                .until_terms_end(Some(caller.client), false, self.env.now())
+                .await;
         }
         result.map_err(|error| match error {
             MetaError::NotFound { parent } if hides_names => MetaError::NotFoundUnlisted { parent },
@@ -143,6 +189,7 @@ impl Namespace {
         })?;
         Ok(Committed {
             is_new: is_new && !hides_names,
+            is_alone: kv.is_alone(),
             has_old_attributes: author.reading == Reading::Names && kv.has_old(),
             leased,
         })

@@ -17,7 +17,7 @@ use types::{
     status::{Status, StatusCode},
 };
 
-use super::{Namespace, author_of};
+use super::Namespace;
 use crate::{
     error::MetaError,
     rules::{grant, permission},
@@ -86,7 +86,7 @@ async fn get(
     let mut rights = plain_rights(client, &inode);
     if request.writes && rights != grant::rights(&client.grant, &inode) {
         let ctx = namespace.context(caller, InodeId(0));
-        let author = Some(author_of(caller, deadline));
+        let author = Some(crate::leases::Author::new(caller.client, deadline));
         let (kv, now_ns) = (
             namespace.kv.on_behalf_of(author, &ctx.open_elsewhere),
             ctx.now_ns,

@@ -13,7 +13,7 @@ use common::{
 };
 use kv::{KvError, transact};
 use types::{
-    id::InodeId,
+    id::{ClientId, InodeId},
     inode::Inode,
     rpc::{
         Caller,
@@ -22,10 +22,10 @@ use types::{
 };
 
 use super::{
-    Namespace, Ran, author_of, merge,
+    Namespace, Ran, merge,
     merge::{Change, Merged, Part, Waiting},
 };
-use crate::{error::MetaError, metrics, ops::Context};
+use crate::{error::MetaError, leases::Author, metrics, ops::Context};
 
 impl Namespace {
     /// Runs a change of an inode. Concurrent changes of the same inode are batched (`merge`).
@@ -56,10 +56,7 @@ impl Namespace {
             return self.run_once::<M>(caller, deadline, request).await;
         }
         // What the others of the batch have changed may be missing in it.
-        let merged = |response| Ran {
-            response,
-            is_new: false,
-        };
+        let merged = |response| Ran::new(response, false);
         let (inode, change) = (M::inode(request), || M::change(request));
         let joined = self
             .merging
@@ -128,7 +125,17 @@ impl Namespace {
         let is_author = changes
             .iter()
             .all(|(other, _)| other.client == caller.client);
-        let author = is_author.then(|| author_of(caller, deadline));
+        let client = if is_author {
+            caller.client
+        } else {
+            ClientId(0)
+        };
+        let author = Author {
+            is_batch: true,
+            ..Author::new(client, deadline)
+        };
+        // On a shared store, only the transaction can find out whether another client has a write lease.
+        let author = (is_author || self.leases.peers().is_some()).then_some(author);
         let kv = self.kv.on_behalf_of(author, &open);
         let changed: Result<Vec<Inode>, MetaError> = {
             let contexts = &contexts;
@@ -137,7 +144,7 @@ impl Namespace {
                     if txn.is_remote() {
                         let keys = changes.iter();
                         let keys = keys.flat_map(|(caller, change)| change.first_keys(caller));
-                        txn.prefetch(keys.collect()).await?;
+                        txn.prefetch(Vec::from_iter(keys).into()).await?;
                     }
                     let mut inodes = Vec::with_capacity(changes.len());
                     for ((_, change), ctx) in changes.iter().zip(contexts) {
@@ -157,7 +164,7 @@ impl Namespace {
         };
         metrics::merged(changes.len() - 1);
         if let Some(ctx) = contexts.first() {
-            self.end_closed(ctx, deadline).await;
+            self.end_closed(&ctx.open_elsewhere, deadline).await;
         }
         contexts.iter().for_each(|ctx| self.wake_collector(ctx));
         Some(inodes)

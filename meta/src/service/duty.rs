@@ -1,8 +1,7 @@
-//! Divides background work among the metadata servers that serve the same store without leases (protocol N7).
+//! Divides background work among the metadata servers that share a store (protocol N7 and MS10).
 //!
-//! Each server computes its share from the cluster's map (`RoutingInfo::metadata_server_for`). While servers have
-//! different maps, a duty may be done twice or not at all. Both do no harm: all of this work can be repeated, and can
-//! wait.
+//! Each server computes its share from the cluster's map (`RoutingInfo::metadata_servers_for`), without the servers that are retired. While
+//! servers have different maps, a duty may be done twice or not at all. Both do no harm: all of this work can be repeated, and can wait.
 
 use types::{id::NodeId, routing::RoutingInfo};
 
@@ -16,11 +15,21 @@ pub const RESULTS: u8 = SHARDS + 1;
 pub const ORPHANS: u8 = SHARDS + 2;
 /// Removes old files from cache directories.
 pub const CACHES: u8 = SHARDS + 3;
+/// Removes the marks of servers that are gone.
+pub const MARKS: u8 = SHARDS + 4;
 
-/// The server that has a duty; `None` when the map has no live metadata server.
-pub fn owner(duty: u8, map: &RoutingInfo) -> Option<NodeId> {
-    let server = map.metadata_server_for(u64::from(duty));
-    server.map(|node| node.id)
+/// What `live` returns for the server that has a duty. `None` if that is the server `own`, or if there is none.
+pub fn other_owner<T>(
+    duty: u64,
+    map: &RoutingInfo,
+    own: NodeId,
+    live: impl Fn(NodeId) -> Option<T>,
+) -> Option<T> {
+    let servers = map
+        .metadata_servers_for(duty)
+        .into_iter()
+        .map(|node| node.id);
+    servers.take_while(|node| *node != own).find_map(live)
 }
 
 #[cfg(test)]
@@ -50,6 +59,10 @@ mod tests {
             map.nodes.insert(id, node);
         }
         map
+    }
+
+    fn owner(duty: u8, map: &RoutingInfo) -> Option<NodeId> {
+        other_owner(duty.into(), map, NodeId(0), Some)
     }
 
     #[test]

@@ -4,11 +4,13 @@
 //! twice, whatever happens to the store of the namespace. The server hands out the indexes in order. The rest of a
 //! block is never used after a restart. Block 0 is never taken, because the root is in it.
 //!
+//! Each client with leases takes its ids from a group of its own (protocol UN2), so that hosts share no leases on their new files.
+//!
 //! Periodically the server records in the store how many ids of each block it has handed out. So a store knows which
 //! ids it has seen: if such an id has no inode, the inode was removed. About other ids the store knows nothing, for
 //! example after it was restored from an old copy.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
 use common::{
     env::{Env, Instant},
@@ -17,7 +19,8 @@ use common::{
 };
 use kv::{Kv, transact};
 use types::{
-    id::InodeId,
+    id::{ClientId, InodeId},
+    lease::NEIGHBOURS,
     status::{Status, StatusCode},
 };
 
@@ -49,6 +52,8 @@ pub struct InodeIds {
     cluster: Arc<dyn Cluster>,
     /// `None` if a new block is needed.
     block: Mutex<Option<Block>>,
+    /// The ids that are left of the group of each client. Clients without leases share one. The groups end when the block is recorded.
+    groups: Mutex<BTreeMap<Option<ClientId>, Range<u64>>>,
     /// Blocks that were used up, until that is recorded.
     used_up: Mutex<Vec<Block>>,
     /// What was recorded for each block.
@@ -73,6 +78,7 @@ impl InodeIds {
             kv,
             cluster,
             block: Mutex::default(),
+            groups: Mutex::default(),
             used_up: Mutex::default(),
             recorded: tokio::sync::Mutex::default(),
             taking: tokio::sync::Mutex::new(()),
@@ -83,9 +89,13 @@ impl InodeIds {
     ///
     /// # Errors
     /// When the manager or the store fails, or the deadline passes.
-    pub async fn next(&self, deadline: Instant) -> Result<InodeId, MetaError> {
+    pub async fn next(
+        &self,
+        client: Option<ClientId>,
+        deadline: Instant,
+    ) -> Result<InodeId, MetaError> {
         loop {
-            if let Some(id) = self.next_in_block() {
+            if let Some(id) = self.next_in_block(client) {
                 return Ok(id);
             }
             let _taking = self.taking.lock().await;
@@ -96,11 +106,16 @@ impl InodeIds {
         }
     }
 
-    fn next_in_block(&self) -> Option<InodeId> {
+    fn next_in_block(&self, client: Option<ClientId>) -> Option<InodeId> {
+        let mut groups = self.groups.lock();
+        if let Some(id) = groups.get_mut(&client).and_then(Iterator::next) {
+            return Some(InodeId(id));
+        }
         let mut current = self.block.lock();
         let block = current.as_mut()?;
         let id = InodeId(block.number * BLOCK_IDS + block.next);
-        block.next += 1;
+        groups.insert(client, id.0 + 1..id.0 + NEIGHBOURS);
+        block.next += NEIGHBOURS;
         if block.next == BLOCK_IDS {
             self.used_up.lock().extend(current.take());
         }
@@ -134,8 +149,13 @@ impl InodeIds {
     /// When the store fails. The next call continues.
     pub async fn record(&self) -> Result<(), MetaError> {
         let mut recorded = self.recorded.lock().await;
-        let mut blocks = self.used_up.lock().clone();
-        blocks.extend(*self.block.lock());
+        let blocks = {
+            // No id below the counts of these blocks is handed out after this.
+            let mut groups = self.groups.lock();
+            groups.clear();
+            let current = *self.block.lock();
+            [self.used_up.lock().clone(), Vec::from_iter(current)].concat()
+        };
         for Block { number, next } in blocks {
             let known = recorded.entry(number).or_default();
             if known.count < known.next {
@@ -151,6 +171,7 @@ impl InodeIds {
                         "the metadata store was replaced by another one or by an old copy"
                     );
                     self.block.lock().take_if(|block| block.number == number);
+                    self.groups.lock().clear();
                     self.forget(number);
                     continue;
                 }

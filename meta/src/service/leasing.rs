@@ -1,18 +1,22 @@
 //! Answers requests of clients that have leases, and renews these (protocol LE1 to LE8).
 
-use std::{cell::Cell, sync::Arc, time::Duration};
+use std::{
+    cell::Cell,
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
 
 use common::env::Instant;
-use kv::{Kv as _, transact};
+use kv::Kv as _;
 use net::{Incoming, Router};
 use types::{
     extension::{Extensions, Tag, encode_reply},
-    id::{ClientId, InodeId, SessionId},
+    id::{InodeId, SessionId},
     inode::Inode,
-    lease::{Fact, MARGIN, TERM},
+    lease::Fact,
     rpc::{
         Caller,
-        meta::{GiveBack, Poll, PollReply, PollRequest, Reclaim, ReclaimRequest},
+        meta::{Follow, FollowReply, FollowRequest, GiveBack, Reclaim, ReclaimRequest},
     },
     status::{Detail, Status, StatusCode},
     user::Identity,
@@ -21,23 +25,36 @@ use types::{
 use super::{Namespace, Ran, capabilities};
 use crate::{
     error::MetaError,
-    leases::{LeaseServer, Opened, Ticket},
+    leases::{Asking, Granted, LeaseServer, Opened},
     ops::Operation,
     store,
 };
 
+/// How long a server that ends waits for its store, to say that its clients have no leases.
+const LEAVE_LIMIT: Duration = Duration::from_secs(1);
+
 /// Decides whether a client may keep the response to its request.
 pub(super) struct Cacheable<'a> {
     leases: &'a LeaseServer,
-    client: ClientId,
     /// `None` if the client has no leases.
-    ticket: Option<Ticket>,
+    asking: Option<Asking>,
 }
 
 impl Cacheable<'_> {
-    fn grant(&self, seen: &[Fact]) -> bool {
-        let granted = self.ticket;
-        granted.is_some_and(|ticket| self.leases.grant(self.client, ticket, seen))
+    fn grant(&self, seen: impl FnOnce() -> Vec<Fact>) -> Granted {
+        let granted = self.asking.map(|asking| self.leases.grant(asking, &seen()));
+        granted.unwrap_or_default()
+    }
+
+    fn grant_response<M: Operation>(
+        &self,
+        request: &M::Request,
+        ran: &Ran<M::Response>,
+    ) -> Granted {
+        match ran.is_new {
+            true => self.grant(|| M::seen(request, &ran.response)),
+            false => Granted::default(),
+        }
     }
 
     pub(super) fn encode<M: Operation>(
@@ -45,56 +62,59 @@ impl Cacheable<'_> {
         request: &M::Request,
         ran: &Ran<M::Response>,
     ) -> Vec<u8> {
-        let is_cacheable = self.is_cacheable::<M>(request, ran);
-        encode_reply(&ran.response, &marks(is_cacheable, false))
-    }
-
-    fn is_cacheable<M: Operation>(&self, request: &M::Request, ran: &Ran<M::Response>) -> bool {
-        ran.is_new && self.ticket.is_some() && self.grant(&M::seen(request, &ran.response))
+        encode_reply(
+            &ran.response,
+            &tags(self.grant_response::<M>(request, ran), false),
+        )
     }
 
     /// The same for sessions that have ended together.
     pub(super) fn encode_all(&self, closed: Option<Vec<Inode>>) -> Vec<u8> {
-        let seen = closed.iter().flatten();
-        let seen: Vec<Fact> = seen.map(|inode| Fact::Inode(inode.id)).collect();
-        encode_reply(&closed, &marks(self.grant(&seen), false))
+        let granted = self.grant(|| closed.iter().flatten().map(Fact::attributes).collect());
+        encode_reply(&closed, &tags(granted, false))
     }
 }
 
-fn marks(is_cacheable: bool, has_write_lease: bool) -> Extensions {
-    Extensions::marks(match (is_cacheable, has_write_lease) {
-        (false, _) => &[],
-        (true, false) => &[Tag::CACHEABLE],
-        (true, true) => &[Tag::CACHEABLE, Tag::WRITE_LEASE],
-    })
+fn tags(granted: Granted, has_write_lease: bool) -> Extensions {
+    static CACHEABLE: LazyLock<[Extensions; 2]> = LazyLock::new(|| {
+        [&[Tag::CACHEABLE][..], &[Tag::CACHEABLE, Tag::WRITE_LEASE]].map(Extensions::marks)
+    });
+    let mut tags = CACHEABLE[usize::from(has_write_lease)].clone();
+    let except: Vec<Fact> = granted.except.into_iter().map(Fact::for_client).collect();
+    match granted.is_cacheable && (except.is_empty() || tags.set(Tag::EXCEPT, &except).is_ok()) {
+        true => tags,
+        false => Extensions::NONE,
+    }
 }
 
 /// The write lease of a file that an operation may create. The client gets it before others can find the file. It ends when this is
 /// dropped, unless the operation has created the file.
 pub(super) struct NewWriteLease<'a> {
     leases: &'a LeaseServer,
-    client: ClientId,
+    asking: Option<Asking>,
     leased: Cell<Option<Opened>>,
 }
 
 impl<'a> NewWriteLease<'a> {
     pub(super) fn new(
         namespace: &'a Namespace,
-        client: ClientId,
+        asking: Option<Asking>,
         fresh: InodeId,
         session: Option<SessionId>,
     ) -> Self {
         let leases = &*namespace.leases;
-        let leased = session.map(|session| Opened {
-            inode: fresh,
-            session,
-        });
+        let leased = session
+            .filter(|_| fresh != InodeId(0))
+            .map(|session| Opened {
+                inode: fresh,
+                session,
+            });
+        let is_granted =
+            |leased: &Opened| asking.is_some_and(|it| leases.grant_write_lease(it, *leased, true));
         Self {
             leases,
-            client,
-            leased: Cell::new(
-                leased.filter(|leased| leases.grant_write_lease(client, *leased, true)),
-            ),
+            asking,
+            leased: Cell::new(leased.filter(is_granted)),
         }
     }
 
@@ -108,8 +128,8 @@ impl<'a> NewWriteLease<'a> {
 
 impl Drop for NewWriteLease<'_> {
     fn drop(&mut self) {
-        if let Some(leased) = self.leased.get() {
-            self.leases.take_back(self.client, leased);
+        if let (Some(asking), Some(leased)) = (self.asking, self.leased.get()) {
+            self.leases.take_back(asking.client, leased);
         }
     }
 }
@@ -122,46 +142,68 @@ impl Namespace {
         request: &M::Request,
     ) -> Result<Vec<u8>, Status> {
         let (caller, deadline) = (&incoming.caller, incoming.deadline);
-        let lease = self.lease(caller);
-        match self.run_once::<M>(caller, deadline, request).await {
-            Ok(ran) => {
-                let is_cacheable = lease.is_cacheable::<M>(request, &ran);
-                let has_write_lease = match M::written(request, &ran.response) {
-                    Some(opened) if is_cacheable => {
-                        self.grant_write_lease(caller, opened, M::MAKES_INODE).await
-                    }
-                    _ => false,
-                };
-                let mut extensions = marks(is_cacheable, has_write_lease);
-                // An older response may show permissions that have been taken away since.
-                if let Some(client) = incoming.limited().filter(|_| ran.is_new) {
-                    let files = M::files(&ran.response);
-                    capabilities::attach(&mut extensions, client, files, self.env.now());
-                }
-                Ok(encode_reply(&ran.response, &extensions))
+        let (mut lease, mut may_wait) = (self.lease(incoming), M::is_read(request));
+        let (ran, granted) = loop {
+            let ran = self
+                .run_asking::<M>(caller, deadline, request, &mut lease.asking)
+                .await;
+            let granted = match &ran {
+                Ok(ran) => lease.grant_response::<M>(request, ran),
+                Err(error) => M::missing(request, error)
+                    .map(|it| lease.grant(|| vec![it]))
+                    .unwrap_or_default(),
+            };
+            let unmarked = &granted.unmarked;
+            if unmarked.is_empty()
+                || !std::mem::take(&mut may_wait)
+                || !self.leases.until_marked(unmarked).await
+            {
+                break (ran, granted);
             }
-            Err(error) => {
-                let missing = M::missing(request, &error);
-                let status = Status::from(error);
-                match missing.is_some_and(|missing| lease.grant(&[missing])) {
-                    true => Err(status.with_detail(Detail::Cacheable)),
-                    false => Err(status),
-                }
+            lease = self.lease(incoming);
+        };
+        let ran = ran.map_err(|error| match granted.is_cacheable {
+            true => Status::from(error).with_detail(Detail::Cacheable),
+            false => Status::from(error),
+        })?;
+        let has_write_lease = match (M::written(request, &ran.response), lease.asking) {
+            (Some(opened), Some(asking)) if granted.is_cacheable => {
+                self.grant_write_lease(caller, asking, opened, M::MAKES_INODE, ran.is_alone)
+                    .await
             }
+            _ => false,
+        };
+        let mut extensions = tags(granted, has_write_lease);
+        // An older response may show permissions that have been taken away since.
+        if let Some(client) = incoming.limited().filter(|_| ran.is_new) {
+            let files = M::files(&ran.response);
+            capabilities::attach(&mut extensions, client, files, self.env.now());
         }
+        Ok(encode_reply(&ran.response, &extensions))
     }
 
     /// Gives a client the write lease of a file that it has opened, if no other client may know the file or has it open for writing.
-    async fn grant_write_lease(&self, caller: &Caller, opened: Opened, may_be_new: bool) -> bool {
-        let client = caller.client;
+    async fn grant_write_lease(
+        &self,
+        caller: &Caller,
+        asking: Asking,
+        opened: Opened,
+        may_be_new: bool,
+        is_alone: bool,
+    ) -> bool {
+        let (client, is_shared) = (caller.client, self.leases.peers().is_some());
         if may_be_new && self.leases.has_write_lease(client, opened) {
             return true;
         }
         // A client that opens a file for itself does not note the lease, and so it would not give it back when it is idle.
         if caller.identity == Identity::of_client()
-            || !self.leases.grant_write_lease(client, opened, false)
+            || is_shared && !is_alone
+            || !self.leases.grant_write_lease(asking, opened, false)
         {
             return false;
+        }
+        if is_shared {
+            return true;
         }
         // Only now, because no further session is stored while the client has the lease.
         let writer = store::session::only_writer(&mut *self.kv.begin(), opened.inode).await;
@@ -185,6 +227,11 @@ impl Namespace {
             inode: request.inode,
             session: request.session,
         };
+        if self.leases.peers().is_some() && !self.leases.has_term(caller.client) {
+            let message =
+                "only the metadata server with which a client has its term gives it write leases";
+            return Err(Status::new(StatusCode::Recalling, message).into());
+        }
         // The first run checks the rights. The second one finds what others have done before the lease kept them out.
         Ok(self.run::<Reclaim>(caller, deadline, request).await?
             && self.leases.regrant_write_lease(caller.client, opened)
@@ -192,101 +239,53 @@ impl Namespace {
     }
 
     /// To be called before a request of this client is run.
-    pub(super) fn lease(&self, caller: &Caller) -> Cacheable<'_> {
-        let (client, leases) = (caller.client, &*self.leases);
-        Cacheable {
-            leases,
-            client,
-            ticket: leases.has_term(client).then(|| leases.ticket()),
-        }
+    pub(super) fn lease(&self, incoming: &Incoming) -> Cacheable<'_> {
+        let caller = &incoming.caller;
+        let (leases, term) = (&*self.leases, caller.extensions.get(Tag::TERM));
+        let asking = term
+            .ok()
+            .flatten()
+            .map(|term| leases.asking(caller.client, term, incoming.started));
+        Cacheable { leases, asking }
     }
 
     /// Renews the leases of a client, and returns what changes.
     ///
     /// # Errors
-    /// `Unsupported` when the configuration does not allow leases; `NotReady` when another server may take over; the error of the store.
-    pub async fn poll(
+    /// `NotReady` when this server may not grant terms; `Conflict` for a late copy of a request; the error of the store.
+    pub async fn follow(
         &self,
         caller: &Caller,
         deadline: Instant,
-        request: PollRequest,
-    ) -> Result<PollReply, MetaError> {
-        if !self.leases.are_granted() {
-            let message = "this cluster has no leases: the metadata servers have the setting `leases = false`";
-            return Err(Status::new(StatusCode::Unsupported, message).into());
-        }
-        let serving = self.leases.serving();
-        if serving.is_some_and(|serving| !serving.may_grant()) {
-            let message = "this metadata server cannot renew its record in the store, and another one may take over";
-            return Err(Status::new(StatusCode::NotReady, message).into());
-        }
-        let client = caller.client;
-        self.leases
-            .note_open_files(client, caller.grant.as_ref(), &request);
-        if self.leases.is_noted(client) == request.ends {
-            let _noting = self.leases.noting.read().await;
-            // Before the client gets leases, and after they have ended, so that the next server knows of them.
-            let ends = request.ends;
-            let reply = match ends {
-                true => self.leases.poll(client, request.clone()).await,
-                false => PollReply::default(),
-            };
-            transact(&self.env, &self.kv, deadline, |txn| {
-                Box::pin(async move {
-                    match ends {
-                        true => store::server::leased::clear(txn, client),
-                        false => store::server::leased::note(txn, client),
-                    }
-                    Ok::<_, MetaError>(())
-                })
-            })
-            .await?;
-            self.leases.set_noted(client, !ends);
-            if ends {
-                return Ok(reply);
-            }
-        }
-        Ok(self.leases.poll(client, request).await)
+        request: FollowRequest,
+    ) -> Result<FollowReply, MetaError> {
+        let (leases, client) = (&self.leases, caller.client);
+        leases.note_open_files(client, caller.grant.as_ref(), &request);
+        leases.follow(&self.kv, client, request, deadline).await
     }
 
-    /// Takes over from the previous server of the same store: its clients may still have leases. Returns these clients.
+    /// Takes over from the previous server of a store that has one at a time: its clients may still have leases.
     ///
     /// # Errors
     /// When the store fails.
-    pub async fn follow(&self) -> Result<Vec<ClientId>, MetaError> {
-        let mut txn = self.kv.begin();
-        let clients = store::server::leased::all(&mut *txn).await?;
-        self.leases.follow(clients.clone());
-        Ok(clients)
+    pub async fn take_over(&self, store: &dyn kv::Kv) -> Result<(), MetaError> {
+        let records = store::server::leased::all(&mut *store.begin()).await?;
+        self.leases.take_over(&records);
+        Ok(())
     }
 
-    /// Grants no leases, because the configuration says so. If clients have some from the previous server, this returns when these are over.
-    pub async fn refuse_leases(&self, clients_have_some: bool) {
-        if clients_have_some {
-            self.env.sleep(TERM + MARGIN).await;
+    /// Ends the leases of all clients and says so in the store, so that other servers need not wait for the terms of this one.
+    pub(crate) async fn leave(&self) {
+        let (leases, holding) = (&self.leases, self.leases.end_leases().await);
+        let deadline = self.env.now() + LEAVE_LIMIT;
+        let noted = match leases.peers().zip(leases.process()) {
+            Some((peers, own)) => peers.leave(own, holding.is_empty(), deadline).await,
+            None if leases.peers().is_some() => Ok(()),
+            None => leases.note_ended(&self.kv, &holding, deadline).await,
+        };
+        if let Err(error) = noted {
+            tracing::info!(%error, "other metadata servers will wait until the terms of this one are over");
         }
-        self.leases.refuse();
-    }
-
-    /// Forgets those of these clients that have not come back. To be called when their leases are over.
-    ///
-    /// # Errors
-    /// When the store fails.
-    pub async fn forget_leased(&self, clients: &[ClientId]) -> Result<(), MetaError> {
-        let _noting = self.leases.noting.write().await;
-        let deadline = self.env.now() + Duration::from_secs(10);
-        transact(&self.env, &self.kv, deadline, |txn| {
-            Box::pin(async move {
-                for client in clients {
-                    if !self.leases.is_noted(*client) {
-                        // Conflicts if the client comes back at this moment.
-                        store::server::leased::clear_old(txn, *client).await?;
-                    }
-                }
-                Ok::<_, MetaError>(())
-            })
-        })
-        .await
     }
 }
 
@@ -294,11 +293,11 @@ impl Namespace {
 pub(super) fn routes(namespace: &Arc<Namespace>) -> Router {
     let (polls, returns, reclaims) = (namespace.clone(), namespace.clone(), namespace.clone());
     Router::new()
-        .on::<Poll, _, _>(move |request, incoming| {
+        .on::<Follow, _, _>(move |request, incoming| {
             let namespace = polls.clone();
             async move {
                 let (caller, deadline) = (&incoming.caller, incoming.deadline);
-                let polled = namespace.poll(caller, deadline, request).await;
+                let polled = namespace.follow(caller, deadline, request).await;
                 polled.map_err(Status::from)
             }
         })

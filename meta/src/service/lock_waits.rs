@@ -20,7 +20,7 @@ use net::Router;
 use tokio::sync::Notify;
 use types::{
     id::{ClientId, InodeId},
-    lease::{Fact, TERM},
+    lease::TERM,
     lock::{LockMode, MANAGER},
     rpc::{
         Caller,
@@ -114,12 +114,7 @@ impl Namespace {
                 return Err(error);
             };
             let asks = request.is_last_attempt && asked.insert(client);
-            if !asks
-                || !self
-                    .leases
-                    .ask_for_unused([(client, inode)], deadline)
-                    .await
-            {
+            if !asks || !self.ask_for_unused(vec![(client, inode)], deadline).await? {
                 return Err(error);
             }
         }
@@ -166,8 +161,8 @@ impl Namespace {
                 return Ok(false);
             }
             // Again each time: the client may have been cut off, or its process may have died.
-            let _heard = self.leases.notify(client, Fact::Locks(inode));
             let next = (self.env.now() + TELL_EVERY).min(until);
+            self.ask_to_store_locks(client, inode, next).await?;
             let _released = self.env.timeout_at(next, released).await.is_ok();
         }
     }

@@ -16,7 +16,7 @@ use types::{
     status::Status,
 };
 
-use super::{Namespace, capabilities, leasing, lock_waits};
+use super::{Namespace, capabilities, leasing, lock_waits, peers};
 use crate::{leases::Opened, ops::Operation};
 
 /// The routes of all requests.
@@ -70,6 +70,7 @@ pub fn router(namespace: &Arc<Namespace>) -> Router {
         .merge(change_routes(namespace))
         .merge(limit_routes(namespace))
         .merge(leasing::routes(namespace))
+        .merge(peers::routes(namespace))
         .on::<StatFs, _, _>(move |(), incoming| {
             let namespace = stat_fs.clone();
             async move {
@@ -106,7 +107,7 @@ fn change_routes(namespace: &Arc<Namespace>) -> Router {
             async move {
                 let (caller, deadline) = (&incoming.caller, incoming.deadline);
                 namespace.leases.ends(request.inode, request.session);
-                let lease = namespace.lease(caller);
+                let lease = namespace.lease(&incoming);
                 let changed = namespace
                     .change_once::<Close>(caller, deadline, &request)
                     .await?;
@@ -125,7 +126,7 @@ fn change_routes(namespace: &Arc<Namespace>) -> Router {
                 for request in &requests {
                     namespace.leases.ends(request.inode, request.session);
                 }
-                let lease = namespace.lease(caller);
+                let lease = namespace.lease(&incoming);
                 let closed = namespace.close_all(caller, deadline, &requests).await;
                 for request in requests.iter().filter(|_| closed.is_some()) {
                     let closed = Opened {
@@ -141,7 +142,7 @@ fn change_routes(namespace: &Arc<Namespace>) -> Router {
             let namespace = set_attr.clone();
             async move {
                 let (caller, deadline) = (&incoming.caller, incoming.deadline);
-                let lease = namespace.lease(caller);
+                let lease = namespace.lease(&incoming);
                 let changed = namespace.set_attr_once(caller, deadline, &request).await?;
                 Ok(lease.encode::<SetAttr>(&request, &changed))
             }
@@ -150,7 +151,7 @@ fn change_routes(namespace: &Arc<Namespace>) -> Router {
             let namespace = sync.clone();
             async move {
                 let (caller, deadline) = (&incoming.caller, incoming.deadline);
-                let lease = namespace.lease(caller);
+                let lease = namespace.lease(&incoming);
                 let changed = namespace.sync_once(caller, deadline, &request).await?;
                 Ok(lease.encode::<Sync>(&request, &changed))
             }

@@ -9,14 +9,13 @@
 
 use std::{sync::Arc, time::Duration};
 
-use async_trait::async_trait;
 use common::{
     env::Env,
     http::Readiness,
-    shutdown::ShutdownSignal,
     worker::{Next, Worker},
 };
 use discovery::{MgmtdClient, RoutingCache};
+use futures::future::BoxFuture;
 use kv::Kv;
 use net::{Handler, Incoming, Router};
 use tokio::sync::watch;
@@ -28,13 +27,10 @@ use types::{
     status::{Status, StatusCode},
 };
 
-use crate::{
-    leases::Serving,
-    store::{bootstrap, server::format::Owner},
-};
+use crate::store::{bootstrap, server::format::Owner};
 
 /// The name of this condition in the readiness report.
-const CONDITION: &str = "namespace";
+pub(crate) const CONDITION: &str = "namespace";
 /// How long one step waits for the first routing map.
 const MAP_LIMIT: Duration = Duration::from_secs(1);
 /// The time limit for the managers to record a namespace.
@@ -54,7 +50,7 @@ pub(crate) struct Settling {
     mgmtd: MgmtdClient,
     routing: RoutingCache,
     readiness: Readiness,
-    settled: watch::Sender<bool>,
+    verdict: watch::Sender<Verdict>,
 }
 
 impl Settling {
@@ -65,6 +61,7 @@ impl Settling {
         mgmtd: &MgmtdClient,
         routing: &RoutingCache,
         readiness: &Readiness,
+        verdict: watch::Sender<Verdict>,
     ) -> Self {
         readiness.not_ready(
             CONDITION,
@@ -77,23 +74,20 @@ impl Settling {
             mgmtd: mgmtd.clone(),
             routing: routing.clone(),
             readiness: readiness.clone(),
-            settled: watch::Sender::new(false),
-        }
-    }
-
-    /// Lets others wait for the result.
-    pub(crate) fn settled(&self) -> Settled {
-        let refusal = "this metadata server does not know yet whether its store is the right one; its /healthz says why";
-        Settled {
-            settled: self.settled.subscribe(),
-            refusal,
-            serving: None,
+            verdict,
         }
     }
 
     async fn settle(&self, cluster: ClusterId, map: &RoutingInfo) -> Result<(), String> {
         let found = bootstrap::owner(&self.env, &*self.kv).await;
-        let found = found.map_err(|error| error.to_string())?;
+        let found = found.map_err(|error| format!("cannot read {}: {error}", self.location))?;
+        if map.stored.is_some() {
+            return Err(format!(
+                "the namespace of cluster {cluster} is stored on the chains, so {} may be out of date. Set `kv = \"embedded\"` and \
+                 `embedded.sync = \"chains\"`",
+                self.location
+            ));
+        }
         check(&self.location, found, cluster, map.namespace)?;
         if map.namespace.is_some() {
             return Ok(());
@@ -132,7 +126,10 @@ impl Worker for Settling {
         match self.settle(cluster, &map).await {
             Ok(()) => {
                 self.readiness.ready(CONDITION);
-                self.settled.send_replace(true);
+                self.verdict.send_replace(Verdict {
+                    is_member: true,
+                    refusal: None,
+                });
                 Next::Done
             }
             Err(reason) => {
@@ -144,7 +141,7 @@ impl Worker for Settling {
     }
 
     fn status(&self) -> String {
-        let settled = *self.settled.borrow();
+        let settled = self.verdict.borrow().is_member;
         let status = if settled { "settled" } else { "waiting" };
         status.to_owned()
     }
@@ -154,7 +151,7 @@ impl Worker for Settling {
 ///
 /// # Errors
 /// The reason, and what the operator can do.
-fn check(
+pub(crate) fn check(
     location: &str,
     found: Option<Owner>,
     cluster: ClusterId,
@@ -179,37 +176,38 @@ fn check(
     }
 }
 
-/// Tells whether the server may serve: whether the store was found to be the right one, or whether no other server serves.
+/// What is known about the store.
 #[derive(Clone, Debug)]
-pub(crate) struct Settled {
-    settled: watch::Receiver<bool>,
-    /// The answer to requests until then.
-    refusal: &'static str,
-    /// Set if other servers use the store too. Then this server may stand by until it ends.
-    serving: Option<(Arc<Serving>, ShutdownSignal)>,
+pub(crate) struct Verdict {
+    /// It belongs to the cluster, so the managers may hear of this server.
+    pub(crate) is_member: bool,
+    /// Why the server does not serve.
+    pub(crate) refusal: Option<String>,
 }
 
+/// Tells whether the server may serve.
+#[derive(Clone, Debug)]
+pub(crate) struct Settled(watch::Receiver<Verdict>);
+
 impl Settled {
-    /// For a server that shares its store.
-    pub(crate) fn serves(serving: Arc<Serving>, shutdown: ShutdownSignal) -> Self {
-        Self {
-            settled: serving.watch(),
-            refusal: "this metadata server stands by, or does not know yet whether its store is the right one; its /healthz says more",
-            serving: Some((serving, shutdown)),
-        }
+    /// Nothing is known yet.
+    pub(crate) fn new() -> (watch::Sender<Verdict>, Self) {
+        let refusal = "this metadata server does not know yet whether its store is the right one; its /healthz says why";
+        let (sender, receiver) = watch::channel(Verdict {
+            is_member: false,
+            refusal: Some(refusal.to_owned()),
+        });
+        (sender, Self(receiver))
     }
 
-    /// Waits until then. Returns false if the server ends earlier.
-    pub(crate) async fn wait(&mut self) -> bool {
-        let settled = self.settled.wait_for(|settled| *settled);
-        match &mut self.serving {
-            None => settled.await.is_ok(),
-            Some((_, shutdown)) => tokio::select! {
-                biased;
-                settled = settled => settled.is_ok(),
-                () = shutdown.wait() => false,
-            },
-        }
+    /// Waits until the store belongs to the cluster. Returns false if the server ends earlier.
+    pub(crate) async fn until_member(&mut self) -> bool {
+        self.0.wait_for(|it| it.is_member).await.is_ok()
+    }
+
+    /// The same until the server serves.
+    async fn wait(&mut self) -> bool {
+        self.0.wait_for(|it| it.refusal.is_none()).await.is_ok()
     }
 
     /// Refuses requests until then.
@@ -236,25 +234,18 @@ pub(crate) struct Guarded {
     router: Router,
 }
 
-#[async_trait]
 impl Handler for Guarded {
-    async fn handle(&self, request: Incoming) -> Result<Vec<u8>, Status> {
+    /// Not `async`, so that it needs no box of its own.
+    fn handle<'a: 'b, 'b>(&'a self, request: Incoming) -> BoxFuture<'b, Result<Vec<u8>, Status>> {
+        let refusal = self.settled.0.borrow().refusal.clone();
         // The methods that every server has do not use the store.
-        if request.service == Service::Test {
-            return self.router.handle(request).await;
+        match refusal.filter(|_| request.service != Service::Test) {
+            Some(refusal) => Box::pin(std::future::ready(Err(Status::new(
+                StatusCode::NotReady,
+                refusal,
+            )))),
+            None => self.router.handle(request),
         }
-        let settled = *self.settled.settled.borrow();
-        let answer = match settled {
-            true => Some(self.router.handle(request).await),
-            false => None,
-        };
-        let serving = self.settled.serving.as_ref();
-        if let Some(answer) =
-            answer.filter(|_| serving.is_none_or(|(serving, _)| serving.may_answer()))
-        {
-            return answer;
-        }
-        Err(Status::new(StatusCode::NotReady, self.settled.refusal))
     }
 
     fn method_name(&self, service: Service, method: u16) -> Option<&'static str> {

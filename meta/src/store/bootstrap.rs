@@ -64,6 +64,6 @@ async fn make_root(txn: &mut dyn Transaction, new: Owner, now_ns: u64) -> Result
         extensions: Extensions::NONE,
     };
     store::inode::store(txn, &root);
-    store::server::counters::count(txn, ROOT_INODE, 1);
+    store::server::counters::count(txn, types::id::NodeId(0), 1);
     Ok(new)
 }

@@ -107,8 +107,7 @@ pub async fn count_removed(
 pub async fn used(txn: &mut dyn Transaction, directory: InodeId) -> Result<DataSetUse, MetaError> {
     let mut numbers = DataSetUse::default().numbers();
     let range = KeyRange::prefix(&inode_key(USE, directory));
-    let page = txn.get_range(range, RangeOptions::default(), ReadMode::Snapshot);
-    for (key, value) in &page.await?.items {
+    for (key, value) in &kv::read_all(txn, range, ReadMode::Snapshot).await? {
         let field = key.last().map(|field| usize::from(*field));
         // A later release may count more.
         if let Some(counted) = field.and_then(|field| numbers.get_mut(field)) {

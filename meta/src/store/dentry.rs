@@ -14,9 +14,16 @@ pub type Named = (Vec<u8>, Dentry);
 
 /// The key of a name.
 pub fn key(parent: InodeId, name: &[u8]) -> Vec<u8> {
-    let mut key = inode_key(PREFIX, parent).to_vec();
-    key.extend_from_slice(name);
-    key
+    short_key(parent, name).to_vec()
+}
+
+/// The same without an allocation for most names.
+fn short_key(parent: InodeId, name: &[u8]) -> smallvec::SmallVec<[u8; 64]> {
+    inode_key(PREFIX, parent)
+        .iter()
+        .chain(name)
+        .copied()
+        .collect()
 }
 
 /// All names of a directory.
@@ -31,19 +38,19 @@ pub async fn load(
     name: &[u8],
     mode: ReadMode,
 ) -> Result<Option<Dentry>, MetaError> {
-    let key = key(parent, name);
+    let key = short_key(parent, name);
     let value = txn.get(&key, mode).await?;
     value.map(|value| decode(&key, &value)).transpose()
 }
 
 /// Writes a name.
 pub fn store(txn: &mut dyn Transaction, parent: InodeId, name: &[u8], dentry: &Dentry) {
-    txn.set(&key(parent, name), &codec::encode(dentry));
+    txn.set(&short_key(parent, name), &codec::encode(dentry));
 }
 
 /// Removes a name.
 pub fn clear(txn: &mut dyn Transaction, parent: InodeId, name: &[u8]) {
-    txn.clear(&key(parent, name));
+    txn.clear(&short_key(parent, name));
 }
 
 /// Whether a directory has no names. Conflicts when a name is created meanwhile.

@@ -50,7 +50,8 @@ pub struct Entry {
 impl Entry {
     /// The key of the entry.
     pub fn key(self) -> Vec<u8> {
-        let mut bytes = PREFIX.to_vec();
+        let mut bytes = Vec::with_capacity(32);
+        bytes.extend(PREFIX);
         bytes.push(shard_of(self.inode));
         key::push_u64(&mut bytes, self.queued_ns);
         key::push_u64(&mut bytes, self.inode.0);

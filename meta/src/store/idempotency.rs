@@ -32,15 +32,12 @@ impl Versioned for Answer {
 }
 
 /// The key of the result of a channel's last change.
-pub fn key(client: ClientId, channel: ChannelId) -> Vec<u8> {
-    let mut bytes = PREFIX.to_vec();
-    bytes.extend_from_slice(&client.0.to_be_bytes());
-    bytes.extend_from_slice(&channel.0.to_be_bytes());
-    bytes
+pub fn key(client: ClientId, channel: ChannelId) -> [u8; 22] {
+    super::joined(&[&PREFIX, &client.0.to_be_bytes(), &channel.0.to_be_bytes()])
 }
 
 /// The key of the result of a request.
-pub fn key_of(caller: &Caller) -> Vec<u8> {
+pub fn key_of(caller: &Caller) -> [u8; 22] {
     key(caller.client, caller.request.channel())
 }
 

@@ -1,7 +1,11 @@
 //! `INOD` + inode id -> `Inode`.
 
 use kv::{ReadMode, Transaction};
-use types::{codec, id::InodeId, inode::Inode};
+use types::{
+    codec,
+    id::InodeId,
+    inode::{FileKind, Inode},
+};
 
 use super::{decode, inode_key};
 use crate::error::MetaError;
@@ -43,9 +47,15 @@ pub async fn prefetch(
 ) -> Result<(), MetaError> {
     if txn.is_remote() {
         let keys = inodes.map(|inode| key(inode).to_vec());
-        txn.prefetch(keys.collect()).await?;
+        txn.prefetch(Vec::from_iter(keys).into()).await?;
     }
     Ok(())
+}
+
+/// Whether a stored value is the inode of a directory. `None` if it is damaged.
+pub fn is_directory(value: &[u8]) -> Option<bool> {
+    let inode: Inode = codec::decode(value).ok()?;
+    Some(inode.kind() == FileKind::Directory)
 }
 
 /// Writes an inode.

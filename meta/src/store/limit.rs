@@ -303,6 +303,22 @@ pub(super) fn read_counter(key: &[u8], value: &[u8]) -> Result<(LimitId, Amount)
     Ok((id, Amount { bytes, files }))
 }
 
+/// The key of the record of an inode.
+pub fn member_key(inode: InodeId) -> Vec<u8> {
+    inode_key(MEMBER, inode).to_vec()
+}
+
+/// The keys that an operation reads to add to these directories, or to take from them.
+pub fn keys_of(tops: Tops) -> Vec<Vec<u8>> {
+    let ids = LimitKind::ALL.into_iter().filter_map(|kind| tops.get(kind));
+    let keys = ids.flat_map(|id| {
+        let counters = [Counter::Bytes, Counter::Files, Counter::Turnover];
+        let counters = counters.map(|counter| counter_key(id, counter));
+        counters.into_iter().chain([limit_key(LIMITS, id)])
+    });
+    keys.collect()
+}
+
 /// The record of an inode, by its id.
 pub async fn load_member(txn: &mut dyn Transaction, inode: InodeId) -> Result<Member, MetaError> {
     let key = inode_key(MEMBER, inode);

@@ -16,7 +16,7 @@ use super::{
     idempotency, inode, lacking, limit,
     limit::Member,
     lock, object, printable, protected,
-    server::{counters, format, id_block, last_backup, leased, serving},
+    server::{counters, format, id_block, last_backup, leased, mark, process},
     session, split_inode_key, subdirectories, unreported, upload, xattr,
 };
 use crate::error::MetaError;
@@ -125,8 +125,8 @@ pub fn read(key: &[u8], value: &[u8]) -> Result<Record, MetaError> {
         | upload::PREFIX
         | upload::FILE
         | protected::PREFIX
-        | serving::PROCESS
-        | serving::RENEWALS
+        | mark::PREFIX
+        | process::PREFIX
         | idempotency::PREFIX => Record::Other,
         _ => return Err(bad_key(key)),
     })

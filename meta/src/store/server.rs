@@ -5,4 +5,5 @@ pub mod format;
 pub mod id_block;
 pub mod last_backup;
 pub mod leased;
-pub mod serving;
+pub mod mark;
+pub mod process;

@@ -15,9 +15,7 @@ pub(crate) const PREFIX: [u8; 4] = *b"INOS";
 
 /// The key of a session.
 pub fn key(inode: InodeId, session: SessionId) -> Vec<u8> {
-    let mut key = inode_key(PREFIX, inode).to_vec();
-    key.extend_from_slice(&session.0.to_be_bytes());
-    key
+    [&inode_key(PREFIX, inode)[..], &session.0.to_be_bytes()].concat()
 }
 
 /// All sessions of a file.
@@ -94,28 +92,32 @@ pub async fn only_writer(
     txn: &mut dyn Transaction,
     inode: InodeId,
 ) -> Result<Option<ClientId>, MetaError> {
-    let sessions = list(txn, inode, ReadMode::Snapshot).await?;
-    let mut writers = sessions.iter().filter(|session| !session.runs);
-    let first = writers.next().map(|session| session.client);
-    Ok(first.filter(|first| writers.all(|session| session.client == *first)))
+    Ok(only_writer_among(
+        &list(txn, inode, ReadMode::Snapshot).await?,
+    ))
 }
 
-async fn list(
+/// The same for the sessions of a file.
+pub fn only_writer_among(sessions: &[FileSession]) -> Option<ClientId> {
+    let mut writers = sessions.iter().filter(|session| !session.runs);
+    let first = writers.next().map(|session| session.client);
+    first.filter(|first| writers.all(|session| session.client == *first))
+}
+
+/// The sessions of all files whose keys are neighbours of this one (ADR 0015).
+pub fn range_of_neighbours(inode: InodeId) -> KeyRange {
+    let [shared @ .., _] = inode_key(PREFIX, inode);
+    KeyRange::prefix(&shared)
+}
+
+/// All sessions of a file.
+pub async fn list(
     txn: &mut dyn Transaction,
     inode: InodeId,
     mode: ReadMode,
 ) -> Result<Vec<FileSession>, MetaError> {
-    let mut found = Vec::new();
-    let mut left = Some(range(inode));
-    while let Some(range) = left {
-        let page = txn.get_range(range.clone(), RangeOptions::default(), mode);
-        let page = page.await?;
-        for (key, value) in &page.items {
-            found.push(read(key, value)?);
-        }
-        left = page.rest(&range, false);
-    }
-    Ok(found)
+    let items = kv::read_all(txn, range(inode), mode).await?;
+    items.iter().map(|(key, value)| read(key, value)).collect()
 }
 
 /// Decodes the value of a session's key.

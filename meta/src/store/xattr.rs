@@ -115,7 +115,9 @@ mod tests {
         };
         drop_capability(&mut *txn, &inode).await.unwrap();
         assert_eq!(load(&mut *txn, one, CAPABILITY).await, Ok(None));
-        store::forget(&mut *txn, &inode).await.unwrap();
+        store::forget(&mut *txn, types::id::NodeId(1), &inode)
+            .await
+            .unwrap();
         assert_eq!(list(&mut *txn, one).await, Ok(Vec::new()));
         assert_eq!(list(&mut *txn, other).await.unwrap().len(), 1);
     }

@@ -69,6 +69,11 @@ pub(crate) fn overview(cluster: &Cluster, facts: &Facts, jobs: Vec<JobProgress>)
         checks,
         chains,
         jobs,
+        meta: facts
+            .reports
+            .values()
+            .filter_map(|it| Some((it.node, it.measured.meta.clone()?)))
+            .collect(),
     }
 }
 
@@ -232,9 +237,22 @@ impl Judge<'_> {
     }
 
     fn metadata_servers(&mut self) {
-        if self.lacks_metadata_server() {
+        // A server that waits for its store runs, and says so (`stores`).
+        let mut states = self
+            .facts
+            .reports
+            .values()
+            .filter_map(|it| it.measured.meta.as_ref());
+        if self.lacks_metadata_server() && !states.any(|state| state.store_failure.is_some()) {
             let text = "no metadata server is alive, so no file can be opened".to_owned();
-            let remedy = "start one. If its data directory is lost, see \"Restoring\" in docs/operate/backups.md";
+            let remedy = match self.cluster.routing.stored {
+                Some(_) => {
+                    "start one. If its data directory is lost, it loads the namespace from the chains"
+                }
+                None => {
+                    "start one. If its data directory is lost, see \"Restoring\" in docs/operate/backups.md"
+                }
+            };
             self.add(Kind::MetaUnavailable, "meta", text, remedy);
         }
     }

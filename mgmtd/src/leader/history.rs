@@ -135,6 +135,7 @@ impl History {
             targets: Changes::of(changed.targets, &now.targets),
             chains: Changes::of(changed.chains, &now.chains),
             tables: Changes::of(changed.tables, &now.tables),
+            stored: now.stored.clone(),
         })
     }
 }

@@ -105,6 +105,8 @@ struct NodeLease {
     renewed: Instant,
     /// Whether the node was declared failed and has not been heard from since that was applied.
     lapsed: bool,
+    /// The map that the node uses. A storage node with targets has stored it.
+    map: types::version::RoutingVersion,
     disks: Vec<DiskReport>,
     targets: BTreeMap<TargetId, Seen>,
     /// The targets that the node reports as Offline, and since when.
@@ -199,7 +201,7 @@ impl LeaseTable {
         // counts its lease from the first attempt, so the renewal here does not change.
         if !repeated {
             node.number = Some(heartbeat.number);
-            node.renewed = now;
+            (node.renewed, node.map) = (now, heartbeat.routing_version);
             node.disks.clone_from(&heartbeat.disks);
             news |= node.take_reports(now, heartbeat, &cluster.routing);
         }
@@ -220,6 +222,20 @@ impl LeaseTable {
             Duration::ZERO
         };
         Ok(Accepted { lease, news })
+    }
+
+    /// A storage node that is alive, and has not reported this version of the map.
+    pub(crate) fn lacking(
+        &self,
+        map: &RoutingInfo,
+        version: types::version::RoutingVersion,
+    ) -> Option<NodeId> {
+        let alive = map.nodes.values().filter(|it| {
+            it.kind == types::node::NodeKind::Storage && it.status == NodeStatus::Alive
+        });
+        alive
+            .map(|it| it.id)
+            .find(|id| self.nodes.get(id).is_none_or(|node| node.map < version))
     }
 
     /// Plans what follows from all that is known now. Nodes that the plan declares failed get no lease until `decided`.
@@ -508,6 +524,7 @@ impl NodeLease {
             since: now,
             renewed: now,
             lapsed,
+            map: types::version::RoutingVersion(0),
             disks: Vec::new(),
             targets: BTreeMap::new(),
             down: BTreeMap::new(),

@@ -65,6 +65,11 @@ impl Reports {
             report.measured = Measurements {
                 backup_age_seconds,
                 refusing: std::mem::take(&mut report.measured.refusing),
+                meta: report
+                    .measured
+                    .meta
+                    .take()
+                    .filter(|_| report.kind == NodeKind::Meta),
                 ..Measurements::default()
             };
         }
@@ -75,6 +80,8 @@ impl Reports {
         cut(&mut report.measured.traffic, ENTRIES_MAX);
         cut(&mut report.measured.refusing, ENTRIES_MAX);
         report.measured.map_failure.iter_mut().for_each(clean);
+        let meta = report.measured.meta.iter_mut();
+        meta.flat_map(|it| &mut it.store_failure).for_each(clean);
         for state in &mut report.settings {
             clean(&mut state.name);
             state.value.iter_mut().for_each(clean);

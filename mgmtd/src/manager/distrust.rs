@@ -33,7 +33,7 @@ pub(crate) enum Paced {
     Heartbeat,
     /// New addresses or tags. A server has them at most once per start.
     Registration,
-    /// `TakeVersion` and `RecordNamespace`. A server needs one for a million files.
+    /// `TakeVersion`, and the records of the namespace. A server needs a few for a million files.
     Entry,
 }
 

@@ -19,10 +19,10 @@ use types::{
             ExtendClientSession, FinishUpgrade, FollowRouting, ForceLastServing, GetManagers,
             GetOverview, GetSpace, Heartbeat, HeartbeatReply, Join, ListClientSessions,
             ListKeyless, ListLosses, ListSettings, ManagersReply, PlanRebalance, RecordNamespace,
-            RecoverAdmin, RemoveManager, RemovePrincipal, RemoveTarget, RenewKey,
-            ReportUnreachable, RotateChain, SendHeartbeat, SendReport, SetAdmission, SetEncryption,
-            SetGrant, SetPreferred, StartJob, StartList, TakeVersion, WatchPrincipals,
-            WatchRouting,
+            RecordStoredNamespace, RecoverAdmin, RemoveManager, RemovePrincipal, RemoveTarget,
+            RenewKey, ReportUnreachable, RotateChain, SendHeartbeat, SendReport, SetAdmission,
+            SetEncryption, SetGrant, SetPreferred, StartJob, StartList, TakeVersion,
+            WatchPrincipals, WatchRouting,
         },
     },
     status::Status,
@@ -168,7 +168,7 @@ fn report_routes(manager: &Arc<Manager>) -> Router {
 }
 
 fn identity_routes(manager: &Arc<Manager>, membership: &Arc<Membership>) -> Router {
-    let (records, enlists) = (manager.clone(), membership.clone());
+    let (records, stores, enlists) = (manager.clone(), manager.clone(), membership.clone());
     Router::new()
         .on::<RecordNamespace, _, _>(move |namespace, incoming| {
             let manager = records.clone();
@@ -176,6 +176,15 @@ fn identity_routes(manager: &Arc<Manager>, membership: &Arc<Membership>) -> Rout
                 let client = incoming.identified.as_deref();
                 manager.pace(client, Paced::Entry).await?;
                 manager.record_namespace(namespace, incoming.deadline).await
+            }
+        })
+        .on::<RecordStoredNamespace, _, _>(move |request, incoming| {
+            let manager = stores.clone();
+            async move {
+                manager
+                    .pace(incoming.identified.as_deref(), Paced::Entry)
+                    .await?;
+                manager.record_stored(request, incoming.deadline).await
             }
         })
         .on::<EnlistManager, _, _>(move |request, _| {

@@ -44,6 +44,7 @@ fn carry_out(cluster: &mut Cluster, command: &Command) -> Outcome {
         Command::NameCluster(id) => name_cluster(cluster, *id, 0),
         Command::Found { id, level } => name_cluster(cluster, *id, *level),
         Command::RecordNamespace(id) => record_namespace(cluster, *id),
+        Command::RecordStoredNamespace(request) => record_stored(cluster, request),
         Command::FinishRenewal(key) => Ok(finish_renewal(cluster, *key)),
         Command::Enroll(node, key) => Ok(enroll(cluster, *node, *key)),
         Command::Protect(principals) => begin(cluster, principals),
@@ -221,6 +222,41 @@ fn record_namespace(cluster: &mut Cluster, id: NamespaceId) -> Result<bool, Outc
             return Err(refuse(StatusCode::Conflict, message));
         }
     }
+    Ok(true)
+}
+
+/// Protocol NL1. Servers remove each file that is older than the newest one and not in the record, so such a file must not enter it.
+fn record_stored(
+    cluster: &mut Cluster,
+    request: &types::rpc::mgmtd::RecordStoredNamespaceRequest,
+) -> Result<bool, Outcome> {
+    let (map, new) = (&cluster.routing, &request.files);
+    let old = map.stored.as_ref();
+    if old == Some(new) {
+        return record_namespace(cluster, request.namespace);
+    }
+    let newest = old.map(|old| old.newest());
+    let is_in_order = new.files().all(|file| {
+        Some(file.id) > newest || old.is_some_and(|old| old.files().any(|it| it == file))
+    });
+    if newest != request.before || Some(new.newest()) <= newest || !is_in_order {
+        return Err(refuse(
+            StatusCode::Conflict,
+            "another metadata server has recorded other files of the namespace".to_owned(),
+        ));
+    }
+    let ids =
+        types::stored_namespace::FIRST_ID.0..=types::stored_namespace::FIRST_ID.0 + map.version.0;
+    if !new.files().all(|file| {
+        ids.contains(&file.id.0) && file.layout.is_valid() && file.layout.chain_of(map, 0).is_some()
+    }) {
+        return Err(refuse(
+            StatusCode::InvalidArgument,
+            "a file of the namespace has a wrong id or layout".to_owned(),
+        ));
+    }
+    record_namespace(cluster, request.namespace)?;
+    cluster.routing_mut().stored = Some(new.clone());
     Ok(true)
 }
 

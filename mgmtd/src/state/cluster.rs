@@ -71,11 +71,12 @@ pub(crate) struct Cluster {
 pub(crate) const NEVER_SERVED: ChainVersion = ChainVersion(0);
 
 impl Versioned for Cluster {
-    const VERSION: u16 = 10;
+    const VERSION: u16 = 11;
 
     fn from_older(version: u16, body: &[u8]) -> Option<Result<Self, DecodeError>> {
         // Version 4 ends before `access`, version 5 after its first three fields, version 6 before its last one, version 7 before `level`,
-        // and version 8 before `lineage`. Default values are encoded as zeros. Up to version 9, the map has no extensions.
+        // and version 8 before `lineage`. Default values are encoded as zeros. Up to version 9, the map has no extensions, and up
+        // to version 10 no files of the namespace.
         let empty = codec::encode_body(&(Access::default(), Jobs::default(), [0_u8; 3]));
         let missing = match version {
             4 => &empty[..],
@@ -84,6 +85,11 @@ impl Versioned for Cluster {
             7 => &empty[empty.len() - 3..],
             8 => &empty[empty.len() - 1..],
             9 => &[],
+            10 => {
+                return Some(
+                    older::with_stored_namespace(body).and_then(|body| codec::decode_body(&body)),
+                );
+            }
             _ => return None,
         };
         let body = older::with_new_map(&[body, missing].concat());
@@ -398,11 +404,15 @@ mod tests {
         let bytes = codec::encode(&cluster);
         assert_eq!(codec::decode::<Cluster>(&bytes).unwrap(), cluster);
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        let pinned = "0a00030000010707000103613a3101017201000101010702010109010101010101000101000103010301010102020107030104050101010101010100000000000000000000000000000000000000000002010002ae88fabb0a";
+        let pinned = "0b00030000010707000103613a310101720100010101070201010901010101010100010100010301030101010002020107030104050101010101010100000000000000000000000000000000000000000002010002ae88fabb0a";
+        let previous = "0a00030000010707000103613a3101017201000101010702010109010101010101000101000103010301010102020107030104050101010101010100000000000000000000000000000000000000000002010002ae88fabb0a";
         assert_eq!(hex, pinned);
         let older = "0900030000010707000103613a310101720101010107020101090101010101010001010103010301010102020107030104050101010101010100000000000000000000000000000000000000000002010002ae88fabb0a";
-        let byte = |at| u8::from_str_radix(&older[at..at + 2], 16).unwrap();
-        let bytes: Vec<u8> = (0..older.len()).step_by(2).map(byte).collect();
+        let [previous, bytes] = [previous, older].map(|hex| {
+            let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
+            (0..hex.len()).step_by(2).map(byte).collect::<Vec<u8>>()
+        });
+        assert_eq!(codec::decode::<Cluster>(&previous).unwrap(), cluster);
         assert_eq!(codec::decode::<Cluster>(&bytes).unwrap(), cluster);
         // Versions before 9 lack fields at the end.
         let lineage = codec::encode_body(&std::mem::take(&mut cluster.lineage));

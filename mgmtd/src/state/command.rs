@@ -70,6 +70,8 @@ pub(crate) enum Command {
     },
     /// Sets the id and the level of a new cluster.
     Found { id: ClusterId, level: u16 },
+    /// Records the files of the namespace.
+    RecordStoredNamespace(types::rpc::mgmtd::RecordStoredNamespaceRequest),
 }
 
 /// A step of the scheduler (see `schedule`).

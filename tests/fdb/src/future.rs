@@ -3,13 +3,10 @@
 
 use std::{
     ffi::{c_int, c_void},
-    sync::{
-        Arc, Mutex, MutexGuard,
-        atomic::{AtomicU32, Ordering::Relaxed},
-    },
+    sync::{Arc, Mutex, MutexGuard},
 };
 
-use crate::{CLIENT_INVALID_OPERATION, Code, network};
+use crate::{CLIENT_INVALID_OPERATION, Code};
 
 type Callback = unsafe extern "C" fn(*const Future, *mut c_void);
 
@@ -89,29 +86,13 @@ impl Future {
     }
 }
 
-/// One in this many futures becomes ready on the network thread. If all did, the tests would mostly wait for threads.
-const ON_THREAD_ONE_IN: u32 = 16;
-
-/// A future that is ready at once.
-pub(crate) fn ready(outcome: Result<Outcome, Code>) -> *const Future {
-    Arc::into_raw(Arc::new(Future(Mutex::new(State {
-        outcome: Some(outcome),
-        callback: None,
-    }))))
-}
-
-/// A future that becomes ready when the work is done, here or on the network thread.
-pub(crate) fn begin(
-    work: impl FnOnce() -> Result<Outcome, Code> + Send + 'static,
-) -> *const Future {
-    static BEGUN: AtomicU32 = AtomicU32::new(0);
-    if !BEGUN.fetch_add(1, Relaxed).is_multiple_of(ON_THREAD_ONE_IN) {
-        return ready(work());
-    }
+/// A future, and the function that makes it ready.
+pub(crate) fn begin() -> (
+    *const Future,
+    impl FnOnce(Result<Outcome, Code>) + Send + 'static,
+) {
     let future = Arc::new(Future(Mutex::default()));
-    let theirs = Arc::into_raw(future.clone());
-    network::run(move || {
-        let outcome = work();
+    (Arc::into_raw(future.clone()), move |outcome| {
         let callback = {
             let mut state = future.state();
             state.outcome = Some(outcome);
@@ -121,8 +102,7 @@ pub(crate) fn begin(
             // SAFETY: as promised by the caller of `fdb_future_set_callback`.
             unsafe { callback(Arc::as_ptr(&future), parameter) };
         }
-    });
-    theirs
+    })
 }
 
 /// Runs `take` with the result of a future.

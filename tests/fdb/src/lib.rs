@@ -1,13 +1,15 @@
-//! A substitute for FoundationDB's client library, for tests. It implements the part of the C interface
-//! (apple.github.io/foundationdb/api-c.html) that the store `kv::fdb` uses, with a store in the memory of the process.
-//! The real library is not available as a package, and it needs a cluster.
+//! A substitute for FoundationDB, for tests: a client library, and a `server` that several processes can share. The library implements the
+//! part of the C interface (apple.github.io/foundationdb/api-c.html) that `kv_fdb` uses. Without a cluster file, the store is in the memory
+//! of the process. No package of the real FoundationDB is available to our tests.
 //!
 //! It also reproduces some surprising behaviour of the real library (7.3.79):
 //! - Versions advance with time, and not by one with each commit.
 //! - Clearing a key that is too long to exist is ignored, and a commit without any write has the version -1.
+//! - Pages end after 80,000 bytes and at borders of shards, and say that there is more when their limit is met exactly.
+//! - Requests wait without a limit while the server is away.
 //! - The process crashes if it exits while the network thread is running, and if the thread is stopped during the exit.
 //!
-//! Some futures become ready on the network thread; in the real library, all do. `PENSTOCK_FDB_FAULTS=N` makes one in N
+//! With a store in the process, most futures are ready at once. `PENSTOCK_FDB_FAULTS=N` makes one in N
 //! commits fail, either with a conflict or with an unknown result. In the second case, the commit may or may not have
 //! taken place.
 #![allow(
@@ -16,22 +18,25 @@
     reason = "nothing of ours is used here, not even its mutex and its clock"
 )]
 
+mod database;
 mod future;
+mod messages;
 mod network;
+pub mod server;
 mod store;
 mod transaction;
 
-use std::{
-    ffi::{c_char, c_int},
-    ptr,
-};
+use std::ffi::{c_char, c_int};
 
 /// The number of an error; 0 means no error.
 type Code = c_int;
 
 const TRANSACTION_TOO_OLD: Code = 1007;
+const FUTURE_VERSION: Code = 1009;
 const NOT_COMMITTED: Code = 1020;
 const COMMIT_UNKNOWN: Code = 1021;
+const NO_CLUSTER_FILE: Code = 1515;
+const CONNECTION_STRING_INVALID: Code = 2104;
 const CLIENT_INVALID_OPERATION: Code = 2000;
 const KEY_TOO_LARGE: Code = 2102;
 const VALUE_TOO_LARGE: Code = 2103;
@@ -49,10 +54,18 @@ extern "C" fn fdb_select_api_version_impl(runtime: c_int, header: c_int) -> Code
 }
 
 #[unsafe(no_mangle)]
+extern "C" fn fdb_get_max_api_version() -> c_int {
+    API_VERSION
+}
+
+#[unsafe(no_mangle)]
 extern "C" fn fdb_get_error(code: Code) -> *const c_char {
     let text = match code {
         0 => c"success",
         TRANSACTION_TOO_OLD => c"transaction is too old",
+        FUTURE_VERSION => c"request for future version",
+        NO_CLUSTER_FILE => c"no cluster file found in current directory or default location",
+        CONNECTION_STRING_INVALID => c"connection string invalid",
         NOT_COMMITTED => c"not committed due to conflict",
         COMMIT_UNKNOWN => c"commit unknown result",
         CLIENT_INVALID_OPERATION => c"invalid operation",
@@ -69,28 +82,21 @@ extern "C" fn fdb_error_predicate(predicate: c_int, code: Code) -> c_int {
     const MAYBE_COMMITTED: c_int = 50_001;
     const RETRYABLE_NOT_COMMITTED: c_int = 50_002;
     let holds = match predicate {
-        RETRYABLE => [TRANSACTION_TOO_OLD, NOT_COMMITTED, COMMIT_UNKNOWN].contains(&code),
+        RETRYABLE => [
+            TRANSACTION_TOO_OLD,
+            FUTURE_VERSION,
+            NOT_COMMITTED,
+            COMMIT_UNKNOWN,
+        ]
+        .contains(&code),
         MAYBE_COMMITTED => code == COMMIT_UNKNOWN,
-        RETRYABLE_NOT_COMMITTED => [TRANSACTION_TOO_OLD, NOT_COMMITTED].contains(&code),
+        RETRYABLE_NOT_COMMITTED => {
+            [TRANSACTION_TOO_OLD, FUTURE_VERSION, NOT_COMMITTED].contains(&code)
+        }
         _ => false,
     };
     holds.into()
 }
-
-/// There is one store for all databases of the process, whatever their cluster file says.
-#[unsafe(no_mangle)]
-unsafe extern "C" fn fdb_create_database(
-    _cluster_file: *const c_char,
-    database: *mut *mut u8,
-) -> Code {
-    network::watch_exit();
-    // SAFETY: the caller gives a valid pointer. The address that is stored there is never used.
-    unsafe { *database = ptr::dangling_mut() };
-    0
-}
-
-#[unsafe(no_mangle)]
-extern "C" fn fdb_database_destroy(_database: *mut u8) {}
 
 fn abort(why: &str) -> ! {
     eprintln!("the substitute for FoundationDB's client library: {why}");

@@ -4,6 +4,7 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
+    hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
     ops::Range,
     sync::{LazyLock, Mutex},
     time::Instant,
@@ -19,7 +20,12 @@ const VERSIONS_KEPT: u64 = 5_000_000;
 const KEY_BYTES_MAX: usize = 10_000;
 const VALUE_BYTES_MAX: usize = 100_000;
 
-type Key = Vec<u8>;
+/// A page ends with the item that reaches this size, whatever the caller asks for.
+const PAGE_BYTES_MAX: usize = 80_000;
+/// A shard ends behind one in this many keys. Real ones are far larger, so that their borders are rarely met.
+const SHARD_KEYS: u64 = 8;
+
+pub(crate) type Key = Vec<u8>;
 
 /// The values of a key with the versions that wrote them, oldest first; `None` if the key was removed.
 type Values = Vec<(u64, Option<Vec<u8>>)>;
@@ -37,11 +43,11 @@ pub(crate) enum Mutation {
 #[derive(Default)]
 pub(crate) struct Commit {
     pub(crate) read_version: Option<u64>,
-    reads: Vec<Range<Key>>,
-    writes: Vec<Range<Key>>,
-    mutations: Vec<Mutation>,
+    pub(crate) reads: Vec<Range<Key>>,
+    pub(crate) writes: Vec<Range<Key>>,
+    pub(crate) mutations: Vec<Mutation>,
     /// The first write that exceeded a limit.
-    failure: Option<Code>,
+    pub(crate) failure: Option<Code>,
 }
 
 impl Commit {
@@ -117,11 +123,14 @@ pub(crate) struct Limits {
 fn fill(found: impl Iterator<Item = (Key, Vec<u8>)>, limits: &Limits) -> Page {
     let (mut items, mut bytes) = (Vec::new(), 0);
     for (key, value) in found {
-        if items.len() == limits.items || bytes >= limits.bytes {
+        bytes += key.len() + value.len();
+        let ends_shard = BuildHasherDefault::<DefaultHasher>::default()
+            .hash_one(&key)
+            .is_multiple_of(SHARD_KEYS);
+        items.push((key, value));
+        if items.len() == limits.items || bytes >= limits.bytes.min(PAGE_BYTES_MAX) || ends_shard {
             return (items, true);
         }
-        bytes += key.len() + value.len();
-        items.push((key, value));
     }
     (items, false)
 }
@@ -136,10 +145,10 @@ impl Store {
     }
 
     /// Checks that a version can still be read.
-    pub(crate) fn check(&self, version: u64) -> Result<(), Code> {
-        match version + VERSIONS_KEPT < self.version {
+    pub(crate) fn check(&mut self, version: u64) -> Result<&Self, Code> {
+        match version + VERSIONS_KEPT < self.version() {
             true => Err(TRANSACTION_TOO_OLD),
-            false => Ok(()),
+            false => Ok(self),
         }
     }
 

@@ -9,15 +9,18 @@ use std::{
 
 use crate::{
     CLIENT_INVALID_OPERATION, Code,
+    database::Database,
     future::{self, Future, Items, Outcome},
-    store::{self, Commit, Limits, Mutation, Store},
+    messages::{Reply, Request},
+    store::{Commit, Limits, Mutation},
 };
 
-pub(crate) struct Transaction(Mutex<State>);
+pub(crate) struct Transaction(Mutex<State>, Database);
 
 #[derive(Default)]
 struct State {
     commit: Commit,
+    is_urgent: bool,
     /// -1 for a commit that wrote nothing.
     committed: Option<i64>,
 }
@@ -29,10 +32,36 @@ impl Transaction {
         self.0.lock().expect("nothing panics with this lock")
     }
 
-    /// The version that is read. The first call sets it to the present version of the store.
-    fn read_version(&self, store: &mut Store) -> u64 {
-        let commit = &mut self.state().commit;
-        *commit.read_version.get_or_insert(store.version())
+    /// The version that is read.
+    fn read_version(&self) -> u64 {
+        let version = self.state().commit.read_version;
+        version.unwrap_or_else(|| crate::abort("only a transaction that has its version can read"))
+    }
+
+    fn ask(self: Arc<Self>, request: Request) -> *const Future {
+        let ((future, complete), database) = (future::begin(), self.1.clone());
+        database.ask(request, move |reply| {
+            complete(reply.map(|reply| self.take(reply)))
+        });
+        future
+    }
+
+    fn take(&self, reply: Reply) -> Outcome {
+        match reply {
+            Reply::Version(version) => {
+                Outcome::Version(*self.state().commit.read_version.get_or_insert(version))
+            }
+            Reply::Value(value) => Outcome::Value(value),
+            Reply::Page((items, more)) => Outcome::Items {
+                items: Items::new(items),
+                more,
+            },
+            Reply::Committed(version) => {
+                self.state().committed =
+                    version.map_or(Some(-1), |version| i64::try_from(version).ok());
+                Outcome::Done
+            }
+        }
     }
 }
 
@@ -58,10 +87,11 @@ unsafe fn bytes(start: *const u8, length: c_int) -> Vec<u8> {
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn fdb_database_create_transaction(
-    _database: *mut u8,
+    database: *const Database,
     out: *mut *const Transaction,
 ) -> Code {
-    let transaction = Arc::new(Transaction(Mutex::default()));
+    // SAFETY: the database was not destroyed.
+    let transaction = Arc::new(Transaction(Mutex::default(), unsafe { &*database }.clone()));
     // SAFETY: the caller gives a valid pointer.
     unsafe { *out = Arc::into_raw(transaction) };
     0
@@ -78,10 +108,25 @@ unsafe extern "C" fn fdb_transaction_get_read_version(
     transaction: *const Transaction,
 ) -> *const Future {
     // SAFETY: it was not destroyed.
-    let transaction = unsafe { &*transaction };
-    // The version is determined now, so that the transaction does not see later commits.
-    let version = store::with(|store| transaction.read_version(store));
-    future::ready(Ok(Outcome::Version(version)))
+    let transaction = unsafe { share(transaction) };
+    let is_urgent = transaction.state().is_urgent;
+    transaction.ask(Request::ReadVersion { is_urgent })
+}
+
+#[unsafe(no_mangle)]
+unsafe extern "C" fn fdb_transaction_set_option(
+    transaction: *const Transaction,
+    option: c_int,
+    _value: *const u8,
+    _length: c_int,
+) -> Code {
+    const PRIORITY_SYSTEM_IMMEDIATE: c_int = 200;
+    if option != PRIORITY_SYSTEM_IMMEDIATE {
+        return CLIENT_INVALID_OPERATION;
+    }
+    // SAFETY: it was not destroyed.
+    unsafe { &*transaction }.state().is_urgent = true;
+    0
 }
 
 #[unsafe(no_mangle)]
@@ -103,13 +148,8 @@ unsafe extern "C" fn fdb_transaction_get(
 ) -> *const Future {
     // SAFETY: it was not destroyed, and the key has the given length.
     let (transaction, key) = unsafe { (share(transaction), bytes(key, key_length)) };
-    future::begin(move || {
-        store::with(|store| {
-            let version = transaction.read_version(store);
-            store.check(version)?;
-            Ok(Outcome::Value(store.get(&key, version)))
-        })
-    })
+    let version = transaction.read_version();
+    transaction.ask(Request::Get { version, key })
 }
 
 /// Supports only ranges between two keys, as `fdb_c.h` creates them with FDB_KEYSEL_FIRST_GREATER_OR_EQUAL.
@@ -147,17 +187,14 @@ unsafe extern "C" fn fdb_transaction_get_range(
         bytes: limit(target_bytes),
         reverse: reverse != 0,
     };
-    future::begin(move || {
-        if selectors != (0, 1, 0, 1) {
-            return Err(CLIENT_INVALID_OPERATION);
-        }
-        store::with(|store| {
-            let version = transaction.read_version(store);
-            store.check(version)?;
-            let (items, more) = store.page(range, limits, version);
-            let items = Items::new(items);
-            Ok(Outcome::Items { items, more })
-        })
+    if selectors != (0, 1, 0, 1) {
+        crate::abort("there is no such key selector");
+    }
+    let version = transaction.read_version();
+    transaction.ask(Request::Page {
+        version,
+        range,
+        limits,
     })
 }
 
@@ -272,13 +309,9 @@ unsafe extern "C" fn fdb_transaction_add_conflict_range(
 unsafe extern "C" fn fdb_transaction_commit(transaction: *const Transaction) -> *const Future {
     // SAFETY: it was not destroyed.
     let transaction = unsafe { share(transaction) };
-    future::begin(move || {
-        let commit = std::mem::take(&mut transaction.state().commit);
-        let version = store::with(|store| store.commit(commit))?;
-        let version = version.map_or(Some(-1), |version| i64::try_from(version).ok());
-        transaction.state().committed = version;
-        Ok(Outcome::Done)
-    })
+    let commit = std::mem::take(&mut transaction.state().commit);
+    let is_urgent = transaction.state().is_urgent;
+    transaction.ask(Request::Commit { commit, is_urgent })
 }
 
 #[unsafe(no_mangle)]

@@ -2,6 +2,7 @@
 
 mod disks;
 mod lost_writes;
+mod servers;
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -14,6 +15,7 @@ use self::disks::Trouble;
 use crate::{
     host::{End, Host},
     load, manager,
+    scenario::Load,
     world::World,
 };
 
@@ -179,10 +181,20 @@ impl Faults {
             return Ok(());
         }
         self.count += 1;
-        let is_chosen =
-            !world.metadata.is_empty() && (world.scenario.closes_early || pick(world, 4) == 0);
-        if is_chosen {
-            self.end_metadata(world).await;
+        let is_only = world.scenario.closes_early || world.scenario.load == Load::Servers;
+        let on_chains = world.scenario.load == Load::Chains;
+        if !world.metadata.is_empty()
+            && (is_only || pick(world, 4) < 1 + 2 * usize::from(on_chains))
+        {
+            if world.metadata.len() > 1 && pick(world, 4) > usize::from(on_chains) {
+                // Long enough for a takeover and two images.
+                let until =
+                    self.away(world) + AWAY_MAX * u32::from(on_chains && pick(world, 2) == 0);
+                servers::trouble(world, until);
+                self.due.push((until, Repair::Links));
+            } else {
+                self.end_metadata(world).await;
+            }
             return Ok(());
         }
         match world.context.env.random_below(16) {
@@ -221,6 +233,13 @@ impl Faults {
     async fn end_metadata(&mut self, world: &mut World) {
         let (gone, index) = (gone(world), pick(world, world.metadata.len()));
         let how = [End::Killed, End::PowerLost][pick(world, 2)];
+        if pick(world, 4) == 0 {
+            world
+                .context
+                .log
+                .add(format_args!("metadata server {index} leaves"));
+            world.metadata[index].leave().await;
+        }
         match how {
             End::PowerLost => world.metadata[index].lose_power(gone).await,
             _ => world.metadata[index].end(gone),

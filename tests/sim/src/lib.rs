@@ -21,6 +21,7 @@ pub mod load;
 pub mod notes;
 pub mod operator;
 mod run;
+pub mod scaling;
 pub mod scenario;
 
 mod context;
@@ -35,5 +36,8 @@ mod pauses;
 mod slow_device;
 mod world;
 
-pub use run::{FILE_MISTAKES, MISTAKES, PAUSE_MISTAKES, RARE_MISTAKES, Report, run, run_with};
+pub use run::{
+    CHAIN_MISTAKES, FILE_MISTAKES, MISTAKES, PAUSE_MISTAKES, RARE_MISTAKES, Report,
+    SERVER_MISTAKES, run, run_with,
+};
 pub use scenario::{Load, Scenario};

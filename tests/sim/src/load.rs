@@ -78,6 +78,8 @@ pub struct SimClient {
     storage: StorageClient,
     /// Set if this client uses files instead of chunks.
     pub(crate) mount: Option<Mount>,
+    /// If the files lie in directories of their own: for how long all clients use one file, before they turn to the next.
+    turn: Option<Duration>,
     /// Stops the map subscription that a simulated client has.
     _shutdown: Option<Shutdown>,
 }
@@ -93,6 +95,25 @@ pub(crate) fn view_of(context: &Context, endpoint: Endpoint) -> (MgmtdClient, Ro
 /// The name of a client on the network.
 pub(crate) fn name(number: u32) -> String {
     format!("client-{number}")
+}
+
+/// Gives each file a directory, and makes all clients use one file after the other within this time. So they often use a directory for the
+/// first time while others change it.
+pub(crate) async fn spread(clients: &mut [SimClient], time: Duration) -> Result<(), String> {
+    let mut directories = Vec::new();
+    for chunk in 0..clients[0].placement.chunks {
+        let mount = clients[chunk as usize % clients.len()].mount.as_ref();
+        let made = mount.expect("they use files").make_directory(chunk).await;
+        directories.push(made.map_err(|status| format!("no directory was made: {status}"))?);
+    }
+    for client in clients {
+        client.turn = Some(time / client.placement.chunks);
+        client
+            .mount
+            .iter_mut()
+            .for_each(|mount| mount.directories.clone_from(&directories));
+    }
+    Ok(())
 }
 
 impl SimClient {
@@ -135,6 +156,7 @@ impl SimClient {
             buffers,
             storage,
             mount: None,
+            turn: None,
             _shutdown: None,
         }
     }
@@ -168,8 +190,13 @@ impl SimClient {
     pub(crate) fn start(self, operations: u32, mut stop: ShutdownSignal) -> Task<()> {
         let env = self.env.clone();
         env.clone().spawn("sim-client", async move {
+            let begun = env.now();
             for _ in 0..operations {
-                let longest = PAUSES_MAX[self.below(2) as usize];
+                let longest = match self.turn {
+                    Some(turn) if self.below(6) == 0 => turn / 2,
+                    Some(_) => PAUSES_MAX[0],
+                    None => PAUSES_MAX[self.below(2) as usize],
+                };
                 let pause = env.random_below(longest.as_micros() as u64);
                 let told = env.timeout(Duration::from_micros(pause), stop.wait());
                 if told.await.is_ok() {
@@ -179,7 +206,12 @@ impl SimClient {
                     self.burst().await;
                     continue;
                 }
-                let chunk = self.below(self.placement.chunks);
+                let chunk = match self.turn.filter(|_| self.below(4) != 0) {
+                    Some(turn) => {
+                        (env.now() - begun).div_duration_f32(turn) as u32 % self.placement.chunks
+                    }
+                    None => self.below(self.placement.chunks),
+                };
                 // Some files are cut often.
                 let action = match self.mount.is_some() && chunk % 3 == 1 && self.below(4) == 0 {
                     true => self.cut(),

@@ -36,6 +36,9 @@ penstock-sim [OPTIONS]
   --files      the clients use files and a metadata server instead of chunks
   --access     short runs with files, each with one attack on a protected cluster
   --pauses     short runs with files, whose writers pause with unsent data
+  --servers    short runs with three metadata servers on FoundationDB, which hang, die and are cut off
+  --chains     short runs with two metadata servers whose namespace is on the chains
+  --scaling    no faults: print how many files 1 to 16 metadata servers create on FoundationDB
   --log        print the whole log of each seed that breaks a rule
   --trace      print the logs of the servers to standard error
   --help       this text
@@ -46,6 +49,8 @@ fn all_mistakes() -> impl Iterator<Item = &'static str> {
         .into_iter()
         .chain(sim::FILE_MISTAKES)
         .chain(sim::PAUSE_MISTAKES)
+        .chain(sim::SERVER_MISTAKES)
+        .chain(sim::CHAIN_MISTAKES)
         .chain(sim::RARE_MISTAKES)
 }
 
@@ -90,16 +95,18 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Option<Options>,
             "--first" => &mut options.first,
             "--seeds" => &mut options.seeds,
             "--threads" => &mut options.threads,
-            "--files" => {
-                options.load = Load::Files;
-                continue;
-            }
-            "--access" => {
-                options.load = Load::Access;
-                continue;
-            }
-            "--pauses" => {
-                options.load = Load::Pauses;
+            "--files" | "--access" | "--pauses" | "--servers" | "--chains" => {
+                let mut loads = [
+                    Load::Files,
+                    Load::Access,
+                    Load::Pauses,
+                    Load::Servers,
+                    Load::Chains,
+                ]
+                .into_iter();
+                options.load = loads
+                    .find(|load| format!("--{load:?}").to_lowercase() == argument)
+                    .unwrap_or(options.load);
                 continue;
             }
             "--log" => {
@@ -238,7 +245,27 @@ fn work(options: Options) -> ExitCode {
     ExitCode::FAILURE
 }
 
+/// Prints one line of JSON for each number of servers.
+fn scaling() -> Result<(), String> {
+    for servers in [1, 2, 4, 8, 16] {
+        let trial = |share_directory| {
+            sim::scaling::measure(sim::scaling::Trial::saturating(servers, share_directory))
+        };
+        let (own, shared) = (trial(false)?, trial(true)?);
+        println!(
+            r#"{{"servers": {servers}, "own_directories": {:.0}, "one_directory": {:.0}, "commits_per_create": {:.3}}}"#,
+            own.creates_per_second, shared.creates_per_second, own.commits_per_create
+        );
+    }
+    Ok(())
+}
+
 fn main() -> ExitCode {
+    if std::env::args().nth(1).as_deref() == Some("--scaling") {
+        return scaling()
+            .inspect_err(|error| eprintln!("penstock-sim: {error}"))
+            .map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+    }
     match parse(std::env::args().skip(1)) {
         Ok(Some(options)) => {
             if options.trace

@@ -1,4 +1,4 @@
-//! A metadata server, which can crash or lose power, and be started again with its store. Two of them can share a store, as with FoundationDB.
+//! A metadata server, which can crash or lose power, and be started again with its store. Several of them share a simulated FoundationDB.
 
 use std::{
     path::{Path, PathBuf},
@@ -6,8 +6,18 @@ use std::{
     time::Duration,
 };
 
-use common::shutdown::Shutdown;
-use kv::{Kv as _, embedded::SyncPolicy, faulty::FaultyKv, mem::MemKv};
+use common::{shutdown::Shutdown, sync::Mutex};
+use kv::{
+    Kv,
+    embedded::SyncPolicy,
+    faulty::FaultyKv,
+    logged::Cache,
+    mem::MemKv,
+    remote::{
+        RemoteKv,
+        simulated::{Behaviour, SimulatedDb},
+    },
+};
 use meta::{KvKind, MetaConfig, Running};
 use net::Gone;
 
@@ -25,7 +35,12 @@ pub(crate) struct Metadata {
     data: PathBuf,
     /// Its place among the servers.
     number: u32,
-    is_shared: bool,
+    /// Its connection to FoundationDB, if it has no store of its own.
+    pub(crate) database: Option<SimulatedDb>,
+    /// See `MetaConfig::mark_ms`.
+    mark_ms: u64,
+    /// Set if the namespace is on the chains.
+    caches: Option<Arc<Caches>>,
     starts: u32,
     running: Option<(String, Running, Arc<FaultyKv>, Shutdown)>,
 }
@@ -33,13 +48,63 @@ pub(crate) struct Metadata {
 impl Metadata {
     /// So many servers on one store. `data` is a directory whose free space they observe.
     pub(crate) fn several(context: &Context, count: u32, data: &Path) -> Vec<Self> {
-        let store = MemKv::new();
+        let env = &context.env;
+        let behaviour = Behaviour {
+            jitter: Duration::from_millis(env.random_below(3) * env.random_below(8)),
+            key: Duration::ZERO,
+            shard_items: 3,
+            ..Behaviour::default()
+        };
+        let (database, mark_ms) = (
+            SimulatedDb::new(env, behaviour),
+            [1, 500, 60_000][env.random_below(3) as usize],
+        );
+        Self::on(
+            context,
+            count,
+            data,
+            Some(database).filter(|_| count > 1),
+            mark_ms,
+        )
+    }
+
+    /// The same on a FoundationDB without jitter.
+    pub(crate) fn healthy(context: &Context, count: u32, data: &Path) -> Vec<Self> {
+        Self::on(
+            context,
+            count,
+            data,
+            Some(SimulatedDb::new(&context.env, Behaviour::default())),
+            MetaConfig::default().mark_ms,
+        )
+    }
+
+    /// The same with the namespace on the chains.
+    pub(crate) fn on_chains(context: &Context, count: u32, data: &Path) -> Vec<Self> {
+        let servers = Self::on(context, count, data, None, 0).into_iter();
+        servers
+            .map(|server| Self {
+                caches: Some(Caches::with(MemKv::new())),
+                ..server
+            })
+            .collect()
+    }
+
+    fn on(
+        context: &Context,
+        count: u32,
+        data: &Path,
+        database: Option<SimulatedDb>,
+        mark_ms: u64,
+    ) -> Vec<Self> {
         let server = |number| Self {
             context: context.clone(),
-            store: store.clone(),
+            store: MemKv::new(),
             data: data.to_owned(),
             number,
-            is_shared: count > 1,
+            database: database.as_ref().map(SimulatedDb::connect),
+            mark_ms,
+            caches: None,
             starts: 0,
             running: None,
         };
@@ -75,9 +140,15 @@ impl Metadata {
             data: self.data.clone(),
             chunk_size: crate::load::CHUNK_SIZE,
             stripe_size: 1,
-            kv: match self.is_shared {
+            mark_ms: self.mark_ms,
+            kv: match self.database.is_some() {
                 true => KvKind::Fdb,
                 false => KvKind::Embedded,
+            },
+            // Each log is soon longer than the image.
+            embedded: kv::embedded::EmbeddedConfig {
+                log_bytes: 0,
+                ..Default::default()
             },
             ..MetaConfig::default()
         };
@@ -85,12 +156,19 @@ impl Metadata {
             .context
             .endpoint_of(&format!("meta-{}", self.number), &name);
         let shutdown = Shutdown::new();
-        let store = FaultyKv::new(env, self.store.clone(), 0);
+        let store: Arc<dyn Kv> = match &self.database {
+            Some(database) => RemoteKv::new(env, Arc::new(database.clone())),
+            None => self.store.clone(),
+        };
+        let store = FaultyKv::new(env, store, 0);
         let served = meta::serve_on(
             config,
             env.clone(),
             endpoint,
-            store.clone(),
+            match &self.caches {
+                Some(caches) => meta::Store::Chains(caches.clone()),
+                None => meta::Store::Direct(store.clone()),
+            },
             shutdown.clone(),
         );
         let running = served
@@ -100,16 +178,31 @@ impl Metadata {
         Ok(())
     }
 
-    /// Ends the process shortly after a commit, and loses what a server with the default settings has not synced then (DU7).
+    /// Ends the process shortly after a commit, and loses what a server with `sync = "always"` has not synced then (DU7).
     pub(crate) async fn lose_power(&mut self, gone: Gone) {
+        if self.caches.is_some() {
+            self.end(gone);
+            // The directory is lost, or has what it had at the last loss of power.
+            let left = if self.context.env.random_below(2) == 0 {
+                MemKv::new()
+            } else {
+                self.store.copy()
+            };
+            self.store = self
+                .caches
+                .replace(Caches::with(left))
+                .expect("it was checked")
+                .current();
+            return;
+        }
         // FoundationDB runs on other machines.
-        if self.is_shared || !self.is_running() {
+        if self.database.is_some() || !self.is_running() {
             return self.end(gone);
         }
         let env = self.context.env.clone();
         let policy = match env.makes_mistake("sync-later") {
             true => SyncPolicy::Interval(SYNC_INTERVAL_MS),
-            false => MetaConfig::default().embedded.sync,
+            false => SyncPolicy::Always,
         };
         for _ in 0..INTERVALS_MAX {
             self.sync().await;
@@ -130,12 +223,56 @@ impl Metadata {
         synced.expect("a store in memory does not fail");
     }
 
+    /// Does what a server does after SIGTERM, before it ends.
+    pub(crate) async fn leave(&mut self) {
+        if let Some((_, running, ..)) = &mut self.running {
+            running.leave().await;
+        }
+        self.sync().await;
+    }
+
     /// Ends the process. What it has committed stays.
     pub(crate) fn end(&mut self, gone: Gone) {
         if let Some((name, _running, store, shutdown)) = self.running.take() {
             self.context.network.remove(&name, gone);
             store.crash();
             shutdown.trigger();
+            // Its tasks may run for another moment.
+            self.caches = self
+                .caches
+                .take()
+                .map(|caches| Caches::with(caches.current().copy()));
         }
+    }
+}
+
+/// The stores of one process: the present one, and the next.
+struct Caches(Mutex<[Arc<MemKv>; 2]>);
+
+impl Caches {
+    fn with(store: Arc<MemKv>) -> Arc<Self> {
+        Arc::new(Self(Mutex::new([store, MemKv::new()])))
+    }
+
+    fn current(&self) -> Arc<MemKv> {
+        self.0.lock()[0].clone()
+    }
+}
+
+#[async_trait::async_trait]
+impl meta::on_chains::caches::Caches for Caches {
+    async fn open(&self) -> Result<Option<Arc<dyn Cache>>, String> {
+        Ok(Some(self.current().as_cache()))
+    }
+
+    async fn create_next(&self) -> Result<Arc<dyn Cache>, String> {
+        let next = &mut self.0.lock()[1];
+        *next = MemKv::new();
+        Ok(next.as_cache())
+    }
+
+    async fn replace(&self) -> Result<(), String> {
+        self.0.lock().swap(0, 1);
+        Ok(())
     }
 }

@@ -91,6 +91,47 @@ pub const FILE_MISTAKES: [&str; 9] = [
 /// - `send-old-data`: a client that was cut off does not check whether others have written since (DU3).
 pub const PAUSE_MISTAKES: [&str; 2] = ["end-lease-early", "send-old-data"];
 
+/// The same for several servers on FoundationDB. Most of them are those of the model in `tests/suites/model`.
+///
+/// - `grant-without-mark`, `mark-after-read`: a lease is granted although the mark was not stored before the request read (MS2).
+/// - `reuse-snapshot`: a transaction joins a round whose version was requested before it began (RO1).
+/// - `marks-without-conflict`: a change does not conflict with a new mark (MS3).
+/// - `tell-first-unit`, `answer-tell-early`, `grant-before-done`: clients are not told, not waited for, or get a lease too early (MS4).
+/// - `done-after-unknown`, `keep-doubted-mark`: a commit can take effect after leases were granted again (MS5).
+/// - `clear-held-mark`, `clear-without-conflict`: a mark is removed that is in use (MS6).
+/// - `renew-when-retired`, `remove-record-early`: a record is gone while its server's clients have terms (MS7, MS8).
+/// - `keep-other-term`: a client keeps an answer of a server with which it has no term any more (UN4).
+/// - `lend-despite-marks`, `lend-without-conflict`, `lend-after-recall`: a write lease is given although another client uses the file (MS9).
+/// - `skip-second-read`, `forget-moved-leases`, `end-lease-of-retired`: a file is used without what was written under its lease (MS9).
+pub const SERVER_MISTAKES: [&str; 20] = [
+    "grant-without-mark",
+    "mark-after-read",
+    "reuse-snapshot",
+    "marks-without-conflict",
+    "tell-first-unit",
+    "answer-tell-early",
+    "grant-before-done",
+    "done-after-unknown",
+    "keep-doubted-mark",
+    "clear-held-mark",
+    "clear-without-conflict",
+    "renew-when-retired",
+    "remove-record-early",
+    "keep-other-term",
+    "lend-despite-marks",
+    "lend-without-conflict",
+    "lend-after-recall",
+    "skip-second-read",
+    "forget-moved-leases",
+    "end-lease-of-retired",
+];
+
+/// The same for the namespace on the chains.
+///
+/// - `append-anywhere`: an entry is written although the log does not end there (NL4).
+/// - `read-without-log`: a server answers reads and grants terms although its appends do not succeed (NL3).
+pub const CHAIN_MISTAKES: [&str; 2] = ["append-anywhere", "read-without-log"];
+
 /// Old faults that only one of hundreds or thousands of seeds shows.
 ///
 /// - `resync-old-target`: the old target of a move is resynced and serves again before it is removed (OP3).
@@ -129,13 +170,7 @@ pub fn run(seed: u64, load: Load) -> Report {
 /// If the system cannot create a runtime.
 pub fn run_with(seed: u64, load: Load, mistake: Option<&'static str>) -> Report {
     panics::watch();
-    mgmtd::fix_randomness(seed);
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .start_paused(true)
-        .rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_le_bytes()))
-        .build()
-        .expect("a runtime needs a few descriptors");
+    let runtime = runtime(seed);
     let mut report = runtime.block_on(async {
         let env = Env::seeded_with(seed, mistake);
         let scenario = Scenario::draw(&env, load);
@@ -150,6 +185,16 @@ pub fn run_with(seed: u64, load: Load, mistake: Option<&'static str>) -> Report 
             .map(|panic| format!("a task panicked: {panic}")),
     );
     report
+}
+
+pub(crate) fn runtime(seed: u64) -> tokio::runtime::Runtime {
+    mgmtd::fix_randomness(seed);
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .start_paused(true)
+        .rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_le_bytes()))
+        .build()
+        .expect("a runtime needs a few descriptors")
 }
 
 /// The differences between replicas when no update is in progress. The clients have ended, but damaged chunks may still
@@ -200,7 +245,7 @@ async fn judge(seed: u64, env: &Env, scenario: Scenario) -> Report {
     let chunks = 0..world.scenario.chunks;
     let (broken, undecided) = match world.scenario.load {
         Load::Chunks => linearizable::check(&context.history, chunks),
-        Load::Files | Load::Access | Load::Pauses => {
+        Load::Files | Load::Access | Load::Pauses | Load::Servers | Load::Chains => {
             linearizable::check_files(&context.history, chunks)
         }
     };

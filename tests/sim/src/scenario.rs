@@ -17,6 +17,10 @@ pub enum Load {
     Access,
     /// Files in a small cluster, whose writers pause for up to 30 s with write leases and unsent data.
     Pauses,
+    /// Files in many directories, and three metadata servers on FoundationDB that hang, die and are cut off from each other.
+    Servers,
+    /// Files, and two metadata servers whose namespace is on the chains. They also pause across a takeover and new images.
+    Chains,
 }
 
 impl Load {
@@ -70,7 +74,7 @@ pub struct Scenario {
     pub links: LinkFaults,
     /// What the clients use.
     pub load: Load,
-    /// Metadata servers, if clients use files. One of them serves.
+    /// Metadata servers, if clients use files. Several of them share a FoundationDB.
     pub metadata_servers: u32,
     /// `close` may return before other clients see the data. This is only right while no client and no chain is away for long (protocol
     /// LE10), so there are only short faults then.
@@ -135,6 +139,23 @@ impl Scenario {
         .shortened()
     }
 
+    /// One of each, without faults and clients.
+    pub(crate) fn calm(env: &Env, load: Load) -> Self {
+        let drawn = Self::draw(env, load);
+        Self {
+            managers: 1,
+            storage: 1,
+            replicas: 1,
+            chains: 1,
+            clients: 0,
+            drift_max: 0,
+            protected: false,
+            operator: Operator::Absent,
+            racks: 0,
+            ..drawn
+        }
+    }
+
     fn shortened(mut self) -> Self {
         if matches!(self.load, Load::Access | Load::Pauses) {
             (self.protected, self.operator) = (self.load == Load::Access, Operator::Absent);
@@ -144,6 +165,20 @@ impl Scenario {
             self.operations_per_chunk = 2;
             self.trouble = Duration::from_secs(1);
             self.trouble_every /= 6;
+        }
+        if self.load == Load::Servers {
+            (self.protected, self.operator, self.metadata_servers) = (false, Operator::Absent, 3);
+            (self.managers, self.storage, self.replicas, self.chains) = (1, 1, 1, 1);
+            (self.clients, self.chunks) = (self.clients.clamp(3, 4), 6);
+            self.trouble /= 4;
+            self.trouble_every /= 2;
+        }
+        if self.load == Load::Chains {
+            (self.protected, self.operator, self.metadata_servers) = (false, Operator::Absent, 2);
+            (self.managers, self.replicas, self.closes_early) = (1, self.replicas.min(2), false);
+            (self.storage, self.chains, self.clients, self.chunks) =
+                (self.replicas, self.chains.min(2), 2, 3);
+            self.trouble /= 3;
         }
         if self.load == Load::Pauses {
             (self.clients, self.managers, self.closes_early) = (2, 1, true);
@@ -203,7 +238,7 @@ impl Scenario {
     fn with_files(mut self, env: &Env) -> Self {
         if self.load.has_files() {
             self.closes_early = env.random_below(2) == 0;
-            self.metadata_servers = if env.random_below(3) == 0 { 2 } else { 1 };
+            self.metadata_servers = if env.random_below(3) == 0 { 3 } else { 1 };
             self.disk_bytes = 1 << 40;
             if self.closes_early {
                 self.links.lost = 0;

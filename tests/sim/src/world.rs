@@ -50,7 +50,7 @@ pub(crate) struct World {
     pub(crate) mgmtd: MgmtdClient,
     _shutdown: Shutdown,
     /// The directories of the managers. They are in memory if the system supports this.
-    _dir: TempDir,
+    dir: TempDir,
 }
 
 impl World {
@@ -71,7 +71,15 @@ impl World {
         let hosts = (1..=scenario.storage).map(|id| {
             // The clock of each node is faster or slower than those of the managers.
             let rate = 1_000_000 - scenario.drift_max + drawn(env, 2 * scenario.drift_max);
-            Host::new(context.with_drift(rate), id, &scenario)
+            Host::new(
+                if scenario.drift_max == 0 {
+                    context.clone()
+                } else {
+                    context.with_drift(rate)
+                },
+                id,
+                &scenario,
+            )
         });
         let mut world = Self {
             managers: managers.collect(),
@@ -84,7 +92,7 @@ impl World {
             routing,
             mgmtd,
             _shutdown: shutdown,
-            _dir: dir,
+            dir,
         };
         for manager in &mut world.managers {
             manager.start().await?;
@@ -105,7 +113,7 @@ impl World {
         for number in 1..=world.scenario.clients {
             let client = match world.scenario.load {
                 Load::Chunks => SimClient::simulated(&world.context, number, placement),
-                Load::Files | Load::Access | Load::Pauses => {
+                Load::Files | Load::Access | Load::Pauses | Load::Servers | Load::Chains => {
                     let closes_early = world.scenario.closes_early;
                     let mounted =
                         SimClient::mounted(&world.context, number, placement, closes_early);
@@ -114,13 +122,23 @@ impl World {
             };
             world.clients.push(client);
         }
+        if world.scenario.load == Load::Servers {
+            crate::load::spread(&mut world.clients, world.scenario.trouble).await?;
+        }
         world.wait_until_recovered().await?;
         Ok(world)
     }
 
+    pub(crate) fn directory(&self) -> &std::path::Path {
+        self.dir.path()
+    }
+
     async fn start_metadata(&mut self) -> Result<(), String> {
         let count = self.scenario.metadata_servers;
-        self.metadata = Metadata::several(&self.context, count, self._dir.path());
+        self.metadata = match self.scenario.load {
+            Load::Chains => Metadata::on_chains(&self.context, count, self.directory()),
+            _ => Metadata::several(&self.context, count, self.directory()),
+        };
         for metadata in &mut self.metadata {
             metadata.start().await?;
         }

@@ -1,11 +1,18 @@
 //! Tests of the simulation itself. To run many seeds: `cargo run --release -p penstock-sim -- --seeds N`.
 
+mod scaling;
+
 use common::testing::by_effort;
 use sim::Load;
 
 #[test]
 fn the_same_seed_gives_the_same_log_twice() {
-    for (load, seeds) in [(Load::Chunks, 1..=3), (Load::Files, 1..=3)] {
+    for (load, seeds) in [
+        (Load::Chunks, 1..=3),
+        (Load::Files, 1..=3),
+        (Load::Servers, 1..=2),
+        (Load::Chains, 1..=2),
+    ] {
         for seed in seeds {
             let (first, second) = (sim::run(seed, load), sim::run(seed, load));
             let differs = first.log.iter().zip(&second.log).find(|(a, b)| a != b);
@@ -38,6 +45,21 @@ fn a_sample_of_seeds_breaks_no_rule() {
 #[test]
 fn a_sample_of_seeds_with_files_breaks_no_rule() {
     sample(Load::Files);
+}
+
+#[test]
+fn a_sample_of_seeds_with_three_serving_servers_breaks_no_rule() {
+    sample(Load::Servers);
+}
+
+#[test]
+fn a_sample_of_seeds_with_the_namespace_on_the_chains_breaks_no_rule() {
+    sample(Load::Chains);
+}
+
+#[test]
+fn every_planted_mistake_on_the_chains_is_found() {
+    find(sim::CHAIN_MISTAKES, Load::Chains, 1000);
 }
 
 #[test]

@@ -103,8 +103,8 @@ def with_sync(setting):
     return lambda text: re.sub(r"\[embedded\.sync\]\ninterval = \d+\n", "", text) + setting
 
 
-def under_the_metadata_server(cuts):
-    """Protocol DU7: a change that has returned stays, although no program has synced it."""
+def under_the_metadata_server(cuts, sync):
+    """Protocol DU7 and NL2: a change that has returned stays, although no program has synced it."""
     content = lambda number: b"%09d\n" % number * 20_000
 
     def step(number):
@@ -115,7 +115,7 @@ def under_the_metadata_server(cuts):
         os.truncate(directory / "cut", 10)
         (directory / "cut").rename(directory / "moved")
 
-    with Cluster("--storage", "1") as cluster, Machine(cluster, "meta-1", with_sync("")) as machine:
+    with Cluster("--storage", "1") as cluster, Machine(cluster, "meta-1", with_sync(f'embedded.sync = "{sync}"\n')) as machine:
         with Load(step) as load:
             for _ in range(cuts):
                 # Directly after a step, the last commits are the most recent.

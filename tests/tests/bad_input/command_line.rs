@@ -58,9 +58,11 @@ fn several_metadata_servers_need_foundationdb() {
     let mut without_library = Command::new(binary::path());
     without_library
         .args(["dev", "up", "--data", "/nowhere", "--kv", "fdb"])
-        .env("PENSTOCK_FDB_LIBRARY", "/nowhere/libfdb_c.so");
+        .env_remove("LD_LIBRARY_PATH");
     run::run(&mut without_library).expect_error(1, &["--kv fdb", "foundationdb-clients"]);
-    let ended = run::penstock(["dev", "up", "--data", "/nowhere", "--meta", "2"]);
+    let ended = run::penstock([
+        "dev", "up", "--data", "/nowhere", "--meta", "2", "--kv", "embedded",
+    ]);
     ended.expect_error(2, &["--meta", "embedded"]);
 }
 

@@ -180,6 +180,7 @@ fn succeeding(
         ask_chains: false,
         count_holes: false,
         modified: types::inode::Modified::Now,
+        attributes: None,
     };
     let lock = FileLock {
         first: 0,
@@ -298,7 +299,7 @@ fn a_stolen_mount_cannot_name_its_way_out_of_its_grant() {
             .err(),
     ];
     attacker.client = other;
-    let polled = attacker.meta::<meta::Poll>(&Identity::root(), &meta::PollRequest::default());
+    let polled = attacker.meta::<meta::Follow>(&Identity::root(), &meta::FollowRequest::default());
     for refused in refused.into_iter().chain([polled.err()]) {
         assert_eq!(
             refused.map(|status| status.code),
@@ -387,18 +388,18 @@ fn the_notices_of_leases_give_a_stolen_mount_no_names_and_no_files() {
         file(&top.join("secret"), 0, 0o600),
     );
     let attacker = Attacker::of_mount(&cluster, "key", &[], Transports::tcp());
-    let (who, mut last) = (Identity::of_client(), meta::PollReply::default());
+    let (who, mut last) = (Identity::of_client(), meta::FollowReply::default());
     let (mut notices, mut open) = (Vec::new(), Vec::new());
     let mut poll = || {
-        let request = meta::PollRequest {
+        let request = meta::FollowRequest {
             term: last.term,
             confirmed: last.last,
             open: open.clone(),
             ends: false,
-            has_reported: false,
+            ..meta::FollowRequest::default()
         };
         last = attacker
-            .meta::<meta::Poll>(&who, &request)
+            .meta::<meta::Follow>(&who, &request)
             .expect("it has a term");
         open = Vec::from_iter(
             last.notices

@@ -12,7 +12,7 @@ use super::files;
 
 /// For each crate, the crates of this workspace that it may use. All crates may use `types` and `common`, except these
 /// two themselves.
-const ALLOWED: [(&str, &[&str]); 31] = [
+const ALLOWED: [(&str, &[&str]); 33] = [
     ("types", &[]),
     // Memory that is shared with other processes. `ring` uses it too.
     ("mapping", &[]),
@@ -25,6 +25,9 @@ const ALLOWED: [(&str, &[&str]); 31] = [
     // Checks the journals of fjall, for the two crates that use fjall.
     ("journal", &["common"]),
     ("kv", &["common", "journal"]),
+    // They need the client library of FoundationDB. No other program may link them.
+    ("kv-fdb", &["common", "kv"]),
+    ("meta-fdb", &["common", "kv", "kv-fdb", "meta", "role"]),
     // The interface to RDMA cards. It can be replaced without changing another crate than `net`.
     ("rdma", &[]),
     ("net", &["types", "common", "mapping", "rdma"]),
@@ -180,7 +183,7 @@ const ALLOWED: [(&str, &[&str]); 31] = [
 
 /// External crates that only one of our crates may use, so that they can be replaced.
 const CONFINED: [(&str, &[&str]); 7] = [
-    ("libloading", &["kv"]),
+    ("foundationdb", &["kv-fdb"]),
     ("openraft", &["mgmtd"]),
     ("fuse-abi", &["fuse-session"]),
     ("io-uring", &["engine"]),

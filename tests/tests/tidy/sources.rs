@@ -3,7 +3,7 @@
 use super::files::{self, TextFile};
 
 /// The files that may contain `unsafe`. Clippy checks that each block has a SAFETY comment.
-const UNSAFE_ALLOWED: [&str; 16] = [
+const UNSAFE_ALLOWED: [&str; 17] = [
     "lib/common/src/buf.rs",
     "lib/common/src/buf/",
     "storage/engine/src/device/",
@@ -18,8 +18,10 @@ const UNSAFE_ALLOWED: [&str; 16] = [
     // A command for /dev/fuse.
     "fuse/session/src/device.rs",
     // The interface to C libraries: calls to FoundationDB's library, and a substitute for it.
-    "meta/kv/src/fdb",
+    "meta/kv/fdb/src/network.rs",
     "tests/fdb/",
+    // A test that counts allocations and readings of the clock.
+    "meta/tests/budgets.rs",
     // Functions that C programs call.
     "client/capi/src/",
     // The memory of Python objects.

@@ -67,7 +67,12 @@ async fn count(client: &Client, chain: ChainId, held: &mut StoredFiles) -> Resul
     });
     while let Some(start) = from {
         let page = client.storage.files_on(chain, start).await?;
-        let states = stream::iter(page.files)
+        let states =
+            stream::iter(
+                page.files
+                    .into_iter()
+                    .filter(|inode| !types::stored_namespace::owns(*inode)),
+            )
             .map(|inode| async move {
                 Ok::<_, Status>((inode, file_state(client, chain, inode).await?))
             })

@@ -8,6 +8,7 @@
 //! | notice, new term | invalid, which `MetaLeases` say | | `None`, or invalid |
 //! | open with a lease (`begin_lease`) | | | `Held` |
 //! | write (`wrote`) | | one more | |
+//! | setattr under the lease (`defer`) | | one more | |
 //! | report (`reported`) | as for a reply | those before it end | |
 //! | truncate (`truncated`) | as for a reply | all end | |
 //! | close begins (`return_lease`) | | | `Held` becomes `Returning` |
@@ -27,6 +28,8 @@ use types::{
     user::Identity,
     version::TruncateVersion,
 };
+
+use super::deferred::Deferred;
 
 /// Attributes as a metadata server has sent them.
 #[derive(Clone, Debug)]
@@ -138,6 +141,15 @@ pub(crate) struct Draft {
 }
 
 impl Draft {
+    /// On whose behalf a handle of `user` sends it.
+    pub(crate) fn sender<'a>(&'a self, user: &'a Identity) -> &'a Identity {
+        if self.report.attributes.is_some() {
+            &self.identity
+        } else {
+            user
+        }
+    }
+
     /// Whether the metadata server has not applied the report, although it has answered with these attributes.
     pub(crate) fn is_missing_in(&self, inode: &Inode) -> bool {
         inode.truncate_version() == self.report.truncate_version && inode.length() < self.report.end
@@ -173,6 +185,7 @@ pub(crate) struct InodeState {
     /// The modification time for the next report, and how often it was set. `Before` if nothing was written since the last one.
     modified: Modified,
     modifications: u64,
+    deferred: Option<Deferred>,
     /// Writes so far, and how many of them the last report covered.
     written: u64,
     reported: u64,
@@ -201,6 +214,7 @@ impl InodeState {
             durable: None,
             modified: Modified::Before,
             modifications: 0,
+            deferred: None,
             written: 0,
             reported: 0,
             sessions: BTreeMap::new(),
@@ -267,7 +281,13 @@ impl InodeState {
 
     /// Notes the time of a write under the write lease. Programs see it at once, and the next report contains it.
     pub(crate) fn modified_at(&mut self, now_ns: u64) {
-        let times = self.attributes.inode.times;
+        let mut times = self.attributes.inode.times;
+        if let Some(Deferred { attributes, .. }) = &self.deferred {
+            (times.mtime_ns, times.ctime_ns) = (
+                attributes.mtime_ns.unwrap_or(times.mtime_ns),
+                times.ctime_ns.max(attributes.changed_ns),
+            );
+        }
         // The clock of the server may be ahead. The number is even, as in the record for the next process.
         let now_ns = (now_ns.max(times.ctime_ns) | 1).saturating_add(1) & !1;
         // If a program has set a time in the future, the server says what the time is now.
@@ -275,6 +295,16 @@ impl InodeState {
             true => Modified::At(now_ns),
             false => Modified::Now,
         });
+    }
+
+    /// A program has set attributes that go with the next report. They include the earlier ones.
+    pub(crate) fn defer(&mut self, deferred: Deferred, sets_mtime: bool) {
+        if sets_mtime {
+            // Data that is sent later must not replace it.
+            self.set_modified(Modified::Before);
+        }
+        self.deferred = Some(deferred);
+        self.written += 1;
     }
 
     /// The metadata server has accepted the report and returned the inode.
@@ -302,6 +332,8 @@ impl InodeState {
 
     fn cover(&mut self, draft: &Draft) {
         self.reported = self.reported.max(draft.written);
+        self.deferred
+            .take_if(|it| Some(it.attributes) == draft.report.attributes);
         if self.modifications == draft.modifications {
             self.modified = Modified::Before;
         }
@@ -475,7 +507,7 @@ impl InodeState {
 
     /// Whether the chains have writes that the metadata server does not know of.
     pub(crate) fn has_unreported(&self) -> bool {
-        self.written != self.reported
+        self.written != self.reported || self.deferred.is_some()
     }
 
     /// Whether the file is open for writing, or was and has such writes.
@@ -492,6 +524,7 @@ impl InodeState {
     /// What to report. `None` when the metadata server knows of all writes.
     pub(crate) fn draft(&self) -> Option<Draft> {
         let (session, identity) = self.writer().unzip();
+        let identity = self.deferred.as_ref().map(|it| &it.identity).or(identity);
         self.has_unreported().then(|| Draft {
             session,
             identity: identity.cloned().unwrap_or_default(),
@@ -501,6 +534,7 @@ impl InodeState {
                 ask_chains: self.is_unsure,
                 count_holes: self.has_holes,
                 modified: self.modified,
+                attributes: self.deferred.as_ref().map(|it| it.attributes),
             },
             written: self.written,
             modifications: self.modifications,
@@ -516,6 +550,10 @@ impl InodeState {
             has_holes: self.has_holes,
             modified: self.modified,
         })
+    }
+
+    pub(crate) fn deferred(&self) -> Option<&Deferred> {
+        self.deferred.as_ref()
     }
 
     /// Whether only the chains know the length.
@@ -566,6 +604,11 @@ impl InodeState {
             && self.attributes.inode.mode & 0o6000 == 0
     }
 
+    /// Whether there is a write lease that is not being given back, valid or not.
+    pub(crate) fn holds_lease(&self) -> bool {
+        matches!(self.lease, WriteLease::Held(_))
+    }
+
     /// Whether there is a write lease, valid or not.
     pub(crate) fn has_any_lease(&self) -> bool {
         !matches!(self.lease, WriteLease::None)
@@ -589,6 +632,9 @@ impl InodeState {
         let mut inode = self.attributes.inode.clone();
         if let InodeData::File { length, .. } = &mut inode.data {
             *length = (*length).max(self.length()).max(buffered.end);
+        }
+        if let Some(deferred) = &self.deferred {
+            deferred.attributes.apply(&mut inode);
         }
         if buffered.has_data || self.has_unreported() {
             match self.modified {

@@ -5,7 +5,10 @@ use handover::{Field, Found, Handover, HandoverRecord, Kind};
 use serde::{Deserialize, Serialize};
 use types::{id::InodeId, inode::Modified, version::TruncateVersion};
 
-use super::inode::{InodeState, Unreported};
+use super::{
+    deferred::Deferred,
+    inode::{InodeState, Unreported},
+};
 
 /// `Unreported` at the time when the record was made. Later values are in its fields.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -79,6 +82,8 @@ struct Recorded {
     record: HandoverRecord,
     /// What the record says.
     content: Option<Unreported>,
+    /// The same for deferred attributes.
+    deferred: (HandoverRecord, Option<Deferred>),
 }
 
 impl SharedState {
@@ -90,6 +95,7 @@ impl SharedState {
                 state,
                 record,
                 content,
+                deferred: Default::default(),
             }),
         }
     }
@@ -114,7 +120,23 @@ impl SharedState {
         self.record(locked);
     }
 
+    /// The same for deferred attributes. To be called after `resume`.
+    pub(crate) fn resume_deferred(&self, found: Found<(InodeId, Deferred)>) {
+        let (locked, deferred) = (&mut *self.locked.lock(), found.content.1);
+        locked.state.defer(deferred.clone(), false);
+        locked.deferred = (found.kept, Some(deferred));
+        self.record(locked);
+    }
+
     fn record(&self, locked: &mut Recorded) {
+        let (inode, deferred) = (locked.state.attributes().inode.id, locked.state.deferred());
+        if deferred != locked.deferred.1.as_ref() {
+            let record = deferred.map(|it| {
+                self.handover
+                    .keep_instead(Kind::Attributes, &(inode, it), &locked.deferred.0)
+            });
+            locked.deferred = (record.unwrap_or_default(), deferred.cloned());
+        }
         let now = locked.state.unreported();
         let before = std::mem::replace(&mut locked.content, now);
         if now == before {

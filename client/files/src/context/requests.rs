@@ -131,15 +131,28 @@ impl Context {
         Ok(Reply { value, since })
     }
 
-    /// Does the same for a request that changes the attributes. It goes to the metadata server that makes the changes of this inode.
+    /// Does the same for a request that changes the attributes. If other clients may write the file too, it goes to
+    /// the metadata server that merges their reports. Write leases and the sessions of readers are known only to the server of this client.
     pub(crate) async fn change_inode<M: Rpc<Response = Inode>>(
         &self,
         identity: &Identity,
         inode: InodeId,
         request: &M::Request,
     ) -> Result<Inode, Status> {
-        let (change, owner) = (self.cache.change(inode), self.client.meta.about(inode));
-        let Reply { value, since } = self.send_to::<M>(&owner, identity, request).await;
+        let is_shared = |file: &OpenFile| {
+            file.is_dirty() && file.state.get(|it| it.leased_sessions().is_empty())
+        };
+        let owner = self
+            .files
+            .get(inode)
+            .as_deref()
+            .is_some_and(is_shared)
+            .then(|| self.client.meta.about(inode));
+        let (change, meta) = (
+            self.cache.change(inode),
+            owner.as_ref().unwrap_or(&self.client.meta),
+        );
+        let Reply { value, since } = self.send_to::<M>(meta, identity, request).await;
         value.inspect(|changed| change.done(changed, since))
     }
 

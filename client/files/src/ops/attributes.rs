@@ -18,7 +18,10 @@ use types::{
 
 use crate::{
     FileSystem,
-    cache::inode::InodeState,
+    cache::{
+        deferred::{self, Deferred},
+        inode::InodeState,
+    },
     operation,
     reports::Durable,
     tables::{handles::HandleId, open_file::OpenFile},
@@ -128,6 +131,9 @@ impl FileSystem {
             if change == AttrChange::default() {
                 return self.existing(identity, inode).await;
             }
+            if let Some(changed) = self.defer(identity, inode, &change).await? {
+                return Ok(changed);
+            }
             let handle = handle.and_then(|handle| self.ctx.handles.file(handle).ok());
             let writing = match &handle {
                 Some(handle) if handle.can_write => {
@@ -142,6 +148,66 @@ impl FileSystem {
             };
             self.change_attributes(identity, request).await
         })
+    }
+
+    /// Leaves a change to the next report of a file, if that is possible (protocol LE15). Returns the new attributes.
+    async fn defer(
+        &self,
+        identity: &Identity,
+        inode: InodeId,
+        change: &AttrChange,
+    ) -> Result<Option<Inode>, Status> {
+        let Some(file) = self
+            .ctx
+            .files
+            .get(inode)
+            .filter(|file| self.parts.closes.closes_early(file))
+        else {
+            return Ok(None);
+        };
+        // So the known attributes have the result of each earlier report.
+        let _exchange = self.ctx.lock_exchange(&file).await?;
+        let shown = || file.own_attributes(self.leases()).map(|(inode, _)| inode);
+        let (user, Some(before)) = (self.acting(identity), shown()) else {
+            return Ok(None);
+        };
+        // A grant decides which owners files can get.
+        if self.grant().is_some()
+            && (change.uid.is_some_and(|it| it != before.uid)
+                || change.gid.is_some_and(|it| it != before.gid))
+        {
+            return Ok(None);
+        }
+        let is_deferred = file.state.apply(|state| {
+            let earlier = state.deferred();
+            // Under the lock, because the lease may have been recalled meanwhile.
+            let is_own = state.holds_lease()
+                && state
+                    .writer()
+                    .is_some_and(|(_, writer)| writer.uid == identity.uid);
+            let attributes = deferred::add(
+                earlier.map(|it| it.attributes),
+                &before,
+                &user,
+                change,
+                self.env().wall().0,
+            );
+            let attributes =
+                attributes.filter(|_| is_own && earlier.is_none_or(|it| it.identity == *identity));
+            attributes
+                .map(|attributes| {
+                    state.defer(
+                        Deferred {
+                            identity: identity.clone(),
+                            attributes,
+                        },
+                        change.mtime.is_some(),
+                    )
+                })
+                .is_some()
+        });
+        // If the lease has ended just now, the caller sends the same change after the report.
+        Ok(shown().filter(|_| is_deferred))
     }
 
     /// Sends a change of attributes, in the right order with the writes of the file.
@@ -200,6 +266,9 @@ impl FileSystem {
         let must_wait = is_truncate || has_privileges || request.change.flags.is_some();
         if !must_wait && file.may_defer(self.leases()) {
             let exchange = self.ctx.lock_exchange(file).await?;
+            if file.has_deferred() {
+                self.parts.reports.report(file, Durable::No).await?;
+            }
             let changed = self
                 .ctx
                 .change_inode::<SetAttr>(identity, file.inode, request);

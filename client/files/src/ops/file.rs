@@ -138,6 +138,7 @@ impl FileSystem {
         access: Access,
     ) -> BoxFuture<'a, Result<Opened, Status>> {
         Box::pin(async move {
+            self.parts.reports.report_deferred(inode).await?;
             let needs_session = access.writes() || access == Access::Execute;
             let session = needs_session.then(|| self.ctx.new_session());
             let asked = self.before_open();

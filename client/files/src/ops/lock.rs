@@ -229,13 +229,6 @@ impl FileSystem {
             self.ctx.lock_table.unlock_locally(holder, first, last) == LocalLock::Done
         })
     }
-
-    /// Stores the locks of all files at the server, which grants no leases any more.
-    pub fn return_all_locks(&self) {
-        for inode in self.ctx.lock_table.managed() {
-            self.parts.locks.return_locks(inode);
-        }
-    }
 }
 
 /// Without bytes that programs cannot lock.

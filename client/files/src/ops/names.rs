@@ -32,6 +32,8 @@ use crate::{
 
 /// How many open files a request that may remove a name lists. With more, the client first asks which file it is.
 const OPEN_FILES_MAX: usize = 128;
+/// For how long a rename and the reports of its file wait for each other. The rename may wait for a client that waits for such a report.
+const ORDER_LIMIT: std::time::Duration = std::time::Duration::from_millis(200);
 /// The right to search a directory, for `Identity::may`.
 const SEARCH: u32 = 1;
 
@@ -178,6 +180,7 @@ impl FileSystem {
         name: &'a [u8],
     ) -> BoxFuture<'a, Result<NewName, Status>> {
         Box::pin(async move {
+            self.parts.reports.report_deferred(inode).await?;
             let file = self.ctx.files.get(inode);
             if let Some(file) = file.as_ref().filter(|file| file.is_dirty())
                 && self.parts.quotas.enters_quota(inode, parent).await
@@ -265,6 +268,11 @@ impl FileSystem {
         name: &'a [u8],
     ) -> BoxFuture<'a, Result<ChangedNames, Status>> {
         Box::pin(async move {
+            // In a sticky directory, the owner of the file matters.
+            self.parts
+                .reports
+                .report_deferred_of(identity, parent, name)
+                .await?;
             let removing = self.removing(identity, parent, name).await;
             let request = UnlinkRequest {
                 parent,
@@ -341,6 +349,10 @@ impl FileSystem {
                 );
                 return Err(Status { message, ..status });
             }
+            self.parts
+                .reports
+                .report_deferred_of(identity, new_parent, new_name)
+                .await?;
             let removing = match mode.replaces() {
                 true => Some(self.removing(identity, new_parent, new_name).await),
                 false => None,
@@ -354,8 +366,11 @@ impl FileSystem {
                 hold: removing.as_ref().and_then(|it| it.hold.clone()),
             };
             let changed = Changed::Moves(Name::new(parent, name), Name::new(new_parent, new_name));
-            self.change_names::<Rename>(identity, request, changed, removing)
-                .await
+            self.in_order(
+                Name::new(parent, name),
+                self.change_names::<Rename>(identity, request, changed, removing),
+            )
+            .await
         })
     }
 
@@ -391,8 +406,33 @@ impl FileSystem {
             hold: None,
         };
         let changed = Changed::Moves(Name::new(parent, name), Name::new(new_parent, new_name));
-        self.change_names::<Rename>(identity, request, changed, None)
-            .await
+        self.in_order(
+            Name::new(parent, name),
+            self.change_names::<Rename>(identity, request, changed, None),
+        )
+        .await
+    }
+
+    /// Sends a request about the file with this name before or after its close in the background, with which it would conflict.
+    async fn in_order<T>(&self, name: Name<'_>, request: impl Future<Output = T>) -> T {
+        let (inode, mut request) = (
+            self.ctx
+                .cache
+                .names
+                .find(name.directory, name.name)
+                .flatten(),
+            std::pin::pin!(request),
+        );
+        if let Some(file) = inode.and_then(|inode| self.ctx.files.get(inode)) {
+            let in_order = async {
+                let _exchange = file.exchange.lock().await;
+                request.as_mut().await
+            };
+            if let Ok(reply) = self.env().timeout(ORDER_LIMIT, in_order).await {
+                return reply;
+            }
+        }
+        request.await
     }
 
     /// Another request than a report has changed the attributes of a file.

@@ -1,7 +1,5 @@
 //! Keeps the leases of this client, and passes the notices of the metadata server to the open files and the page cache (protocol LE2 to LE5).
 
-use std::time::Duration;
-
 use client::Listener;
 use common::shutdown::ShutdownSignal;
 use futures::future::BoxFuture;
@@ -13,12 +11,11 @@ use crate::FileSystem;
 const OPEN_FILES_ASKED: usize = 10_000;
 
 impl FileSystem {
-    /// Keeps leases until `shutdown`, so that names and attributes are cached. If the servers grant none, a page cache may use them for the
-    /// time `valid`. If that is zero, nothing is cached.
-    pub fn follow_leases(&self, valid: Duration, shutdown: ShutdownSignal) -> BoxFuture<'_, ()> {
+    /// Keeps leases until `shutdown`, so that names and attributes are cached.
+    pub fn follow_leases(&self, shutdown: ShutdownSignal) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let (meta, listener) = (self.metadata_servers(), Notices(self));
-            self.leases().follow(meta, valid, shutdown, &listener).await;
+            self.leases().follow(meta, shutdown, &listener).await;
         })
     }
 }
@@ -39,25 +36,17 @@ impl Listener for Notices<'_> {
     /// Asks for the attributes of open files again, so that this client has leases on them.
     fn term_began(&self) {
         self.0.parts.rights.term_began();
-        let Some(open) = self
-            .0
-            .ctx
-            .files
-            .ids(OPEN_FILES_ASKED)
-            .filter(|it| !it.is_empty())
-        else {
-            return;
-        };
-        let files = self.0.clone();
+        let (files, term) = (self.0.clone(), self.0.leases().last_term());
+        let open = files.ctx.files.ids(OPEN_FILES_ASKED).unwrap_or_default();
+        if open.is_empty() {
+            return files.leases().note_asked(term);
+        }
         self.0.env().spawn_detached("open-files", async move {
             for inode in open {
                 // If this fails, the file was removed.
                 let _removed = files.protect(inode).await.is_err();
             }
+            files.leases().note_asked(term);
         });
-    }
-
-    fn refused(&self) {
-        self.0.return_all_locks();
     }
 }

@@ -63,7 +63,7 @@ impl FileSystem {
         })
     }
 
-    /// From now on, [`locate`](Self::locate) uses the names of directories again for this long, as a kernel does without leases (protocol F2).
+    /// From now on, [`locate`](Self::locate) uses the names of directories again for this long.
     /// This is for a client without leases that has one user: the rights to search these directories are not checked again.
     ///
     /// With `NotLookedUp`, the directory may have been removed. The next operation then returns `Stale`. Clear the names of the

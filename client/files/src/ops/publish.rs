@@ -134,6 +134,7 @@ impl FileSystem {
                     ask_chains: false,
                     count_holes: false,
                     modified: Modified::Now,
+                    attributes: None,
                 },
                 parent,
                 name: name.to_vec(),

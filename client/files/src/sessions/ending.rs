@@ -84,6 +84,10 @@ impl Sessions {
     ) -> bool {
         let (file, together) = closed.unzip();
         let draft = file.and_then(OpenFile::draft);
+        let identity = &draft
+            .as_ref()
+            .map_or(identity, |it| it.sender(identity))
+            .clone();
         let request = CloseRequest {
             inode,
             session,

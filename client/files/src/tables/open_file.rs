@@ -173,6 +173,9 @@ impl OpenFile {
             *length = here.max(*length);
         }
         inode.times.written(now_ns);
+        if let Some(deferred) = self.state.get(|state| Some(state.deferred()?.attributes)) {
+            deferred.apply(&mut inode);
+        }
         inode
     }
 
@@ -252,6 +255,11 @@ impl OpenFile {
     /// The same without writes that are not on the chains yet.
     pub(crate) fn has_unreported(&self) -> bool {
         self.state.get(InodeState::has_unreported)
+    }
+
+    /// Whether programs have set attributes that the metadata server does not know of.
+    pub(crate) fn has_deferred(&self) -> bool {
+        self.state.get(|state| state.deferred().is_some())
     }
 
     /// What to report about them.

@@ -171,6 +171,10 @@ impl World {
         if std::mem::take(&mut self.truncating) {
             self.version += 1;
         }
+        self.mtime_ns = report
+            .attributes
+            .and_then(|it| it.mtime_ns)
+            .unwrap_or(self.mtime_ns);
         let version = report.truncate_version.0;
         if version == self.version {
             let asked = if report.ask_chains { self.in_chains } else { 0 };

@@ -81,18 +81,19 @@ impl Writes {
                 self.report_writes(&file).await?;
             } else {
                 file.had_write_lease.store(true, Ordering::Relaxed);
+                self.reports.report_deferred(inode).await?;
             }
         }
         Ok(self.ctx.errors.unseen(inode))
     }
 
-    /// Reports the writes of a file that was closed without waiting for that.
+    /// Reports the writes of a file that was closed without waiting for that, and its deferred attributes.
     pub(crate) async fn settle_closed(self: &Arc<Self>, inode: InodeId) -> Result<(), Status> {
         match self.ctx.files.get(inode) {
             Some(file) if file.owes_report.swap(false, Ordering::SeqCst) => {
                 self.report_writes(&file).await
             }
-            _ => Ok(()),
+            _ => self.reports.report_deferred(inode).await,
         }
     }
 

@@ -24,10 +24,6 @@ impl Listener for Notified {
         self.0.lock().push((inode, what));
         Ok(true)
     }
-
-    fn drop_name(&self, _directory: InodeId, _name: &[u8]) -> io::Result<()> {
-        unreachable!("only locks make the kernel drop names")
-    }
 }
 
 fn inode(length: u64) -> Inode {

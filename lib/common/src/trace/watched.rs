@@ -34,6 +34,8 @@ pub(super) struct Watched {
     carries: RefCell<Vec<TraceId>>,
     failure: RefCell<Option<String>>,
     has_ended: Cell<bool>,
+    /// See `trace::ends_at`.
+    ends_at: Cell<Option<Instant>>,
     is_left_out: Cell<bool>,
 }
 
@@ -63,6 +65,7 @@ impl Watched {
             carries: RefCell::default(),
             failure: RefCell::default(),
             has_ended: Cell::new(false),
+            ends_at: Cell::new(None),
             is_left_out: Cell::new(false),
         }
     }
@@ -72,7 +75,11 @@ impl Watched {
     }
 
     pub(super) fn is_slow(&self) -> bool {
-        self.env.now() >= self.slow_at && !self.is_left_out.get()
+        self.ends_at.get().unwrap_or_else(|| self.now()) >= self.slow_at && !self.is_left_out.get()
+    }
+
+    pub(super) fn end_at(&self, now: Instant) {
+        self.ends_at.set(Some(now));
     }
 
     pub(super) fn leave_out(&self) {
@@ -98,6 +105,7 @@ impl Watched {
         subject: Subject,
         now: Instant,
     ) -> Option<usize> {
+        self.ends_at.take();
         let mut steps = self.steps.borrow_mut();
         let index = steps.iter().position(|step| step.name == name);
         let index = index.unwrap_or(steps.len());

@@ -51,6 +51,8 @@ pub struct MemNetwork {
 struct NameTable {
     names: Mutex<BTreeMap<String, Arc<Listener>>>,
     faults: Mutex<Faults>,
+    /// For some hosts: the time for one request, and when the last one is done.
+    queues: Mutex<BTreeMap<String, (Duration, Option<common::env::Instant>)>>,
 }
 
 impl fmt::Debug for MemNetwork {
@@ -100,6 +102,14 @@ impl MemNetwork {
     /// A network without hosts.
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// From now on, a host needs this time before it handles a request, for one request after the other.
+    pub fn set_service_time(&self, host: &str, time: Duration) {
+        self.shared
+            .queues
+            .lock()
+            .insert(host.to_owned(), (time, None));
     }
 
     /// The same network, for calls from this host. A host that listens has the name under which it does so.
@@ -405,6 +415,19 @@ impl MemConnection {
         slot: Slot,
         results: mpsc::UnboundedSender<RawResults>,
     ) -> Result<oneshot::Receiver<Result<Vec<u8>, Status>>, Status> {
+        let enqueue = |(time, last): &mut (Duration, Option<_>)| {
+            *last.insert(self.env.now().max(last.unwrap_or_else(|| self.env.now())) + *time)
+        };
+        let turn = self
+            .network
+            .shared
+            .queues
+            .lock()
+            .get_mut(&*self.name)
+            .map(enqueue);
+        if let Some(turn) = turn {
+            self.env.sleep_until(turn).await;
+        }
         let permit = self.listener.outstanding.clone().acquire_owned().await;
         let permit = permit.map_err(|_| self.gone())?;
         let (sender, receiver) = oneshot::channel();

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use common::{
     buf::{ForeignBuf, SharedBuf},
     env::{Env, Instant},
-    trace::{self, Subject},
+    trace,
 };
 use futures::FutureExt;
 use types::{
@@ -62,6 +62,8 @@ pub struct Incoming {
     pub method: u16,
     /// The client process, the request's id, and the user on whose behalf it asks.
     pub caller: Caller,
+    /// When the server began to handle it.
+    pub started: Instant,
     /// When the caller stops waiting.
     pub deadline: Instant,
     /// The address of the peer, for logs.
@@ -332,6 +334,7 @@ async fn answer(
                     service,
                     method: arrived.method,
                     caller,
+                    started,
                     deadline,
                     peer: arrived.peer.clone(),
                     identified: arrived.identified,
@@ -351,8 +354,8 @@ async fn answer(
     let code = result.as_ref().err().map(|status| status.code);
     metrics::request(name, code, now.saturating_duration_since(started));
     if now < deadline || code == Some(StatusCode::DeadlineExceeded) {
-        let _step = trace::step("reply", Subject::None);
-        reply_to.reply(result).await;
+        trace::ends_at(now);
+        trace::waiting("reply", pin!(reply_to.reply(result))).await;
     } else {
         tracing::debug!(method = name, peer = %arrived.peer, "the reply is late and was dropped");
         reply_to.end().await;

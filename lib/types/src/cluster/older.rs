@@ -1,4 +1,4 @@
-//! Maps as they were stored before nodes and chains got extensions. They are converted when they are read.
+//! Maps as they were stored before nodes and chains got extensions, or before they named the files of the namespace. They are converted when they are read.
 
 use std::collections::BTreeMap;
 
@@ -52,7 +52,16 @@ pub fn with_new_map(body: &[u8]) -> Result<Vec<u8>, DecodeError> {
         chains: extended(old.chains),
         tables: old.tables,
     };
-    Ok([&codec::encode_body(&new), rest].concat())
+    with_stored_namespace(&[&codec::encode_body(&new), rest].concat())
+}
+
+/// The same for a map that only lacks `RoutingInfo::stored`.
+///
+/// # Errors
+/// When it does not begin with such a map.
+pub fn with_stored_namespace(body: &[u8]) -> Result<Vec<u8>, DecodeError> {
+    let (map, rest) = codec::split_body::<Map<super::node::Node, chain::Chain>>(body)?;
+    Ok([&codec::encode_body(&(map, None::<()>)), rest].concat())
 }
 
 /// Encodes chains without their extensions, for `#[serde(with)]` in a record that has no version.

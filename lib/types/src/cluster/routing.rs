@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     chain::{Chain, ChainTable},
     node::{Node, NodeKind, NodeStatus},
+    stored_namespace::StoredNamespace,
     target::Target,
 };
 use crate::{
@@ -35,6 +36,8 @@ pub struct RoutingInfo {
     pub chains: BTreeMap<ChainId, Chain>,
     /// Every version of every chain table.
     pub tables: BTreeMap<(ChainTableId, ChainTableVersion), ChainTable>,
+    /// The files of the namespace, if it is stored on the chains.
+    pub stored: Option<StoredNamespace>,
 }
 
 /// Identifies a map. The version alone does not: managers that start from an old copy of their state use its successors again.
@@ -78,6 +81,13 @@ impl RoutingInfo {
     pub fn metadata_server_for(&self, duty: u64) -> Option<&Node> {
         let servers = self.live(NodeKind::Meta);
         servers.max_by_key(|node| weight(node, duty))
+    }
+
+    /// All live metadata servers in the order in which they take over this duty.
+    pub fn metadata_servers_for(&self, duty: u64) -> Vec<&Node> {
+        let mut servers: Vec<&Node> = self.live(NodeKind::Meta).collect();
+        servers.sort_by_key(|node| std::cmp::Reverse(weight(node, duty)));
+        servers
     }
 
     /// The live movers in the order in which they are responsible for fetching a chunk, by the same rule.

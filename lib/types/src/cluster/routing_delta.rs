@@ -11,6 +11,7 @@ use super::{
     chain::{Chain, ChainTable},
     node::Node,
     routing::RoutingInfo,
+    stored_namespace::StoredNamespace,
     target::Target,
 };
 use crate::{
@@ -76,6 +77,8 @@ pub struct RoutingDelta {
     pub chains: Changes<ChainId, Chain>,
     /// Versions of chain tables.
     pub tables: Changes<(ChainTableId, ChainTableVersion), ChainTable>,
+    /// The files of the namespace in the newer map.
+    pub stored: Option<StoredNamespace>,
 }
 
 impl RoutingInfo {
@@ -88,6 +91,7 @@ impl RoutingInfo {
         map.version = delta.to;
         map.cluster = delta.cluster;
         map.namespace = delta.namespace;
+        map.stored.clone_from(&delta.stored);
         delta.nodes.apply(&mut map.nodes);
         delta.targets.apply(&mut map.targets);
         delta.chains.apply(&mut map.chains);

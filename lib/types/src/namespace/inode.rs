@@ -56,7 +56,7 @@ pub struct Times {
 }
 
 /// A client's clock may be ahead of the server's by this much: an hour. Otherwise the server's time counts.
-const CLOCKS_DIFFER_NS: u64 = 3600 * 1_000_000_000;
+pub const CLOCKS_DIFFER_NS: u64 = 3600 * 1_000_000_000;
 
 /// The modification time of a file after a report of its length.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

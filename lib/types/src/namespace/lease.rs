@@ -4,9 +4,12 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::id::{InodeId, SessionId};
+use crate::{
+    id::{InodeId, SessionId},
+    namespace::inode::{FileKind, Inode},
+};
 
-/// How long a client may use what it knows after it has sent its last successful `Poll`.
+/// How long a client may use what it knows after it has sent its last successful `Follow`.
 pub const TERM: Duration = Duration::from_secs(2);
 
 /// A client that no server has heard for this long was cut off: others may have written the files that it writes (protocol LE12).
@@ -15,6 +18,10 @@ pub const CUT_OFF: Duration = Duration::from_secs(20);
 /// How much later than the client a server considers a term as over. It covers different speeds of the clocks.
 pub const MARGIN: Duration = Duration::from_millis(100);
 
+/// A server grants terms only for this long after it began a commit which has shown that no other server has replaced or retired it
+/// (protocol MS7 and NL3).
+pub const VALID: Duration = Duration::from_millis(1500);
+
 /// The write leases of a client end when it has been silent for this long (protocol DU1). It closes files without waiting until the end of
 /// its term, and sends their data unchecked for `CUT_OFF` after that.
 pub const SILENCE_LIMIT: Duration = TERM.saturating_add(CUT_OFF).saturating_add(MARGIN);
@@ -22,8 +29,33 @@ pub const SILENCE_LIMIT: Duration = TERM.saturating_add(CUT_OFF).saturating_add(
 /// A client gives back a write lease, or the right to manage locks, that it has not used for this long (protocol LE13).
 pub const IDLE_LIMIT: Duration = Duration::from_secs(5);
 
-/// Inodes with neighbouring ids share a lease: files that were created at about the same time.
-const NEIGHBOURS: u64 = 256;
+/// Files with neighbouring ids share a lease: those that one client has created at about the same time.
+pub const NEIGHBOURS: u64 = 256;
+
+/// What servers keep leases on (protocol UN1).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub enum Unit {
+    /// The names and the attributes of a directory.
+    Directory(InodeId),
+    /// The other inodes among `NEIGHBOURS` ids.
+    Group(u64),
+}
+
+impl Unit {
+    /// The unit of an inode that is no directory.
+    pub fn of_file(inode: InodeId) -> Self {
+        Self::Group(inode.0 / NEIGHBOURS)
+    }
+
+    /// The leases that belong to it. A directory has two, because a client that may not list it must not be told of its names.
+    pub fn leases(self) -> impl Iterator<Item = Fact> {
+        let (first, second) = match self {
+            Self::Directory(id) => (Fact::Names(id), Some(Fact::Directory(id))),
+            Self::Group(group) => (Fact::Inodes(group), None),
+        };
+        std::iter::once(first).chain(second)
+    }
+}
 
 /// Something that a client may know, and that a change can make wrong.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -46,9 +78,41 @@ pub enum Fact {
     /// What a client holds of a file and no longer uses: the sessions of descriptors that programs have closed, and spare bytes in a quota.
     /// The client gives this up, and then sends `Answer` with the number (protocol LE14).
     Unused(InodeId, u64),
+    /// The attributes of a directory. Only servers tell them from those of other inodes: clients get `Inode`.
+    Directory(InodeId),
 }
 
 impl Fact {
+    /// The attributes of this inode, for a server.
+    pub fn attributes(inode: &Inode) -> Self {
+        match inode.kind() {
+            FileKind::Directory => Self::Directory(inode.id),
+            _ => Self::Inode(inode.id),
+        }
+    }
+
+    /// The same fact as a client knows it.
+    #[must_use]
+    pub fn for_client(self) -> Self {
+        match self {
+            Self::Directory(inode) => Self::Inode(inode),
+            other => other,
+        }
+    }
+
+    /// The unit that this fact belongs to.
+    pub fn unit(&self) -> Unit {
+        match *self {
+            Self::Name(id, _) | Self::Names(id) | Self::Directory(id) => Unit::Directory(id),
+            Self::Inode(id)
+            | Self::File(id)
+            | Self::Locks(id)
+            | Self::Written(id, _)
+            | Self::Unused(id, _) => Unit::of_file(id),
+            Self::Inodes(group) => Unit::Group(group),
+        }
+    }
+
     /// The lease that this fact belongs to, which is a fact itself.
     #[must_use]
     pub fn lease(&self) -> Self {
@@ -59,7 +123,7 @@ impl Fact {
             | Self::Locks(inode)
             | Self::Written(inode, _)
             | Self::Unused(inode, _) => Self::Inodes(inode.0 / NEIGHBOURS),
-            Self::Inodes(group) => Self::Inodes(*group),
+            Self::Inodes(_) | Self::Directory(_) => self.clone(),
         }
     }
 
@@ -72,7 +136,7 @@ impl Fact {
             | Self::Locks(_)
             | Self::Written(..)
             | Self::Unused(..) => (0, 0),
-            Self::Inode(inode) => (inode.0, 1),
+            Self::Inode(inode) | Self::Directory(inode) => (inode.0, 1),
             Self::Inodes(group) => (group.saturating_mul(NEIGHBOURS), NEIGHBOURS),
         };
         (0..count).map(move |place| InodeId(first.saturating_add(place)))

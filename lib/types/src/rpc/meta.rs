@@ -2,8 +2,10 @@
 //! Retries of changes with the same `Caller::request` take effect only once (protocol N2).
 
 mod data_sets;
+mod deferred;
 mod leases;
 mod limits;
+mod peers;
 mod publishing;
 
 use serde::{Deserialize, Serialize};
@@ -14,10 +16,15 @@ pub use self::{
         IMPORTED_MAX, ImportRequest, LISTED_MAX, ListObjectsReply, ListObjectsRequest,
         ListUploadedReply, ListUploadedRequest, ListedObject, NoteUploadRequest, inodes_needed,
     },
-    leases::{Away, GiveBackRequest, PollReply, PollRequest, ReclaimRequest, StillOpen},
+    deferred::{DeferredAttributes, Ownership},
+    leases::{Away, FollowReply, FollowRequest, GiveBackRequest, ReclaimRequest, StillOpen},
     limits::{
         CacheUse, RecountReply, RecountRequest, ReserveRequest, Reserved, SetLimitsRequest,
         USES_MAX,
+    },
+    peers::{
+        AdmitRequest, AskRequest, Changer, DoneRequest, Ending, Reader, RecallReply, RecallRequest,
+        RecallWait, TellRequest,
     },
     publishing::{CreateUnnamedRequest, PublishRequest, UNNAMED_MAX},
 };
@@ -35,7 +42,7 @@ use crate::{
     },
     rpc::{
         backup::{BeginBackupReply, ReadBackupReply, ReadBackupRequest},
-        callers::{ADMINS, CLIENTS, MOVERS, VIEWERS},
+        callers::{ADMINS, CLIENTS, META, MOVERS, VIEWERS},
         methods,
     },
     version::TruncateVersion,
@@ -115,7 +122,18 @@ methods! { Meta:
     /// Makes an empty directory the top of a tree (protocol AU21).
     CreateTree = 37, "meta.create_tree", InodeRequest => Inode, by ADMINS;
     /// Renews what the client may know without asking, and waits for a moment for notices of changes (protocol LE3).
-    Poll = 40, "meta.poll", PollRequest => PollReply, by CLIENTS;
+    Follow = 91, "meta.follow", FollowRequest => FollowReply, by CLIENTS;
+    /// Makes the clients of another server give up what a transaction is about to change (protocol MS4). `None` if that server is not the
+    /// process that the request names.
+    Tell = 92, "meta.tell", TellRequest => Option<Vec<Reader>>, by META;
+    /// Ends what a `Tell` or an `Admit` has begun (protocol MS5).
+    Done = 93, "meta.done", DoneRequest => (), by META;
+    /// Makes a client of another server give back write leases (protocol MS9). `None` if the client has left that server.
+    Recall = 94, "meta.recall", RecallRequest => Option<RecallReply>, by META;
+    /// Asks clients of another server for locks or spare bytes (protocol MS10). The result is whether any has answered.
+    Ask = 95, "meta.ask", AskRequest => bool, by META;
+    /// Lets an operation add to a quota or cache that is nearly full, until `Done` (protocol MS10).
+    Admit = 96, "meta.admit", AdmitRequest => crate::limit::Amount, by META;
     /// Gives back a write lease: the server knows of everything that the client has written to the file (protocol LE10).
     GiveBack = 41, "meta.give_back", GiveBackRequest => (), by CLIENTS;
     /// Opens a file for writing and gives the client its write lease, so that it can send old data (protocol DU3). False if another client
@@ -435,6 +453,8 @@ pub struct LengthReport {
     pub count_holes: bool,
     /// The modification time.
     pub modified: Modified,
+    /// What programs have set without a request of its own.
+    pub attributes: Option<DeferredAttributes>,
 }
 
 /// Ends a write session.

@@ -122,6 +122,20 @@ methods! { Mgmtd:
     ReportUnreachable = 44, "mgmtd.report_unreachable", (ClientId, Vec<NodeId>) => (), by CLIENTS;
     /// Like `WatchRouting`, for a storage node. It is refused if the managers' map does not descend from the one that the node has (protocol RM2).
     FollowRouting = 45, "mgmtd.follow_routing", FollowRoutingRequest => RoutingNews, by STORAGE;
+    /// Records the files of the namespace, or refuses with `Conflict`. Returns a version of the map that has them, when all storage nodes that
+    /// are alive have stored it (protocol NL1 and NL5). Repeating it only waits.
+    RecordStoredNamespace = 46, "mgmtd.record_stored_namespace", RecordStoredNamespaceRequest => RoutingVersion, by META;
+}
+
+/// See `RecordStoredNamespace`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecordStoredNamespaceRequest {
+    /// The namespace in the files. It is recorded too, if it is the first one.
+    pub namespace: NamespaceId,
+    /// `StoredNamespace::newest` of the record that this one replaces.
+    pub before: Option<crate::id::InodeId>,
+    /// The new record. Files that the old one lacks must be newer than all of its files.
+    pub files: crate::stored_namespace::StoredNamespace,
 }
 
 /// The heartbeat of a node, sent every 500 ms (protocol M3).

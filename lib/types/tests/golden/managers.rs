@@ -55,10 +55,11 @@ fn routing() {
         targets: BTreeMap::from([(target.id, target)]),
         chains: BTreeMap::from([(chain.id, chain)]),
         tables: BTreeMap::from([((table.id, table.version), table)]),
+        stored: None,
     };
     on_the_wire(
         &map,
-        "0901ac020105010101000103683a31000000010b0b010001010101010102020b000c04020c0b0001010101010101",
+        "0901ac020105010101000103683a31000000010b0b010001010101010102020b000c04020c0b000101010101010100",
     );
     // Managers and storage nodes have stored maps without extensions, at the start of a record.
     let older = unhex(
@@ -288,7 +289,7 @@ fn routing_deltas() {
     };
     on_the_wire(
         &mgmtd::RoutingNews::Delta(delta),
-        "02080901ac02000000010b0b0100010101010a00000000",
+        "02080901ac02000000010b0b0100010101010a0000000000",
     );
     on_the_wire(&mgmtd::RoutingNews::Nothing, "00");
 }
@@ -357,11 +358,19 @@ fn reports_and_settings() {
             backup_age_seconds: Some(8),
             refusing: vec![DiskIndex(9)],
             map_failure: Some("m".to_owned()),
+            meta: Some(types::report::MetaState {
+                is_on_foundationdb: true,
+                stands_by: false,
+                clients: 2,
+                store_failure: None,
+                throttled_ms: 3,
+                retirements: 4,
+            }),
         },
     };
     on_the_wire(
         &report,
-        "070001720101016b010131030178010203010405010106070108010901016d",
+        "070001720101016b010131030178010203010405010106070108010901016d01010002000304",
     );
     let key = SettingKey {
         kind: NodeKind::Meta,

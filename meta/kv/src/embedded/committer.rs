@@ -16,9 +16,11 @@ use std::{
         Arc,
         atomic::{AtomicUsize, Ordering::SeqCst},
     },
+    time::Duration,
 };
 
 use common::env::{Env, Instant};
+use smallvec::SmallVec;
 use tokio::sync::{mpsc, oneshot};
 
 use super::{
@@ -45,6 +47,9 @@ const BATCH_BYTES_MAX: usize = 8 << 20;
 /// When a transaction comes within this many times the duration of the previous batch, others will probably follow and
 /// can share its write.
 const BUSY_FACTOR: u32 = 4;
+/// Of the batches with one transaction, only one in so many is timed. A longer time than the second value was a pause of the process.
+const MEASURE_EVERY: u64 = 16;
+const TOOK_MAX: Duration = Duration::from_millis(10);
 /// A larger transaction is left to the thread.
 const SINGLE_BYTES_MAX: usize = 64 << 10;
 
@@ -66,7 +71,10 @@ pub(super) fn start(
     env.spawn_thread("kv-commit", move || {
         let mut waiting = Vec::new();
         while jobs.blocking_recv_many(&mut waiting, BATCH_MAX) > 0 {
-            shared.committer.lock().run(&shared, waiting.drain(..));
+            shared
+                .committer
+                .lock()
+                .run(&shared, shared.env.now(), waiting.drain(..));
         }
         drop(shared);
         // The store may have been dropped without a caller that waits for this.
@@ -87,10 +95,11 @@ pub(super) fn commit_here(shared: &OpenStore, job: Job) -> Option<Job> {
     let Some(mut committer) = shared.committer.try_lock() else {
         return Some(job);
     };
-    if shared.env.now() < committer.busy_until {
+    let now = shared.env.now();
+    if now < committer.busy_until {
         return Some(job);
     }
-    let run = || committer.run(shared, std::iter::once(job));
+    let run = || committer.run(shared, now, std::iter::once(job));
     // After a panic the caller gets no answer, as from the thread. The panic hook has logged it.
     let _panicked = catch_unwind(AssertUnwindSafe(run)).is_err();
     None
@@ -120,6 +129,8 @@ pub(super) struct Committer {
     version: CommitVersion,
     /// Until then, transactions are left to the thread, so that it can write several together.
     busy_until: Instant,
+    /// How long a batch takes.
+    took: Duration,
 }
 
 /// Stops the store when the committer panics.
@@ -128,7 +139,7 @@ struct StopOnPanic<'a>(&'a OpenStore);
 /// The accepted transactions of a batch.
 struct Judged {
     changes: Changes,
-    accepted: Vec<(CommitVersion, Reply)>,
+    accepted: SmallVec<[(CommitVersion, Reply); 1]>,
 }
 
 impl Drop for StopOnPanic<'_> {
@@ -147,20 +158,28 @@ impl Committer {
             resolver: Resolver::new(version, ENTRIES_MAX),
             version,
             busy_until: env.now(),
+            took: Duration::ZERO,
         }
     }
 
-    fn run(&mut self, shared: &OpenStore, jobs: impl Iterator<Item = Job>) {
+    fn run(&mut self, shared: &OpenStore, mut began: Instant, jobs: impl Iterator<Item = Job>) {
         let _stop = StopOnPanic(shared);
         let mut jobs = jobs.peekable();
         while jobs.peek().is_some() {
-            let began = shared.env.now();
+            let before = self.version.0;
             if let Some(judged) = self.judge(shared, &mut jobs) {
                 self.write(shared, judged);
             }
-            let now = shared.env.now();
-            self.busy_until = now + BUSY_FACTOR * now.saturating_duration_since(began);
-            self.resolver.advance(now, self.version);
+            if self.version.0 != before + 1 || before.is_multiple_of(MEASURE_EVERY) {
+                self.took = shared.env.now().saturating_duration_since(began);
+            }
+            self.busy_until = began + (1 + BUSY_FACTOR) * self.took.min(TOOK_MAX);
+            self.resolver.advance(began, self.version);
+            began = if jobs.peek().is_some() {
+                shared.env.now()
+            } else {
+                began
+            };
         }
     }
 
@@ -176,7 +195,7 @@ impl Committer {
             snapshot: &view.snapshot,
         };
         let mut batch = Batch::new(&base);
-        let mut accepted = Vec::new();
+        let mut accepted = SmallVec::new();
         let free = shared.space.free();
         let mut bytes = 0;
         while bytes < BATCH_BYTES_MAX
@@ -214,7 +233,7 @@ impl Committer {
     fn write(&mut self, shared: &OpenStore, judged: Judged) {
         let durability = match shared.config.sync {
             SyncPolicy::Always => Durability::StableStorage,
-            SyncPolicy::Interval(_) => Durability::OperatingSystem,
+            SyncPolicy::Interval(_) | SyncPolicy::Chains => Durability::OperatingSystem,
         };
         let written = shared
             .engine
@@ -242,7 +261,9 @@ impl Committer {
         // The old view is dropped after the lock was released, because freeing a snapshot can take a while.
         let old = std::mem::replace(&mut *shared.view.lock(), view);
         shared.sync.committed(self.version, durability);
-        metrics::count_batch(judged.accepted.len());
+        if shared.config.sync != SyncPolicy::Chains {
+            metrics::count_batch(judged.accepted.len());
+        }
         for (version, reply) in judged.accepted {
             answer(reply, Ok(version));
         }
@@ -253,9 +274,25 @@ impl Committer {
     }
 }
 
+impl crate::logged::Cacheable for OpenStore {
+    fn check(&self, request: &CommitRequest) -> Result<(), KvError> {
+        self.failure.check()?;
+        if !self.space.free().admits(&request.writes) {
+            return Err(KvError::Full);
+        }
+        request.read_version.map_or(Ok(()), |version| {
+            self.committer
+                .lock()
+                .resolver
+                .check(version, &request.reads)
+        })
+    }
+}
+
+/// A cache is checked before the log gets a change (`Cacheable`).
 fn admissible(shared: &OpenStore, free: FreeSpace, request: &CommitRequest) -> Result<(), KvError> {
     shared.failure.check()?;
-    if !free.admits(&request.writes) {
+    if shared.config.sync != SyncPolicy::Chains && !free.admits(&request.writes) {
         return Err(KvError::Full);
     }
     Ok(())
@@ -268,8 +305,6 @@ fn answer(reply: Reply, result: Result<CommitVersion, KvError>) {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use futures::FutureExt;
 
     use super::*;
@@ -283,9 +318,8 @@ mod tests {
         let mut writes = WriteBuffer::default();
         writes.set(b"key", b"value");
         CommitRequest {
-            read_version: None,
-            reads: Vec::new(),
             writes,
+            ..CommitRequest::default()
         }
     }
 
@@ -298,12 +332,12 @@ mod tests {
             ..EmbeddedConfig::default()
         };
         let (shared, mut jobs) = open::open(&env, dir.path(), config).unwrap();
-        let first = shared.commit(request()).now_or_never();
+        let first = shared.commit(None, request()).now_or_never();
         let version = first.expect("this thread commits it").unwrap();
         assert_eq!(shared.view.lock().version, version);
 
         let waits = |reason| {
-            let committed = shared.commit(request()).now_or_never();
+            let committed = shared.commit(None, request()).now_or_never();
             assert!(committed.is_none(), "{reason}");
         };
         let pause = Duration::from_millis(1);
@@ -321,9 +355,12 @@ mod tests {
         // The thread finds them in the queue.
         let mut waiting = Vec::new();
         jobs.recv_many(&mut waiting, BATCH_MAX).await;
-        shared.committer.lock().run(&shared, waiting.into_iter());
+        shared
+            .committer
+            .lock()
+            .run(&shared, env.now(), waiting.into_iter());
         assert_eq!(shared.view.lock().version.0, version.0 + 3);
-        let last = shared.commit(request()).now_or_never();
+        let last = shared.commit(None, request()).now_or_never();
         assert_eq!(last, Some(Ok(CommitVersion(version.0 + 4))));
     }
 }

@@ -15,15 +15,21 @@ pub enum SyncPolicy {
     /// Within this many milliseconds after the commit. This is only safe if all clients lose their power together with the server
     /// (protocol DU7).
     Interval(u64),
+    /// The store is the cache of a log on the chains, which has each commit before it is acknowledged (protocol NL2).
+    Chains,
 }
 
 /// The settings. All of them have defaults.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, DocumentedFields)]
 #[serde(default, deny_unknown_fields)]
 pub struct EmbeddedConfig {
-    /// When commits reach stable storage: "always" (before they are acknowledged) or { interval = milliseconds }, with which a loss of
-    /// power undoes acknowledged changes unless a program has synced them.
+    /// Where commits are before they are acknowledged. "chains": in a replicated log on the chains, of which the data directory is a cache.
+    /// "always": on the disk of this server. { interval = milliseconds }: a loss of power undoes them, unless a program has synced them.
     pub sync: SyncPolicy,
+    /// With "chains": the chain table for the namespace.
+    pub table: u32,
+    /// With "chains": when the log is longer than this and than the image of the namespace, a new image replaces both.
+    pub log_bytes: u64,
     /// Memory for caches: three quarters for recently used records, the rest for blocks read from disk.
     pub cache_bytes: u64,
     /// Threads that write tables to disk and merge them.
@@ -39,7 +45,9 @@ pub struct EmbeddedConfig {
 impl Default for EmbeddedConfig {
     fn default() -> Self {
         Self {
-            sync: SyncPolicy::Always,
+            sync: SyncPolicy::Chains,
+            table: 1,
+            log_bytes: 256 << 20,
             cache_bytes: 256 << 20,
             // One thread is enough for a store of about 60 GB. With several threads, fjall 3.1 makes the first one wake
             // the others for every merge, repeatedly while one is running.
@@ -60,24 +68,4 @@ impl EmbeddedConfig {
     pub(super) fn block_cache_bytes(&self) -> u64 {
         self.cache_bytes / 4
     }
-
-    /// One line for each key, for a configuration that contains this one as `prefix`.
-    pub const DOCS: &[(&str, &str)] = &[
-        (
-            "sync",
-            "when commits reach stable storage: \"always\" (before they are acknowledged) or { interval = milliseconds }",
-        ),
-        (
-            "cache_bytes",
-            "memory, three quarters for recently used records, the rest for blocks read from disk",
-        ),
-        (
-            "worker_threads",
-            "threads that write memory out and merge files; more than 1 for a store of more than 60 GB",
-        ),
-        (
-            "space_reserve_bytes",
-            "free space below which commits are refused; 0 = 2 % of the device, within 128 and 256 MiB",
-        ),
-    ];
 }

@@ -152,7 +152,9 @@ impl Engine {
             Durability::StableStorage => PersistMode::SyncData,
         };
         self.trees.wait_for_workers(&self.database)?;
-        let mut batch = self.database.batch().durability(Some(mode));
+        let mut batch =
+            fjall::OwnedWriteBatch::with_capacity(self.database.clone(), changes.len() + 1)
+                .durability(Some(mode));
         for (key, change) in changes {
             let tree = self.trees.of(key);
             match change {
@@ -161,7 +163,11 @@ impl Engine {
             }
         }
         let stamp = self.versions.stamp(version.0, self.database.seqno());
-        batch.insert(&self.trees.long_lived, VERSION_KEY, stamp);
+        batch.insert(
+            &self.trees.long_lived,
+            Bytes::from_static(VERSION_KEY),
+            stamp,
+        );
         batch.commit()?;
         if durability == Durability::StableStorage {
             self.versions.synced(version.0);

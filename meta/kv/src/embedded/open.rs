@@ -122,6 +122,13 @@ pub(super) fn open(
     Ok((Arc::new(shared), jobs))
 }
 
+pub(super) fn is_open(path: &Path) -> bool {
+    matches!(
+        DataDir::open_existing(path, ROLE, FORMAT_VERSION),
+        Err(DataDirError::InUse { .. })
+    )
+}
+
 fn make_engine(dir: &Path, path: &Path, config: &EmbeddedConfig) -> Result<(), OpenError> {
     let fail = |action, path: &Path| {
         let path = path.to_owned();

@@ -70,7 +70,7 @@ impl RecordCache {
             return None;
         }
         let (_slot, value) = shard.find(bucket, hash, key)?;
-        Some(Bytes::copy_from_slice(value))
+        Some(crate::arena::brief(value, &[]))
     }
 
     /// Adds a record that was read from the tree at `version`.

@@ -105,6 +105,8 @@ impl SyncState {
 pub(super) async fn run(shared: Arc<OpenStore>, mut shutdown: ShutdownSignal) {
     let interval = match shared.config.sync {
         SyncPolicy::Always => Duration::ZERO,
+        // Only the time of the next start depends on it.
+        SyncPolicy::Chains => Duration::from_secs(1),
         SyncPolicy::Interval(ms) => Duration::from_millis(ms),
     };
     let state = &shared.sync;

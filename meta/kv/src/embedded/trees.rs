@@ -50,8 +50,8 @@ impl Trees {
     }
 
     /// Splits `range` where the tree changes. The parts are in order.
-    pub(super) fn parts(&self, range: &KeyRange) -> Vec<(KeyRange, &Keyspace)> {
-        let mut parts = Vec::new();
+    pub(super) fn parts(&self, range: &KeyRange) -> smallvec::SmallVec<[(KeyRange, &Keyspace); 1]> {
+        let mut parts = smallvec::SmallVec::new();
         let mut rest = range.clone();
         for short_lived in &self.short_lived_ranges {
             let inside = rest.intersection(short_lived);

@@ -56,7 +56,9 @@ async fn prefetched_keys_are_read_like_others(kv: &Arc<dyn Kv>) {
     bench.fill(&["a", "b"]).await;
     let mut txn = bench.begin();
     let keys = ["a", "b", "none"].map(|name| bench.key(name));
-    txn.prefetch(keys.to_vec()).await.expect("a prefetch works");
+    txn.prefetch(keys.to_vec().into())
+        .await
+        .expect("a prefetch works");
     assert_eq!(
         txn.conflicts().reads,
         [],

@@ -168,6 +168,8 @@ async fn own_writes_are_no_reads(kv: &Arc<dyn Kv>) {
 async fn explicit_conflicts_count(kv: &Arc<dyn Kv>) {
     let bench = Bench::new(kv, "explicit").await;
     let mut txn = bench.begin();
+    // A remote store takes its version at the first read.
+    assert_eq!(bench.get(&mut txn, "other").await, None);
     txn.add_read_conflict(bench.range("a", "c"));
     txn.set(&bench.key("result"), b"");
     bench.fill(&["b"]).await;

@@ -7,7 +7,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use common::env::Env;
+use common::{env::Env, sync::Mutex};
+use futures::FutureExt as _;
 use kv::{ErrorClass, KeyRange, Kv, KvError, RangeOptions, RangePage, ReadMode, Versionstamp};
 
 use super::{Bench, Txn};
@@ -92,12 +93,11 @@ pub(crate) async fn random_history_is_serializable(
         }
     }
     let keys = KeyRange::new(bench.key("k"), bench.key("l"));
-    let page = bench
-        .begin()
-        .get_range(keys, RangeOptions::default(), ReadMode::Snapshot)
-        .await
-        .expect("a range can be read");
-    assert_eq!(page.items, model.into_iter().collect::<Vec<_>>());
+    let items = kv::read_all(&mut *bench.begin(), keys, ReadMode::Snapshot).await;
+    assert_eq!(
+        items.expect("a range can be read"),
+        model.into_iter().collect::<Vec<_>>()
+    );
     (order.len(), attempts.len() - order.len())
 }
 
@@ -137,8 +137,31 @@ async fn attempt(env: &Env, kv: &Arc<dyn Kv>, options: HistoryOptions, id: u64) 
         }
         tokio::task::yield_now().await;
     }
-    txn.set_versionstamped_key(b"history/log", b"", &id.to_le_bytes());
-    let committed = match txn.commit().await.map_err(|error| error.class()) {
+    // A transaction that has read only its own writes would wait for its version in the commit.
+    let has_read = steps
+        .iter()
+        .any(|step| matches!(step, Step::Get(..) | Step::Range(..)));
+    if has_read && txn.get(b"history/none", ReadMode::Snapshot).await.is_err() {
+        return Attempt {
+            steps,
+            committed: Some(false),
+        };
+    }
+    // Transactions that share a commit have one versionstamp, and take effect in the order in which they have asked for the commit.
+    static ASKED: Mutex<u64> = Mutex::new(0);
+    let (committing, done) = {
+        let mut asked = ASKED.lock();
+        *asked += 1;
+        txn.set_versionstamped_key(b"history/log", &asked.to_be_bytes(), &id.to_le_bytes());
+        let mut committing = txn.commit();
+        let done = (&mut committing).now_or_never();
+        (committing, done)
+    };
+    let done = match done {
+        Some(done) => done,
+        None => committing.await,
+    };
+    let committed = match done.map_err(|error| error.class()) {
         Ok(_version) => Some(true),
         Err(ErrorClass::Retryable) => Some(false),
         Err(ErrorClass::RetryableMaybeCommitted) => None,

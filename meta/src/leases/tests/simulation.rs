@@ -46,7 +46,7 @@ struct Knowledge {
     /// How many notices the client has handled, for each name.
     notices: [u64; 3],
     until: Option<Instant>,
-    last: PollReply,
+    last: FollowReply,
 }
 
 impl Knowledge {
@@ -56,7 +56,7 @@ impl Knowledge {
     }
 
     /// Takes the reply to a poll that was sent at `sent`.
-    fn take(&mut self, reply: PollReply, sent: Instant) {
+    fn take(&mut self, reply: FollowReply, sent: Instant) {
         for place in 0..3 {
             let own = name(&place.to_string());
             let is_named = reply
@@ -98,15 +98,16 @@ impl World {
         loop {
             let sent = self.env.now();
             let last = knows.lock().last.clone();
-            let request = PollRequest {
+            let request = FollowRequest {
                 term: last.term,
                 confirmed: last.last,
                 open: Vec::new(),
                 ends: false,
                 has_reported: false,
+                ..FollowRequest::default()
             };
             self.pause(MESSAGE_MS).await;
-            let reply = self.leases.poll(id, request).await;
+            let reply = self.leases.renew(id, request).await;
             let hangs = self.env.random_below(10) == 0;
             self.pause(if hangs { 4000 } else { MESSAGE_MS }).await;
             knows.lock().take(reply, sent);
@@ -116,7 +117,7 @@ impl World {
     async fn change(&self, id: ClientId, knows: &Mutex<Knowledge>, place: usize) {
         self.pause(MESSAGE_MS).await;
         let fact = name(&place.to_string());
-        let announced = self.leases.announce(author(id), vec![fact]).await;
+        let announced = self.leases.change(author(id), vec![fact]).await;
         let value = {
             let mut values = self.values.lock();
             values[place] += 1;
@@ -165,7 +166,7 @@ impl World {
         self.pause(2).await;
         let value = self.values.lock()[place];
         self.pause(2).await;
-        let is_kept = self.leases.grant(id, ticket, &[name(&place.to_string())]);
+        let is_kept = self.leases.lends(id, ticket, &[name(&place.to_string())]);
         self.pause(MESSAGE_MS).await;
         (value, is_kept)
     }

@@ -51,14 +51,8 @@ async fn a_write_lease_is_given_back_before_others_see_the_file() {
     };
     // Another client may know a neighbour of the file, and so the file. It cannot know one that does not exist yet.
     assert!(reader.reads(&Fact::Inode(InodeId(302))));
-    assert!(
-        !leases.grant_write_lease(WRITER, old, false)
-            && leases.grant_write_lease(WRITER, LEASED, true)
-    );
-    assert!(
-        !leases.grant_write_lease(ClientId(9), old, true),
-        "it has no term"
-    );
+    assert!(!leases.lends_file(WRITER, old, false) && leases.lends_file(WRITER, LEASED, true));
+    assert!(!leases.lends_file(ClientId(9), old, true), "it has no term");
     assert!(leases.has_other_writer(FILE, READER) && !leases.has_other_writer(FILE, WRITER));
     assert!(!leases.has_other_writer(old.inode, READER));
 
@@ -81,10 +75,7 @@ async fn the_lease_of_a_client_whose_chains_are_away_does_not_end() {
         inode: InodeId(301),
         session: SessionId(2),
     };
-    assert!(
-        leases.grant_write_lease(WRITER, LEASED, true)
-            && leases.grant_write_lease(WRITER, other, true)
-    );
+    assert!(leases.lends_file(WRITER, LEASED, true) && leases.lends_file(WRITER, other, true));
     let requests = async {
         // Listings wait once for each client, and not for each file.
         let begun = env.now();
@@ -110,7 +101,7 @@ async fn the_lease_of_a_silent_client_ends_only_when_the_client_will_check_its_d
         let mut writer = Client::new(&leases, WRITER).await;
         let begun = env.now();
         writer.poll().await;
-        assert!(leases.grant_write_lease(WRITER, LEASED, true));
+        assert!(leases.lends_file(WRITER, LEASED, true));
         let opened = env.timeout_at(begun + pause, open(&env, &leases)).await;
         assert_eq!(opened.is_ok(), pause > SILENCE_LIMIT, "{pause:?}");
         assert!(env.now() - begun <= SILENCE_LIMIT + CHECK_EVERY);
@@ -130,7 +121,7 @@ async fn a_server_that_was_suspended_gives_writers_time_to_come_back() {
     let env = Env::seeded(1);
     let leases = LeaseServer::new(&env);
     let _writer = Client::new(&leases, WRITER).await;
-    assert!(leases.grant_write_lease(WRITER, LEASED, true));
+    assert!(leases.lends_file(WRITER, LEASED, true));
     env.sleep(SILENCE_LIMIT * 2).await;
     assert!(env.timeout(TERM, open(&env, &leases)).await.is_err());
     assert!(env.timeout(TERM, open(&env, &leases)).await.is_ok());
@@ -142,7 +133,7 @@ async fn a_server_that_was_suspended_gives_writers_time_to_come_back() {
 async fn a_new_server_assumes_leases_until_their_client_has_reported_everything() {
     let env = Env::seeded(1);
     let leases = LeaseServer::new(&env);
-    leases.follow(vec![WRITER]);
+    leases.succeed(vec![WRITER]);
     assert!(leases.has_earlier(READER) && !leases.has_earlier(WRITER));
     env.sleep(CUT_OFF).await;
     let mut writer = Client::new(&leases, WRITER).await;
@@ -180,7 +171,7 @@ async fn a_new_server_assumes_leases_until_their_client_has_reported_everything(
 async fn a_new_server_waits_as_long_for_a_silent_client_as_its_predecessor() {
     let env = Env::seeded(1);
     let leases = LeaseServer::new(&env);
-    leases.follow(vec![WRITER]);
+    leases.succeed(vec![WRITER]);
     let begun = env.now();
     leases.assume_earlier(WRITER, FILE);
     open(&env, &leases).await;

@@ -18,8 +18,12 @@ use crate::{
 impl Operation for GetAttr {
     const RECORDED: bool = false;
 
+    fn is_read(_request: &InodeRequest) -> bool {
+        true
+    }
+
     fn seen(_request: &InodeRequest, inode: &Inode) -> Vec<Fact> {
-        vec![Fact::Inode(inode.id)]
+        vec![Fact::attributes(inode)]
     }
 
     fn files(inode: &Inode) -> Vec<&Inode> {

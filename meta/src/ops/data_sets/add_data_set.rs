@@ -71,7 +71,7 @@ impl Operation for AddDataSet {
             ..new_inode(ctx, owner, data)
         };
         store::inode::store(txn, &directory);
-        store::server::counters::count(txn, directory.id, 1);
+        store::server::counters::count(txn, ctx.node, 1);
         store::data_set::store(txn, &set);
         Ok(set)
     }

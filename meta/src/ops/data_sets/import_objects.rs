@@ -7,7 +7,7 @@
 mod compare;
 mod finish;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use async_trait::async_trait;
 use kv::{RangeOptions, ReadMode, Transaction};
@@ -69,14 +69,17 @@ impl Operation for ImportObjects {
                 inode: set.directory,
             });
         }
-        let mut objects = &request.objects[..];
+        // The mover sends the rest of the page again.
+        let count = txn.batch_size(LISTED_MAX).min(request.objects.len());
+        let mut objects = &request.objects[..count];
+        let is_last = request.is_last && count == request.objects.len();
         let which = Which {
             set: set.directory,
             below: "",
             after: &request.after,
             up_to: objects.last().map(|object| &*object.key),
         };
-        let which = match request.is_last {
+        let which = match is_last {
             true => Which {
                 up_to: None,
                 ..which
@@ -84,7 +87,7 @@ impl Operation for ImportObjects {
             false => which,
         };
         let options = RangeOptions {
-            limit: KNOWN_MAX,
+            limit: txn.batch_size(KNOWN_MAX),
             reverse: false,
         };
         let known = store::object::list(txn, which, options, ReadMode::Serializable);
@@ -96,6 +99,15 @@ impl Operation for ImportObjects {
         let last = objects.last().map(|object| object.key.clone());
         let steps = compare::steps(objects, known);
         let mut import = Import::new(ctx, set, directory.tree, applies, &steps)?;
+        let (fork, before) = (&ctx.fork(), &import);
+        kv::rehearse(txn, &steps, |txn, step| {
+            let mut import = Import {
+                ctx: fork,
+                ..before.clone()
+            };
+            Box::pin(async move { import.take(txn, step.clone()).await })
+        })
+        .await;
         for step in steps {
             import.take(txn, step).await?;
         }
@@ -103,7 +115,7 @@ impl Operation for ImportObjects {
         store::data_set::count_removed(txn, &set, removed_bytes).await?;
         set.failure = None;
         set.listing.up_to = last.max(last_known).unwrap_or(set.listing.up_to);
-        if request.is_last && !more {
+        if is_last && !more {
             finish(txn, ctx, &mut set).await?;
         }
         store::data_set::store(txn, &set);
@@ -131,6 +143,7 @@ fn check_page(request: &ImportRequest) -> Result<(), MetaError> {
 }
 
 /// The changes of one page.
+#[derive(Clone)]
 struct Import<'a> {
     ctx: &'a Context<'a>,
     set: DataSet,
@@ -144,6 +157,8 @@ struct Import<'a> {
     ids: std::slice::Iter<'a, InodeId>,
     /// Directories that were needed before, by their keys. `None`: a user has created something else with this name.
     directories: BTreeMap<String, Option<InodeId>>,
+    /// The names in the directories that this page has created. The store need not be asked for others.
+    new_names: BTreeMap<InodeId, BTreeSet<String>>,
     /// The number of files with a layout so far.
     laid_out: u64,
     /// The lengths of the files that were removed.
@@ -179,6 +194,7 @@ impl<'a> Import<'a> {
             layout: layout.ok_or(MetaError::NoChains)?,
             ids: ctx.more_inodes.iter(),
             directories: BTreeMap::new(),
+            new_names: BTreeMap::new(),
             laid_out: 0,
             removed_bytes: 0,
         })
@@ -345,6 +361,7 @@ impl<'a> Import<'a> {
         let mode = directory_mode(self.set.options.mode);
         let inode = self.new_inode(data, mode)?;
         self.write_name(txn, parent, name, &inode);
+        self.new_names.insert(inode.id, BTreeSet::new());
         store::subdirectories::count(txn, parent, 1);
         let known = ObjectFile {
             inode: inode.id,
@@ -364,6 +381,13 @@ impl<'a> Import<'a> {
         parent: InodeId,
         name: &str,
     ) -> Result<Option<Taken>, MetaError> {
+        if self
+            .new_names
+            .get(&parent)
+            .is_some_and(|names| !names.contains(name))
+        {
+            return Ok(None);
+        }
         let mode = ReadMode::Serializable;
         let Some(dentry) = store::dentry::load(txn, parent, name.as_bytes(), mode).await? else {
             return Ok(None);
@@ -448,9 +472,18 @@ impl<'a> Import<'a> {
         })
     }
 
-    fn write_name(&self, txn: &mut dyn Transaction, parent: InodeId, name: &str, inode: &Inode) {
+    fn write_name(
+        &mut self,
+        txn: &mut dyn Transaction,
+        parent: InodeId,
+        name: &str,
+        inode: &Inode,
+    ) {
         naming::give_imported_name(txn, self.ctx, inode, parent, name);
-        store::server::counters::count(txn, inode.id, 1);
+        store::server::counters::count(txn, self.ctx.node, 1);
+        if let Some(names) = self.new_names.get_mut(&parent) {
+            names.insert(name.to_owned());
+        }
     }
 
     /// A file is spread over as many chains as it has chunks.

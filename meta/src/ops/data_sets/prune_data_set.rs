@@ -15,7 +15,7 @@ use crate::{
     error::MetaError,
     ops::{Context, Operation, check_superuser, names::rmdir},
     store,
-    store::object::Which,
+    store::object::{Keyed, Which},
 };
 
 /// How many files one transaction removes.
@@ -68,25 +68,43 @@ async fn prune(
     ctx: &Context<'_>,
     set: &mut DataSet,
 ) -> Result<bool, MetaError> {
-    let (keys, more) = store::object::gone(txn, set.directory, REMOVED).await?;
+    let count = txn.batch_size(REMOVED);
+    let (keys, more) = store::object::gone(txn, set.directory, count).await?;
+    let (fork, before) = (&ctx.fork(), &*set);
+    kv::rehearse(txn, &keys, |txn, key| {
+        Box::pin(async move { prune_key(txn, fork, &mut before.clone(), key).await })
+    })
+    .await;
     let mut removed_bytes = 0_u64;
-    for key in keys {
-        match store::object::load(txn, set.directory, &key).await? {
-            Some(mut file) if key.ends_with('/') => {
-                file.etag.clear();
-                store::object::clear(txn, set.directory, &key);
-                store::object::store(txn, set.directory, &key, &file);
-            }
-            Some(file) => {
-                removed_bytes = removed_bytes.saturating_add(file.length);
-                remove_file(txn, ctx, set, &key, &file).await?;
-            }
-            None => store::object::clear(txn, set.directory, &key),
-        }
-        remove_empty_above(txn, ctx, set.directory, &key).await?;
+    for key in &keys {
+        removed_bytes = removed_bytes.saturating_add(prune_key(txn, ctx, set, key).await?);
     }
     store::data_set::count_removed(txn, set, removed_bytes).await?;
     Ok(!more)
+}
+
+/// Removes the file of an object that has vanished. Returns its length.
+async fn prune_key(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    set: &mut DataSet,
+    key: &str,
+) -> Result<u64, MetaError> {
+    let mut length = 0;
+    match store::object::load(txn, set.directory, key).await? {
+        Some(mut file) if key.ends_with('/') => {
+            file.etag.clear();
+            store::object::clear(txn, set.directory, key);
+            store::object::store(txn, set.directory, key, &file);
+        }
+        Some(file) => {
+            length = file.length;
+            remove_file(txn, ctx, set, key, &file).await?;
+        }
+        None => store::object::clear(txn, set.directory, key),
+    }
+    remove_empty_above(txn, ctx, set.directory, key).await?;
+    Ok(length)
 }
 
 /// Removes directories that have lost their last file, unless they have an object of their own.
@@ -125,18 +143,32 @@ async fn remove(
     };
     // A directory comes after everything in it.
     let options = RangeOptions {
-        limit: REMOVED,
+        limit: txn.batch_size(REMOVED),
         reverse: true,
     };
     let found = store::object::list(txn, all, options, ReadMode::Serializable);
     let (files, more) = found.await?;
-    for (key, file) in files {
-        match key.ends_with('/') {
-            true => end_directory(txn, ctx, set.directory, &key, &file).await?,
-            false => remove_file(txn, ctx, set, &key, &file).await?,
-        }
+    let (fork, before) = (&ctx.fork(), &*set);
+    kv::rehearse(txn, &files, |txn, keyed| {
+        Box::pin(async move { remove_key(txn, fork, &mut before.clone(), keyed).await })
+    })
+    .await;
+    for keyed in &files {
+        remove_key(txn, ctx, set, keyed).await?;
     }
     Ok(!more)
+}
+
+async fn remove_key(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    set: &mut DataSet,
+    (key, file): &Keyed,
+) -> Result<(), MetaError> {
+    match key.ends_with('/') {
+        true => end_directory(txn, ctx, set.directory, key, file).await,
+        false => remove_file(txn, ctx, set, key, file).await,
+    }
 }
 
 /// Removes a directory, or hands it over to the users who have files in it.
@@ -186,5 +218,5 @@ async fn end(
         store::directory_times::raise(txn, parent, ctx.now_ns);
         store::subdirectories::count(txn, parent, -1);
     }
-    rmdir::remove_empty(txn, &inode).await
+    rmdir::remove_empty(txn, ctx, &inode).await
 }

@@ -48,7 +48,7 @@ impl Operation for Close {
     }
 
     fn seen(_request: &CloseRequest, inode: &Inode) -> Vec<Fact> {
-        vec![Fact::Inode(inode.id)]
+        vec![Fact::attributes(inode)]
     }
 
     async fn run(
@@ -203,7 +203,15 @@ fn apply_report(
         Ending::NothingWritten => return Ok(true),
         Ending::Lost => return Ok(false),
     };
-    if !known && permission::check(ctx.identity(), inode, Access::WRITE).is_err() {
+    let may_write = known || permission::check(ctx.identity(), inode, Access::WRITE).is_ok();
+    // Without the session, this may be a late copy of the request.
+    if let Some(deferred) = report
+        .attributes
+        .filter(|it| known || it.changed_ns > inode.times.ctime_ns)
+    {
+        crate::ops::attributes::set_attr::take_deferred(ctx, inode, deferred);
+    }
+    if !may_write {
         // A retry, whose report was applied the first time, or a client without the right to write.
         return Ok(true);
     }

@@ -22,8 +22,12 @@ use crate::{
 impl Operation for GetWriters {
     const RECORDED: bool = false;
 
+    fn is_read(_request: &InodeRequest) -> bool {
+        true
+    }
+
     fn seen(_request: &InodeRequest, (inode, _): &(Inode, bool)) -> Vec<Fact> {
-        vec![Fact::Inode(inode.id)]
+        vec![Fact::attributes(inode)]
     }
 
     async fn run(

@@ -30,8 +30,12 @@ impl Operation for Open {
     const RECORDED: bool = false;
     const READING: Reading = Reading::Content;
 
+    fn is_read(request: &OpenRequest) -> bool {
+        request.session.is_none()
+    }
+
     fn seen(_request: &OpenRequest, inode: &Inode) -> Vec<Fact> {
-        vec![Fact::Inode(inode.id)]
+        vec![Fact::attributes(inode)]
     }
 
     fn written(request: &OpenRequest, inode: &Inode) -> Option<Opened> {
@@ -94,7 +98,7 @@ impl Operation for Run {
     const READING: Reading = Reading::Content;
 
     fn seen(_request: &RunRequest, inode: &Inode) -> Vec<Fact> {
-        vec![Fact::Inode(inode.id)]
+        vec![Fact::attributes(inode)]
     }
 
     fn files(inode: &Inode) -> Vec<&Inode> {

@@ -37,7 +37,7 @@ impl Operation for Sync {
     }
 
     fn seen(_request: &SyncRequest, inode: &Inode) -> Vec<Fact> {
-        vec![Fact::Inode(inode.id)]
+        vec![Fact::attributes(inode)]
     }
 
     async fn run(
@@ -58,6 +58,9 @@ impl Operation for Sync {
                 None => None,
             };
             known.ok_or(denied)?;
+        }
+        if let Some(deferred) = report.attributes {
+            crate::ops::attributes::set_attr::take_deferred(ctx, &mut inode, deferred);
         }
         inode.mode = permission::mode_after_write(ctx.identity(), &inode);
         inode.times.reported(report.modified, ctx.now_ns);

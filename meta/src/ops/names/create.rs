@@ -41,7 +41,7 @@ impl Operation for Create {
 
     fn seen(request: &CreateRequest, reply: &CreateReply) -> Vec<Fact> {
         let mut seen = seen_name(request.parent, &request.name, &[&reply.inode]);
-        seen.extend(reply.directory.iter().map(|inode| Fact::Inode(inode.id)));
+        seen.extend(reply.directory.iter().map(Fact::attributes));
         seen
     }
 

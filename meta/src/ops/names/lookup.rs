@@ -22,6 +22,10 @@ impl Operation for Lookup {
         resolve::keys(request.parent, &request.name)
     }
 
+    fn is_read(_request: &NameRequest) -> bool {
+        true
+    }
+
     fn seen(request: &NameRequest, inode: &Inode) -> Vec<Fact> {
         seen_name(request.parent, &request.name, &[inode])
     }

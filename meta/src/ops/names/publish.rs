@@ -3,8 +3,6 @@
 //! Both operations only run others in one transaction, so the rules of these apply. `CreateUnnamed` runs several creates
 //! without a name. `Publish` runs an unlink if it replaces a file, then a link and a close.
 
-use std::sync::atomic::AtomicBool;
-
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
@@ -78,13 +76,8 @@ pub(crate) fn creating<'a>(ctx: &Context<'a>, fresh: InodeId) -> Context<'a> {
         fresh,
         seed: ctx.seed.wrapping_add(fresh.0),
         more_inodes: Vec::new(),
-        admissions: ctx.admissions.clone(),
-        routing: ctx.routing.clone(),
         open_elsewhere: ctx.open_elsewhere.clone(),
-        queued: AtomicBool::new(false),
-        replayed: AtomicBool::new(false),
-        hides_names: AtomicBool::new(false),
-        ..*ctx
+        ..ctx.fork()
     }
 }
 

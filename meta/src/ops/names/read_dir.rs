@@ -30,12 +30,16 @@ impl Operation for ReadDir {
     const RECORDED: bool = false;
     const READING: Reading = Reading::Names;
 
+    fn is_read(_request: &ReadDirRequest) -> bool {
+        true
+    }
+
     fn seen(request: &ReadDirRequest, reply: &ReadDirReply) -> Vec<Fact> {
         let inodes = reply
             .entries
             .iter()
             .filter_map(|entry| entry.inode.as_ref());
-        let leases = inodes.map(|inode| Fact::Inode(inode.id).lease());
+        let leases = inodes.map(|inode| Fact::attributes(inode).lease());
         let leases: BTreeSet<_> = leases.chain([Fact::Names(request.inode)]).collect();
         leases.into_iter().collect()
     }
@@ -78,7 +82,7 @@ impl Operation for ReadDir {
         );
         let (named, more) = store::dentry::list(txn, request.inode, &request.after, limit).await?;
         if request.attributes && txn.is_remote() {
-            txn.prefetch(keys(&named)).await?;
+            txn.prefetch(keys(&named).into()).await?;
         }
         let mut entries = Vec::with_capacity(named.len());
         for (name, dentry) in named {

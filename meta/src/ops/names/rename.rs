@@ -67,6 +67,14 @@ impl Operation for Rename {
         request: &RenameRequest,
     ) -> Result<ChangedNames, MetaError> {
         let who = ctx.identity();
+        let names = [
+            Name::new(request.parent, &request.name),
+            Name::new(request.new_parent, &request.new_name),
+        ];
+        kv::rehearse(txn, names, |txn, it| {
+            Box::pin(resolve::lookup_name(txn, who, it.directory, it.name))
+        })
+        .await;
         let old = resolve::existing_name(txn, who, request.parent, &request.name).await?;
         let new = resolve::lookup_name(txn, who, request.new_parent, &request.new_name).await?;
         let mut directories = vec![old.directory.clone()];
@@ -177,7 +185,7 @@ async fn replace(
         [true, false] => return Err(MetaError::NotDirectory { inode }),
         [false, true] => return Err(MetaError::IsDirectory { inode }),
         [true, true] => {
-            rmdir::remove_empty(txn, &new.inode).await?;
+            rmdir::remove_empty(txn, ctx, &new.inode).await?;
             store::subdirectories::count(txn, request.new_parent, -1);
             None
         }

@@ -41,7 +41,7 @@ impl Operation for Rmdir {
         if found.inode.kind() != FileKind::Directory {
             return Err(MetaError::NotDirectory { inode });
         }
-        remove_empty(txn, &found.inode).await?;
+        remove_empty(txn, ctx, &found.inode).await?;
         store::dentry::clear(txn, *parent, name);
         store::directory_times::raise(txn, *parent, ctx.now_ns);
         store::subdirectories::count(txn, *parent, -1);
@@ -56,13 +56,14 @@ impl Operation for Rmdir {
 /// Removes a directory's inode if the directory is empty.
 pub(crate) async fn remove_empty(
     txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
     directory: &Inode,
 ) -> Result<(), MetaError> {
     let inode = directory.id;
     if !store::dentry::is_empty(txn, inode).await? {
         return Err(MetaError::NotEmpty { inode });
     }
-    store::forget(txn, directory).await?;
+    store::forget(txn, ctx.node, directory).await?;
     store::directory_times::clear(txn, inode);
     store::subdirectories::clear(txn, inode);
     if directory.data_set == Some(inode) {

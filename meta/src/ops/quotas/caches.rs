@@ -38,25 +38,41 @@ impl Operation for NoteUses {
                 reason: "the request has too many uses",
             });
         }
+        // The rest is dropped if the store is so slow that batches have become too old. Uses only improve the order of removals.
+        let uses = uses.iter().take(txn.batch_size(USES_MAX));
+        kv::rehearse(txn, uses.clone(), |txn, (inode, used)| {
+            Box::pin(note(txn, ctx, *inode, used))
+        })
+        .await;
         for (inode, used) in uses {
-            let old = limit::load_member(txn, *inode).await?;
-            let Some(id) = old.tops.get(LimitKind::Cache) else {
-                continue;
-            };
-            let Some(limits) = limit::load(txn, id).await? else {
-                continue;
-            };
-            limit::add(txn, id, Counter::Hits, used.hits.into());
-            limit::add(txn, id, Counter::Misses, used.misses.into());
-            let turnover = limit::counter(txn, id, Counter::Turnover).await?;
-            if is_worth_noting(&limits, &old, turnover, ctx.now_ns) {
-                let mut new = old.clone();
-                counting::touch(txn, ctx, &mut new).await?;
-                limit::replace(txn, *inode, &old, &new);
-            }
+            note(txn, ctx, *inode, used).await?;
         }
         Ok(())
     }
+}
+
+async fn note(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    inode: InodeId,
+    used: &CacheUse,
+) -> Result<(), MetaError> {
+    let old = limit::load_member(txn, inode).await?;
+    let Some(id) = old.tops.get(LimitKind::Cache) else {
+        return Ok(());
+    };
+    let Some(limits) = limit::load(txn, id).await? else {
+        return Ok(());
+    };
+    limit::add(txn, id, Counter::Hits, used.hits.into());
+    limit::add(txn, id, Counter::Misses, used.misses.into());
+    let turnover = limit::counter(txn, id, Counter::Turnover).await?;
+    if is_worth_noting(&limits, &old, turnover, ctx.now_ns) {
+        let mut new = old.clone();
+        counting::touch(txn, ctx, &mut new).await?;
+        limit::replace(txn, inode, &old, &new);
+    }
+    Ok(())
 }
 
 fn is_worth_noting(limits: &Limits, member: &Member, turnover: u64, now_ns: u64) -> bool {

@@ -33,8 +33,8 @@ use crate::{
 
 /// How many entries of the order of uses one transaction reads, and how many names of a directory one request to the store.
 const PAGE: usize = 128;
-/// A transaction begins no further page of names after it has visited this many.
-const VISITS_MAX: usize = 512;
+/// A transaction begins no further page of names after it has visited as many as this number of pages have.
+const PAGES_MAX: usize = 4;
 /// A search gives up when it has found this many things that have to stay.
 const STAYED_MAX: usize = 4096;
 /// The name of a whole directory while it is emptied. The id of its inode follows.
@@ -113,6 +113,8 @@ struct Eviction<'a> {
     search: Search,
     /// The bytes that the cache has now.
     bytes: u64,
+    /// `PAGE`, or less on a slow store.
+    page: usize,
     visits: usize,
     /// A directory has got a new turn that may be before those of the remaining entries.
     is_reordered: bool,
@@ -137,8 +139,9 @@ pub(crate) async fn evict(
     };
     let age_ns = limits.age_seconds.map(|it| it.saturating_mul(SECOND_NS));
     let expired_ns = age_ns.map_or(0, |age| ctx.now_ns.saturating_sub(age));
-    let mut entries = limit::oldest(txn, id.top, AT_ONCE_NS..AT_ONCE_NS + 1, PAGE).await?;
-    let oldest = limit::oldest(txn, id.top, from_ns.max(AT_ONCE_NS + 1)..u64::MAX, PAGE).await?;
+    let page = txn.batch_size(PAGE);
+    let mut entries = limit::oldest(txn, id.top, AT_ONCE_NS..AT_ONCE_NS + 1, page).await?;
+    let oldest = limit::oldest(txn, id.top, from_ns.max(AT_ONCE_NS + 1)..u64::MAX, page).await?;
     // A file whose transaction was slow can be behind the start of the search.
     let starts_again = oldest.iter().all(|it| search.stayed.contains(&it.1));
     entries.extend(oldest);
@@ -147,20 +150,12 @@ pub(crate) async fn evict(
         has_progress: search.walk.is_some() || starts_again && from_ns > 0,
         next_ns: from_ns,
     };
-    let mut eviction = Eviction {
-        txn,
-        ctx,
-        id,
-        search,
-        bytes: evicted.found_bytes,
-        visits: 0,
-        is_reordered: false,
-        regions: BTreeMap::new(),
-        marked: BTreeSet::new(),
-    };
+    let mut eviction = Eviction::new(txn, ctx, id, search);
+    (eviction.bytes, eviction.page) = (evicted.found_bytes, page);
     eviction.walk().await?;
+    eviction.rehearse(&entries, kept_bytes, expired_ns).await?;
     for (turn_ns, inode) in entries {
-        let is_busy = eviction.search.walk.is_some() || eviction.visits >= PAGE;
+        let is_busy = eviction.search.walk.is_some() || eviction.visits >= page;
         if is_busy || eviction.is_reordered {
             break;
         }
@@ -182,7 +177,67 @@ pub(crate) async fn evict(
     Ok((evicted, eviction.search))
 }
 
-impl Eviction<'_> {
+impl<'a> Eviction<'a> {
+    fn new(
+        txn: &'a mut dyn Transaction,
+        ctx: &'a Context<'a>,
+        id: LimitId,
+        search: Search,
+    ) -> Self {
+        Self {
+            txn,
+            ctx,
+            id,
+            search,
+            bytes: 0,
+            page: 0,
+            visits: 0,
+            is_reordered: false,
+            regions: BTreeMap::new(),
+            marked: BTreeSet::new(),
+        }
+    }
+
+    /// Reads in advance for those entries that will probably be visited.
+    async fn rehearse(
+        &mut self,
+        entries: &[(u64, InodeId)],
+        kept_bytes: u64,
+        expired_ns: u64,
+    ) -> Result<(), MetaError> {
+        if !self.txn.is_remote() || self.search.walk.is_some() {
+            return Ok(());
+        }
+        let members = entries.iter().map(|(_, inode)| limit::member_key(*inode));
+        self.txn.prefetch(Vec::from_iter(members).into()).await?;
+        let (mut bytes, mut count) = (self.bytes, 0);
+        for (turn_ns, inode) in entries.iter().take(self.page) {
+            if *turn_ns != AT_ONCE_NS && bytes <= kept_bytes && *turn_ns >= expired_ns {
+                break;
+            }
+            bytes = bytes.saturating_sub(limit::load_member(self.txn, *inode).await?.cached);
+            count += 1;
+        }
+        let (fork, id) = (&self.ctx.fork(), self.id);
+        kv::rehearse(self.txn, &entries[..count], |txn, (turn_ns, inode)| {
+            Box::pin(async move {
+                Eviction::new(txn, fork, id, Search::default())
+                    .visit(*turn_ns, *inode)
+                    .await
+            })
+        })
+        .await;
+        Ok(())
+    }
+
+    /// Reads in advance for a file that a walk is about to visit.
+    async fn rehearse_file(mut self, name: Name<'_>, inode: InodeId) -> Result<(), MetaError> {
+        let inode = store::inode::require(self.txn, inode, MODE).await?;
+        let member = limit::member(self.txn, &inode).await?;
+        self.has_to_stay(&inode, &member).await?;
+        self.remove_file(inode, &member, name).await
+    }
+
     /// Handles an entry of the order of uses.
     async fn visit(&mut self, turn_ns: u64, id: InodeId) -> Result<(), MetaError> {
         self.visits += 1;
@@ -358,7 +413,7 @@ impl Eviction<'_> {
         if self.has_to_stay(&inode, &member).await? {
             return Ok(false);
         }
-        rmdir::remove_empty(self.txn, &inode).await?;
+        rmdir::remove_empty(self.txn, self.ctx, &inode).await?;
         store::dentry::clear(self.txn, parent, name);
         store::directory_times::raise(self.txn, parent, self.ctx.now_ns);
         store::subdirectories::count(self.txn, parent, -1);
@@ -400,7 +455,7 @@ impl Eviction<'_> {
 
     /// Continues the walk of the search, if there is one, as far as one transaction can.
     async fn walk(&mut self) -> Result<(), MetaError> {
-        while self.visits < VISITS_MAX
+        while self.visits < self.page * PAGES_MAX
             && let Some(mut walk) = self.search.walk.take()
         {
             if limit::load_member(self.txn, walk.whole).await? != walk.member
@@ -430,12 +485,16 @@ impl Eviction<'_> {
             return Ok(true);
         }
         let removes = walk.member.removal == Removal::Now;
-        let (names, more) = store::dentry::list(self.txn, directory, &after, PAGE).await?;
+        let (names, more) = store::dentry::list(self.txn, directory, &after, self.page).await?;
         let files = names
             .iter()
             .take_while(|it| it.1.kind != FileKind::Directory);
-        let files: Vec<InodeId> = files.map(|(_, dentry)| dentry.inode).collect();
-        store::inode::prefetch(self.txn, files.into_iter()).await?;
+        let (fork, id) = (&self.ctx.fork(), self.id);
+        kv::rehearse(self.txn, files, |txn, (name, dentry)| {
+            let eviction = Eviction::new(txn, fork, id, Search::default());
+            Box::pin(eviction.rehearse_file(Name::new(directory, name), dentry.inode))
+        })
+        .await;
         let mut after = after;
         for (name, dentry) in names {
             self.visits += 1;

@@ -142,8 +142,17 @@ impl Operation for Recount {
         permission::check(who, &directory, Access::READ)?;
         let kind = request.kind;
         let above = limit::member(txn, &directory).await?.tops.get(kind);
-        let (names, more) = store::dentry::list(txn, directory.id, &request.after, PAGE).await?;
-        store::inode::prefetch(txn, names.iter().map(|(_, dentry)| dentry.inode)).await?;
+        let count = txn.batch_size(PAGE);
+        let (names, more) = store::dentry::list(txn, directory.id, &request.after, count).await?;
+        if txn.is_remote() {
+            let keys = names.iter().map(|(_, it)| {
+                [
+                    store::inode::key(it.inode).to_vec(),
+                    limit::member_key(it.inode),
+                ]
+            });
+            txn.prefetch(Vec::from_iter(keys.flatten()).into()).await?;
+        }
         let last = names.last().filter(|_| more);
         let mut reply = RecountReply {
             names: names.len() as u64,

@@ -158,23 +158,37 @@ pub async fn empty(
             reason: "a directory was queued for removal, but still has a name",
         });
     }
-    let (names, _more) = store::dentry::list(txn, directory, b"", NAMES).await?;
+    let count = txn.batch_size(NAMES);
+    let (names, _more) = store::dentry::list(txn, directory, b"", count).await?;
     if names.is_empty() {
-        rmdir::remove_empty(txn, &closed).await?;
+        rmdir::remove_empty(txn, ctx, &closed).await?;
         return Ok(true);
     }
-    let inodes = names.iter().map(|(_, dentry)| dentry.inode);
-    store::inode::prefetch(txn, inodes).await?;
-    for (name, dentry) in names {
-        store::dentry::clear(txn, directory, &name);
-        match store::inode::load(txn, dentry.inode, mode).await? {
-            Some(inode) if inode.kind() == FileKind::Directory => detach(txn, ctx, inode),
-            Some(inode) => {
-                let _held =
-                    unlink::drop_link(txn, ctx, inode, Name::new(directory, &name), None).await?;
-            }
-            None => {}
-        }
+    let fork = &ctx.fork();
+    kv::rehearse(txn, &names, |txn, named| {
+        Box::pin(remove_name(txn, fork, directory, named))
+    })
+    .await;
+    for named in &names {
+        remove_name(txn, ctx, directory, named).await?;
     }
     Ok(false)
+}
+
+async fn remove_name(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    directory: InodeId,
+    (name, dentry): &Named,
+) -> Result<(), MetaError> {
+    store::dentry::clear(txn, directory, name);
+    match store::inode::load(txn, dentry.inode, ReadMode::Serializable).await? {
+        Some(inode) if inode.kind() == FileKind::Directory => detach(txn, ctx, inode),
+        Some(inode) => {
+            let _held =
+                unlink::drop_link(txn, ctx, inode, Name::new(directory, name), None).await?;
+        }
+        None => {}
+    }
+    Ok(())
 }

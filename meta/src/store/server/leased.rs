@@ -1,12 +1,40 @@
-//! `LEAS` + client (big-endian) -> nothing: a client that may have leases. After a restart, the server waits until they are
-//! over, unless only one client had any.
+//! `LEAS` + client (big-endian) -> `Home`: a client that may have leases. **Its write leases end only with this record** (protocol MS9).
 
-use kv::{KeyRange, RangeOptions, ReadMode, Transaction};
-use types::id::ClientId;
+use kv::{KeyRange, ReadMode, Transaction};
+use serde::{Deserialize, Serialize};
+use types::{
+    codec::{self, Versioned},
+    id::{ClientId, ProcessId},
+};
 
-use crate::{error::MetaError, store::bad_key};
+use crate::{
+    error::MetaError,
+    store::{bad_key, decode},
+};
 
 pub(crate) const PREFIX: [u8; 4] = *b"LEAS";
+
+/// Where a client has its term. Earlier builds stored no value, which is read as the default.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Home {
+    /// The server.
+    pub process: ProcessId,
+    /// `FollowRequest::moves` of the request that has brought the client there.
+    pub moves: u64,
+    /// The server has ended in order, and the client has given up its leases on names and attributes.
+    pub has_ended: bool,
+}
+
+impl Versioned for Home {
+    const VERSION: u16 = 1;
+}
+
+fn home(key: &[u8], value: &[u8]) -> Result<Home, MetaError> {
+    match value.is_empty() {
+        true => Ok(Home::default()),
+        false => decode(key, value),
+    }
+}
 
 fn key(client: ClientId) -> [u8; 20] {
     let mut key = [0; 20];
@@ -21,42 +49,39 @@ fn client(key: &[u8]) -> Result<ClientId, MetaError> {
     Ok(ClientId(u128::from_be_bytes(id)))
 }
 
-/// Notes that a client may have leases from now on.
-pub fn note(txn: &mut dyn Transaction, client: ClientId) {
-    txn.set(&key(client), b"");
+/// Writes or removes the record of a client.
+pub fn store(txn: &mut dyn Transaction, client: ClientId, home: Option<&Home>) {
+    match home {
+        Some(home) => txn.set(&key(client), &codec::encode(home)),
+        None => txn.clear(&key(client)),
+    }
 }
 
-/// Notes that a client has no leases any more.
-pub fn clear(txn: &mut dyn Transaction, client: ClientId) {
-    txn.clear(&key(client));
-}
-
-/// The same for a client that may be noted again at this moment. Then the transaction conflicts.
-///
-/// # Errors
-/// When the store fails.
-pub async fn clear_old(txn: &mut dyn Transaction, client: ClientId) -> Result<(), MetaError> {
-    txn.get(&key(client), ReadMode::Serializable).await?;
-    clear(txn, client);
-    Ok(())
+/// The records of these clients, in one round trip.
+pub async fn load(
+    txn: &mut dyn Transaction,
+    clients: &[ClientId],
+    mode: ReadMode,
+) -> Result<Vec<Option<Home>>, MetaError> {
+    let keys: Vec<Vec<u8>> = clients.iter().map(|client| key(*client).to_vec()).collect();
+    if txn.is_remote() {
+        txn.prefetch(keys.clone().into()).await?;
+    }
+    let mut homes = Vec::with_capacity(keys.len());
+    for key in keys {
+        let value = txn.get(&key, mode).await?;
+        homes.push(value.map(|value| home(&key, &value)).transpose()?);
+    }
+    Ok(homes)
 }
 
 /// The clients that may have leases.
-///
-/// # Errors
-/// When the store fails.
-pub async fn all(txn: &mut dyn Transaction) -> Result<Vec<ClientId>, MetaError> {
-    let (mut clients, mut left) = (Vec::new(), Some(KeyRange::prefix(&PREFIX)));
-    while let Some(range) = left {
-        let options = RangeOptions::default();
-        let page = txn.get_range(range.clone(), options, ReadMode::Snapshot);
-        let page = page.await?;
-        for (key, _) in &page.items {
-            clients.push(client(key)?);
-        }
-        left = page.rest(&range, false);
-    }
-    Ok(clients)
+pub async fn all(txn: &mut dyn Transaction) -> Result<Vec<(ClientId, Home)>, MetaError> {
+    let items = kv::read_all(txn, KeyRange::prefix(&PREFIX), ReadMode::Snapshot).await?;
+    items
+        .iter()
+        .map(|(key, value)| Ok((client(key)?, home(key, value)?)))
+        .collect()
 }
 
 #[cfg(test)]
@@ -66,14 +91,22 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn clients_are_listed_until_they_are_cleared() {
-        let kv = MemKv::new();
+    async fn clients_are_listed_until_they_are_cleared_also_those_of_earlier_builds() {
+        let (kv, [one, other, old]) = (MemKv::new(), [1, 2, 1 << 100].map(ClientId));
+        let home = Home {
+            process: ProcessId(5),
+            moves: 300,
+            has_ended: true,
+        };
+        assert_eq!(codec::encode(&home), b"\x01\0\x05\xac\x02\x01");
         let mut txn = kv.begin();
-        for id in [1, 1, 1 << 100] {
-            note(&mut *txn, ClientId(id));
-        }
-        clear(&mut *txn, ClientId(1));
-        clear(&mut *txn, ClientId(7));
-        assert_eq!(all(&mut *txn).await, Ok(vec![ClientId(1 << 100)]));
+        store(&mut *txn, one, Some(&home));
+        store(&mut *txn, other, Some(&home));
+        store(&mut *txn, one, None);
+        txn.set(&key(old), b"");
+        assert_eq!(
+            all(&mut *txn).await,
+            Ok(vec![(other, home), (old, Home::default())])
+        );
     }
 }

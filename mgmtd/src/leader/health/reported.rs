@@ -12,12 +12,15 @@ use crate::leader::facts::usual_and_slow;
 const UPGRADE_NOTE: Duration = Duration::from_secs(10);
 /// An upgrade that takes this long was probably forgotten.
 const UPGRADE_WARNING: Duration = Duration::from_secs(7 * 24 * 3600);
+/// A healthy FoundationDB gives a read version within milliseconds.
+const THROTTLED_MS: u32 = 250;
 
 impl Judge<'_> {
     pub(super) fn reported(&mut self) {
         self.links();
         self.damage();
         self.refusals();
+        self.stores();
         self.settings();
         self.releases();
     }
@@ -78,6 +81,63 @@ impl Judge<'_> {
                 let remedy = "start the nodes of the other replicas. If there are none, `find MOUNT -inum INODE` names the file: write it again, or remove it";
                 self.add(Kind::DataDamaged, format!("node {node}"), text, remedy);
             }
+        }
+    }
+
+    fn stores(&mut self) {
+        let reports = self.facts.reports.values();
+        let states: Vec<_> = reports
+            .filter_map(|it| Some((it.node, it.measured.meta.as_ref()?)))
+            .collect();
+        for (node, state) in &states {
+            if let Some(failure) = &state.store_failure {
+                let remedy = match state.is_on_foundationdb {
+                    true => {
+                        "repair FoundationDB, or the connection to it; the metadata servers continue by themselves"
+                    }
+                    false => "see \"The metadata server\" in docs/operate/namespace.md",
+                };
+                self.add(
+                    Kind::MetaStoreFailed,
+                    format!("node {node}"),
+                    format!("metadata server {node}: {failure}"),
+                    remedy,
+                );
+            }
+            if state.retirements > 0 {
+                let text = format!(
+                    "other metadata servers have retired server {node} {} times in ten minutes, and changes waited each time",
+                    state.retirements
+                );
+                let remedy = "check that the metadata servers reach each other at their advertised addresses, and that this one is not overloaded";
+                self.add(Kind::MetaRetired, format!("node {node}"), text, remedy);
+            }
+        }
+        let has_chains = !self.cluster.routing.tables.is_empty();
+        if has_chains
+            && !states.is_empty()
+            && states
+                .iter()
+                .all(|(_, state)| state.stands_by && state.store_failure.is_none())
+        {
+            let text = "no metadata server serves yet, so programs wait".to_owned();
+            self.add(
+                Kind::MetaUnavailable,
+                "meta",
+                text,
+                "wait: /healthz of a metadata server shows how far it has loaded the namespace",
+            );
+        }
+        let slowest = states.iter().map(|(_, state)| state.throttled_ms).max();
+        if let Some(ms) = slowest.filter(|ms| *ms > THROTTLED_MS) {
+            let text =
+                format!("FoundationDB throttles: transactions wait for {ms} ms before they begin");
+            self.add(
+                Kind::MetaThrottled,
+                "meta",
+                text,
+                "`fdbcli --exec 'status details'` says what limits it",
+            );
         }
     }
 

@@ -1,6 +1,6 @@
 //! A client of the file layer. Each chunk of the history is a file with one chunk.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc};
 
 use client::Client;
 use common::{env::Env, shutdown::Shutdown, sync::Mutex};
@@ -35,13 +35,15 @@ pub(crate) struct Mount {
     pub(crate) files: FileSystem,
     pub(crate) number: u32,
     root: Identity,
+    /// The directory of each file. Empty if all lie in the top directory.
+    pub(super) directories: Vec<InodeId>,
     /// The files that stay open. Programs lock them for each operation.
     shared: Arc<Mutex<BTreeMap<u32, (HandleId, InodeId)>>>,
     _shutdown: Arc<Shutdown>,
 }
 
 impl Mount {
-    pub(super) async fn connect(
+    pub(crate) async fn connect(
         context: &Context,
         number: u32,
         closes_early: bool,
@@ -60,10 +62,40 @@ impl Mount {
             files,
             number,
             root: Identity::root(),
+            directories: Vec::new(),
             shared: Arc::default(),
             _shutdown: shutdown,
         };
         Ok((mount, client))
+    }
+
+    pub(super) async fn make_directory(&self, chunk: u32) -> Result<InodeId, Status> {
+        let (name, mode) = (
+            format!("directory-{chunk}"),
+            NewMode {
+                mode: 0o755,
+                umask: 0,
+            },
+        );
+        let made = self
+            .files
+            .mkdir(&self.root, self.files.top(), name.as_bytes(), mode);
+        Ok(self
+            .files
+            .operation(made)
+            .expect("the client is connected")
+            .await?
+            .inode
+            .id)
+    }
+
+    /// The directory of a name. New files begin in the top directory, so that renames change two.
+    fn directory(&self, name: &[u8]) -> InodeId {
+        let chunk = str::from_utf8(name)
+            .ok()
+            .and_then(|name| name.strip_prefix("file-")?.parse::<usize>().ok());
+        let directory = chunk.and_then(|chunk| self.directories.get(chunk));
+        directory.copied().unwrap_or(self.files.top())
     }
 
     /// Performs one operation as a program does. Returns what a read has read. Every third file stays open, and is locked for each operation.
@@ -92,7 +124,10 @@ impl Mount {
                     }
                     Action::Truncate { cells } => self.cut(&name, cells * CELL_BYTES).await,
                     Action::Remove => {
-                        let removed = self.files.unlink(&self.root, self.files.top(), &name).await;
+                        let removed = self
+                            .files
+                            .unlink(&self.root, self.directory(&name), &name)
+                            .await;
                         removed.map(|_| Vec::new())
                     }
                     Action::Read => self.read(&name).await,
@@ -182,7 +217,7 @@ impl Mount {
         };
         let created = self
             .files
-            .create(&self.root, self.files.top(), name, mode, options);
+            .create(&self.root, self.directory(name), name, mode, options);
         let created = created.await?;
         Ok((created.handle, created.inode.id))
     }
@@ -213,7 +248,7 @@ impl Mount {
         self.write(&new, first * CELL_BYTES, &bytes).await?;
         let (from, to) = (
             Name::new(self.files.top(), &new),
-            Name::new(self.files.top(), name),
+            Name::new(self.directory(name), name),
         );
         let renamed = self
             .files
@@ -225,7 +260,7 @@ impl Mount {
     async fn cut(&self, name: &[u8], length: usize) -> Result<Vec<u8>, Status> {
         let found = self
             .files
-            .lookup(&self.root, self.files.top(), name)
+            .lookup(&self.root, self.directory(name), name)
             .await?;
         self.cut_inode(found.value.id, length, None).await
     }
@@ -250,7 +285,7 @@ impl Mount {
     pub(crate) async fn read(&self, name: &[u8]) -> Result<Vec<u8>, Status> {
         let found = self
             .files
-            .lookup(&self.root, self.files.top(), name)
+            .lookup(&self.root, self.directory(name), name)
             .await?;
         let opened = self
             .files
@@ -271,6 +306,6 @@ impl Mount {
 fn follow(env: &Env, files: &FileSystem, shutdown: &Shutdown) {
     let (files, signal) = (files.clone(), shutdown.signal());
     env.spawn_detached("leases", async move {
-        files.follow_leases(Duration::from_secs(1), signal).await;
+        files.follow_leases(signal).await;
     });
 }

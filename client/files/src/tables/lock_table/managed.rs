@@ -392,11 +392,6 @@ impl LockTable {
         table.is_managed(inode) || table.locks(inode).next().is_some()
     }
 
-    /// The files whose locks this client manages.
-    pub(crate) fn managed(&self) -> Vec<InodeId> {
-        self.table.lock().managed.keys().copied().collect()
-    }
-
     /// Another client needs a lock of a file.
     pub(crate) fn wants_return(&self, inode: InodeId) -> Wanted {
         let table = &mut *self.table.lock();

@@ -70,14 +70,17 @@ impl FrameReader {
                 return Err(CloseReason::PeerClosed);
             }
         }
-        let whole_by = self.env.now() + self.config.stall();
+        let mut whole_by = None;
         while self.end - self.start < HEADER_LENGTH {
             if self.staged.len() - self.start < HEADER_LENGTH {
                 self.staged.copy_within(self.start..self.end, 0);
                 (self.start, self.end) = (0, self.end - self.start);
             }
             let into = &mut self.staged[self.end..];
-            let left = whole_by.saturating_duration_since(self.env.now());
+            let now = self.env.now();
+            let left = whole_by
+                .get_or_insert(now + self.config.stall())
+                .saturating_duration_since(now);
             self.end += read(&self.env, &mut self.socket, into, left).await?;
         }
         let mut bytes = [0; HEADER_LENGTH];

@@ -412,6 +412,7 @@ impl FrameServer {
         let deadline_ms = header.deadline_ms.min(REQUEST_MS_MAX);
         let deadline = arrived + Duration::from_millis(deadline_ms.into());
         self.connections.note_request(peer);
+        let is_crowded = peer.outstanding.available_permits() == 0;
         let outstanding = peer.outstanding.clone().acquire_owned().await;
         let mut reply_to = Box::new(FramedReply {
             peer: peer.clone(),
@@ -422,11 +423,16 @@ impl FrameServer {
             _outstanding: outstanding.map_err(|_| CloseReason::Local)?,
         });
         let reserved = self.admit(&mut reply_to, &header).await;
-        let admitted = self.context.env.now();
+        let has_waited = !matches!(reserved, Some(None)) || is_crowded;
+        let admitted = if has_waited {
+            self.context.env.now()
+        } else {
+            arrived
+        };
         let ms = self.context.config.stall_ms_max + header.payload_length / PAYLOAD_BYTES_PER_MS;
         let receiving = self.receive(&header, peer, reader, reserved.is_some());
-        let limit = Duration::from_millis(ms);
-        let received = match self.context.env.timeout(limit, receiving).await {
+        let limit = admitted + Duration::from_millis(ms);
+        let received = match self.context.env.timeout_at(limit, receiving).await {
             Ok(received) => received?,
             Err(_) => return Err(CloseReason::Slow { ms }),
         };

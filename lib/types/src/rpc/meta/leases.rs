@@ -9,7 +9,7 @@ use crate::{
 
 /// Confirms notices and asks for the next ones. A client sends one after the other.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PollRequest {
+pub struct FollowRequest {
     /// The client's term, as the last reply has named it. 0 if there was none.
     pub term: u64,
     /// The client uses nothing any more that the notices up to this number have named.
@@ -21,6 +21,10 @@ pub struct PollRequest {
     /// The server knows of everything that the client had written when this term began. So a new server need not assume any more that the
     /// client has write leases of its predecessor (protocol DU1).
     pub has_reported: bool,
+    /// The client has asked for its open files in this term, so it is told before they are removed (protocol LE5).
+    pub has_asked: bool,
+    /// Rises whenever the client turns to another server. So a late copy of a request cannot take the client back (protocol MS1).
+    pub moves: u64,
 }
 
 /// A file that a client has open. If it is about to be removed, a new session keeps its content. Without a session, the notice has ended
@@ -49,7 +53,7 @@ pub struct ReclaimRequest {
 
 /// Notices of changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PollReply {
+pub struct FollowReply {
     /// The client's term. If it is another one than before, the client must not use what it knew before this request.
     pub term: u64,
     /// What is about to change. The client must not use any of it when it sends the confirmation.
@@ -61,6 +65,7 @@ pub struct PollReply {
 }
 
 /// How long a metadata server had heard nothing from a client. If the server was restarted meanwhile, this is the time since its start.
+/// It is zero if the client comes from another server. The client also counts by itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Away {
     /// The time in milliseconds.

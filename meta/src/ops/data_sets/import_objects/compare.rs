@@ -9,7 +9,7 @@ use types::{
 use crate::store::object::Keyed;
 
 /// What to do with one object or file.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Step<'a> {
     /// The file has the content of the object.
     Keep,

@@ -244,6 +244,8 @@ impl Inner {
         let class = class.expect("the shape was checked against the largest class");
         let purpose = match old {
             Some(old) if old.slot().position().group.class >= class => Purpose::NewVersion,
+            // Otherwise no file could be removed from a full cluster (protocol NL7).
+            _ if types::stored_namespace::owns(request.key.chunk.inode) => Purpose::NewVersion,
             _ => Purpose::NewChunk,
         };
         let slot = self.slots.allocate(class, purpose).await?;

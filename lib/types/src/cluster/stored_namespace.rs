@@ -1,0 +1,53 @@
+//! Where the namespace is, if it is stored on the chains (protocol NL1).
+
+use serde::{Deserialize, Serialize};
+
+use crate::{id::InodeId, namespace::layout::Layout};
+
+/// The files of the namespace have this id plus a version of the map. The ids of other files are far below it.
+pub const FIRST_ID: InodeId = InodeId(1 << 62);
+
+/// Whether these chunks belong to an image or a log of the namespace.
+pub fn owns(inode: InodeId) -> bool {
+    inode >= FIRST_ID
+}
+
+/// An image or a log. It has no name and no inode.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NamespaceFile {
+    /// The id of its chunks. A newer file has a greater one.
+    pub id: InodeId,
+    /// Where they are.
+    pub layout: Layout,
+}
+
+/// The files that hold the namespace.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredNamespace {
+    /// All records at one position in `log`.
+    pub image: NamespaceFile,
+    /// The length of the image.
+    pub image_bytes: u64,
+    /// The changes since then.
+    pub log: NamespaceFile,
+    /// The log in which they continue, until there is a newer image (protocol NL5).
+    pub next_log: Option<NamespaceFile>,
+}
+
+impl StoredNamespace {
+    /// The image and the logs.
+    pub fn files(&self) -> impl Iterator<Item = &NamespaceFile> {
+        [&self.image, &self.log].into_iter().chain(&self.next_log)
+    }
+
+    /// The log with this id.
+    pub fn log_with(&self, id: InodeId) -> Option<&NamespaceFile> {
+        self.files().skip(1).find(|log| log.id == id)
+    }
+
+    /// The greatest id. It rises with each change, so it identifies this record.
+    pub fn newest(&self) -> InodeId {
+        self.files()
+            .fold(FIRST_ID, |newest, file| newest.max(file.id))
+    }
+}

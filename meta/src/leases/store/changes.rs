@@ -1,0 +1,104 @@
+//! Finds out what a transaction changes by the keys that it writes.
+
+use kv::KeyRange;
+use smallvec::SmallVec;
+use types::{id::InodeId, lease::Fact};
+
+use crate::{
+    leases::OpenElsewhere,
+    store::{
+        dentry, directory_times,
+        garbage::{self, Garbage},
+        inode, lacking, split_inode_key, subdirectories, xattr,
+    },
+};
+
+/// See the module documentation.
+#[derive(Debug, Default)]
+pub(super) struct Changes {
+    /// The transaction writes anything at all.
+    pub(super) writes: bool,
+    /// All attributes are noted as `Fact::Inode` unless their key says more.
+    facts: Vec<Fact>,
+    /// Whether inodes are directories.
+    kinds: SmallVec<[(InodeId, bool); 2]>,
+    /// The files whose chunks are queued for removal.
+    queued: SmallVec<[InodeId; 2]>,
+}
+
+impl Changes {
+    /// Notes that a key is written or removed.
+    pub(super) fn key(&mut self, key: &[u8], value: Option<&[u8]>) {
+        self.writes = true;
+        let queued = garbage::parse(key).filter(|entry| entry.garbage == Garbage::Remove);
+        self.queued.extend(queued.map(|entry| entry.inode));
+        if let Some(value) = value {
+            self.learn(key, value);
+        }
+        if let Some(fact) = fact(key, true) {
+            // Enough for most operations.
+            self.facts
+                .reserve(if self.facts.is_empty() { 8 } else { 1 });
+            self.facts.push(fact);
+        }
+    }
+
+    /// Notes that a range is removed. One that is longer than a key always belongs to one inode.
+    pub(super) fn range(&mut self, range: &KeyRange) {
+        self.writes = true;
+        self.facts.extend(fact(&range.begin, range.is_single()));
+    }
+
+    /// Takes a record that the transaction reads or writes.
+    pub(super) fn learn(&mut self, key: &[u8], value: &[u8]) {
+        let inode = split_inode_key(inode::PREFIX, key).map(|(inode, _)| inode);
+        self.kinds
+            .extend(inode.and_then(|id| Some((id, inode::is_directory(value)?))));
+    }
+
+    pub(super) fn is_directory(&self, inode: InodeId) -> bool {
+        self.kinds.contains(&(inode, true))
+    }
+
+    /// What clients may know of the changes. None knows anything of the inode `fresh` yet.
+    pub(super) fn take_facts(&mut self, fresh: InodeId, open: Option<&OpenElsewhere>) -> Vec<Fact> {
+        let mut facts = std::mem::take(&mut self.facts);
+        facts.retain(|fact| *fact != Fact::Inode(fresh));
+        self.kinds.sort_unstable();
+        for index in 0..facts.len() {
+            let Fact::Inode(id) = facts[index] else {
+                continue;
+            };
+            match self.kinds.binary_search_by_key(&id, |(id, _)| *id) {
+                Ok(found) if self.kinds[found].1 => facts[index] = Fact::Directory(id),
+                Ok(_) => {}
+                Err(_) => facts.push(Fact::Directory(id)),
+            }
+        }
+        facts.sort_unstable();
+        if let Some(open) = open {
+            // The garbage collector writes these keys too, without the inode.
+            self.queued
+                .retain(|inode| facts.binary_search(&Fact::Inode(*inode)).is_ok());
+            for inode in open.take_wanted().into_iter().chain(self.queued.drain(..)) {
+                open.asks(inode);
+                facts.push(Fact::File(inode));
+            }
+            facts.sort_unstable();
+        }
+        facts.dedup();
+        facts
+    }
+}
+
+fn fact(key: &[u8], is_single: bool) -> Option<Fact> {
+    let prefix = *key.first_chunk::<4>()?;
+    let (inode, rest) = split_inode_key(prefix, key)?;
+    match prefix {
+        dentry::PREFIX if is_single => Some(Fact::Name(inode, rest.to_vec())),
+        dentry::PREFIX => Some(Fact::Names(inode)),
+        directory_times::PREFIX | subdirectories::PREFIX => Some(Fact::Directory(inode)),
+        inode::PREFIX | xattr::PREFIX | lacking::PREFIX => Some(Fact::Inode(inode)),
+        _ => None,
+    }
+}

@@ -1,0 +1,275 @@
+//! The part of the table that says who may know what: grants, notices, and the end of leases.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use common::env::Instant;
+use types::{
+    id::ClientId,
+    lease::{Fact, TERM, Unit},
+    rpc::meta::Changer,
+};
+
+use super::{Notified, Table, Term};
+use crate::leases::{recent::Ticket, writers::TermId};
+
+/// After so many notices about single facts of a lease, the next one ends the whole lease. Otherwise clients that each
+/// create one file in a directory would all be told of each other's files.
+const NOTICES_MAX: u32 = 64;
+/// The most leases of all clients together: about 400 MB.
+const HELD_MAX: usize = 4_000_000;
+/// A client with more leases would take longer to give them up than to wait for the end of its term.
+const ENDED_MAX: usize = 4096;
+
+/// A client that may know something that belongs to a lease.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Holder {
+    /// How many notices it got.
+    notified: u32,
+    /// The notice that ended its lease. Once this is confirmed, it is no holder any more.
+    ended_by: Option<u64>,
+}
+
+/// What a client may keep of a reply.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Granted {
+    /// It may keep the reply.
+    pub(crate) is_cacheable: bool,
+    /// These facts about directories are exempt from that.
+    pub(crate) except: Vec<Fact>,
+    /// The units whose marks were missing.
+    pub(crate) unmarked: Vec<Unit>,
+}
+
+impl Table {
+    /// Gives a client leases in this term on what it has read since it had this ticket.
+    pub(in crate::leases) fn grant(
+        &mut self,
+        client: ClientId,
+        id: TermId,
+        ticket: Ticket,
+        facts: &[Fact],
+        now: Instant,
+    ) -> Granted {
+        let mut granted = Granted::default();
+        let is_present = self.current.get(&client) == Some(&id) && self.has_term(client, now);
+        if !is_present || self.is_ending || self.is_full(now) {
+            return granted;
+        }
+        for fact in facts {
+            let unit = fact.unit();
+            let is_busy = matches!(unit, Unit::Directory(it) if self.busy.is_busy(it, now));
+            let is_marked = is_busy
+                || self
+                    .marks
+                    .as_mut()
+                    .is_none_or(|it| it.covers(unit, ticket, now));
+            granted.unmarked.extend((!is_marked).then_some(unit));
+            if is_busy || !is_marked || self.recent.may_lack(client, ticket, fact) {
+                granted.except.push(fact.clone());
+            }
+        }
+        let is_of_file = |fact: &Fact| matches!(fact.unit(), Unit::Group(_));
+        let is_useless = !facts.is_empty() && granted.except.len() == facts.len();
+        granted.is_cacheable = !is_useless && !granted.except.iter().any(is_of_file);
+        let Some(term) = self.terms.get_mut(&id).filter(|_| granted.is_cacheable) else {
+            return granted;
+        };
+        let mut except = granted.except.iter().peekable();
+        for fact in facts
+            .iter()
+            .filter(|fact| except.next_if_eq(fact).is_none())
+        {
+            let holders = self.holders.entry(fact.lease()).or_default();
+            if holders.insert(id, Holder::default()).is_none() {
+                term.held += 1;
+                self.held += 1;
+            }
+        }
+        granted
+    }
+
+    fn is_full(&mut self, now: Instant) -> bool {
+        let is_full = self.held >= HELD_MAX;
+        if is_full && self.checked_shares + TERM <= now {
+            self.checked_shares = now;
+            // The clients that have more than their share begin anew.
+            let share = HELD_MAX / self.current.len() / 2;
+            for term in self.terms.values_mut() {
+                term.is_last |= term.held > share;
+            }
+        }
+        is_full
+    }
+
+    /// Tells all clients besides the author that may know one of these facts. `is_foreign` says that another server makes the change.
+    pub(in crate::leases) fn notify(
+        &mut self,
+        author: Option<Changer>,
+        facts: &[Fact],
+        is_foreign: bool,
+        now: Instant,
+    ) -> Notified {
+        let (mut notified, mut disturbed) = (Notified::new(), BTreeSet::new());
+        for fact in facts {
+            let before = notified.len();
+            self.notify_holders(author, fact, now, &mut notified);
+            if let Unit::Directory(directory) = fact.unit()
+                && (is_foreign || notified.len() > before)
+            {
+                disturbed.insert(directory);
+            }
+        }
+        for directory in disturbed {
+            if self.busy.count(directory, now) {
+                let unit = Unit::Directory(directory);
+                for lease in unit.leases() {
+                    let holders = self.holders.get_mut(&lease).into_iter().flatten();
+                    holders.for_each(|(id, holder)| {
+                        end_lease(&mut self.terms, *id, holder, &lease, now)
+                    });
+                }
+                self.marks
+                    .iter_mut()
+                    .for_each(|marks| marks.abandon(unit, now));
+            }
+        }
+        notified
+    }
+
+    /// Whether no other client than this one can know these facts. It is certain without a look at the clock.
+    pub(in crate::leases) fn is_private(&self, client: Option<ClientId>, facts: &[Fact]) -> bool {
+        let own = client.and_then(|client| self.current.get(&client));
+        let holders = facts
+            .iter()
+            .filter_map(|fact| self.holders.get(&fact.lease()));
+        self.earlier.is_over()
+            && holders
+                .flat_map(|holders| holders.keys())
+                .all(|id| Some(id) == own)
+    }
+
+    fn notify_holders(
+        &mut self,
+        author: Option<Changer>,
+        fact: &Fact,
+        now: Instant,
+        notified: &mut Notified,
+    ) {
+        let lease = fact.lease();
+        let Some(holders) = self.holders.get_mut(&lease) else {
+            return;
+        };
+        holders.retain(|id, holder| {
+            let Some(term) = self.terms.get_mut(id).filter(|term| term.until > now) else {
+                return true;
+            };
+            let is_author = author.is_some_and(|author| author.client == term.client);
+            if let Fact::File(inode) = fact {
+                // Never replaced by the end of the lease, because the client has to answer it.
+                if !is_author || author.is_some_and(|author| author.expected != Some(*inode)) {
+                    notified.push((*id, term.notify(fact.clone(), now)));
+                }
+                return true;
+            }
+            if is_author {
+                return true;
+            }
+            if let Some(number) = holder.ended_by {
+                if term.has_confirmed(number) {
+                    term.held -= 1;
+                    self.held -= 1;
+                    return false;
+                }
+                notified.push((*id, number));
+                return true;
+            }
+            holder.notified += 1;
+            let ends = holder.notified > NOTICES_MAX;
+            let notice = if ends { lease.clone() } else { fact.clone() };
+            let number = term.notify(notice, now);
+            holder.ended_by = ends.then_some(number);
+            notified.push((*id, number));
+            true
+        });
+        if holders.is_empty() {
+            self.holders.remove(&lease);
+        }
+    }
+
+    /// The marks that can be cleared (protocol MS6). With `ignores_holders`, the simulation plants a mistake.
+    pub(in crate::leases) fn take_unused_marks(
+        &mut self,
+        kept: Duration,
+        now: Instant,
+        ignores_holders: bool,
+    ) -> Vec<Unit> {
+        let holds = |(id, holder): (&TermId, &Holder)| {
+            let term = self.terms.get(id).filter(|term| term.until > now);
+            term.is_some_and(|term| {
+                holder
+                    .ended_by
+                    .is_none_or(|number| !term.has_confirmed(number))
+            })
+        };
+        let is_held = |unit: Unit| {
+            let holders = unit.leases().filter_map(|lease| self.holders.get(&lease));
+            !ignores_holders && holders.flatten().any(holds)
+        };
+        let marks = self.marks.as_mut();
+        marks
+            .map(|marks| marks.take_unused(kept, now, is_held))
+            .unwrap_or_default()
+    }
+
+    /// Grants no further leases, and ends all that clients have. Returns the notices to wait for.
+    pub(in crate::leases) fn end_all_leases(&mut self, now: Instant) -> Notified {
+        self.is_ending = true;
+        let mut leases: Vec<Fact> = self.holders.keys().cloned().collect();
+        leases.sort_unstable();
+        for lease in leases {
+            for (id, holder) in self.holders.get_mut(&lease).into_iter().flatten() {
+                if self
+                    .terms
+                    .get(id)
+                    .is_some_and(|term| term.held <= ENDED_MAX)
+                {
+                    end_lease(&mut self.terms, *id, holder, &lease, now);
+                }
+            }
+        }
+        self.terms
+            .iter()
+            .map(|(id, term)| (*id, term.last))
+            .collect()
+    }
+
+    /// The clients that may still have leases after `end_all_leases` has returned these notices.
+    pub(in crate::leases) fn still_holding(
+        &self,
+        mut notified: Notified,
+        now: Instant,
+    ) -> BTreeSet<ClientId> {
+        self.still_waits(&mut notified, now);
+        let silent = notified.iter().filter_map(|(id, _)| self.terms.get(id));
+        let large = self
+            .terms
+            .values()
+            .filter(|term| term.until > now && term.held > ENDED_MAX);
+        silent.chain(large).map(|term| term.client).collect()
+    }
+}
+
+fn end_lease(
+    terms: &mut BTreeMap<TermId, Term>,
+    id: TermId,
+    holder: &mut Holder,
+    lease: &Fact,
+    now: Instant,
+) {
+    if let Some(term) = terms.get_mut(&id).filter(|_| holder.ended_by.is_none()) {
+        holder.ended_by = Some(term.notify(lease.clone(), now));
+    }
+}

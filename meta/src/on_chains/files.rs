@@ -1,0 +1,302 @@
+//! Logs and images on the chains, and their record at the managers (protocol NL1, NL3 and NL5).
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use client::{Found, StorageClient, WriteRange};
+use common::{buf::BufPool, env::Env};
+use discovery::{MgmtdClient, RoutingCache};
+use kv::{Frozen, KeyRange, logged::entry_of_records};
+use types::{
+    chunk::ChunkId,
+    id::{ChainTableId, InodeId, NamespaceId},
+    routing::RoutingInfo,
+    rpc::mgmtd::{RecordStoredNamespace, RecordStoredNamespaceRequest, TakeVersion},
+    status::{Status, StatusCode},
+    stored_namespace::{FIRST_ID, NamespaceFile, StoredNamespace},
+    version::RoutingVersion,
+};
+
+use super::{
+    Failure,
+    frames::{Cursor, Entry, Head, Position, Reader},
+};
+use crate::rules::chain_picker::ChainPicker;
+
+/// An append to a chunk of a log is cheap, and so is the resync of one.
+const LOG_CHUNK_SIZE: u32 = 256 << 10;
+const IMAGE_CHUNK_SIZE: u32 = 1 << 20;
+/// A start with an empty directory needs all chains of the image. A log has one chain, so that few failures make changes wait.
+const IMAGE_STRIPE_SIZE: u32 = 4;
+/// How much is read or written at a time. It is a multiple of both sizes of chunks.
+const PIECE_BYTES: u64 = 4 << 20;
+/// The time limit for the managers, and the time after which another one is asked.
+const MANAGER_LIMIT: Duration = Duration::from_secs(15);
+const MANAGER_ATTEMPT: Duration = Duration::from_secs(6);
+
+/// See the module documentation.
+#[derive(Debug)]
+pub(crate) struct Files {
+    pub(crate) env: Env,
+    pub(crate) storage: StorageClient,
+    pub(crate) buffers: BufPool,
+    pub(crate) mgmtd: MgmtdClient,
+    pub(crate) routing: RoutingCache,
+    /// The table of new files.
+    pub(crate) table: ChainTableId,
+}
+
+/// Describes a file in messages.
+fn name(file: &NamespaceFile, map: &RoutingInfo, offset: u64) -> String {
+    let index = u32::try_from(offset / u64::from(file.layout.chunk_size)).unwrap_or(u32::MAX);
+    let chain = file
+        .layout
+        .chain_of(map, index)
+        .map_or(0, |chain| chain.id.0);
+    format!(
+        "file {} of the namespace, at byte {offset} on chain {chain}",
+        file.id
+    )
+}
+
+impl Files {
+    /// A map that has all changes so far.
+    pub(super) async fn fresh_map(&self) -> Result<Arc<RoutingInfo>, Status> {
+        let deadline = self.env.now() + MANAGER_LIMIT;
+        let version = self.mgmtd.call::<TakeVersion>(&(), deadline).await?;
+        self.map_with(version).await
+    }
+
+    async fn map_with(&self, version: RoutingVersion) -> Result<Arc<RoutingInfo>, Status> {
+        let map = self
+            .routing
+            .refresh(
+                RoutingVersion(version.0.saturating_sub(1)),
+                self.env.now() + MANAGER_LIMIT,
+            )
+            .await;
+        match map.version >= version {
+            true => Ok(map),
+            false => Err(Status::new(
+                StatusCode::DeadlineExceeded,
+                "the managers have not sent their newest map",
+            )),
+        }
+    }
+
+    async fn new_file(&self, chunk_size: u32, stripe_size: u32) -> Result<NamespaceFile, Status> {
+        let version = self
+            .mgmtd
+            .call::<TakeVersion>(&(), self.env.now() + MANAGER_LIMIT)
+            .await?;
+        let (map, seed) = (self.routing.current(), self.env.random_u64());
+        let picker = ChainPicker::new(chunk_size, stripe_size, (seed >> 48) as u32);
+        let wish = types::rpc::meta::LayoutWish {
+            table: Some(self.table),
+            chunk_size: None,
+            stripe_size: None,
+        };
+        let layout = picker
+            .of_directory(&map, None, &wish)
+            .and_then(|it| picker.pick(&map, Some(&it), seed));
+        let missing = || {
+            Status::new(
+                StatusCode::NotReady,
+                format!("there is no chain table {} (`embedded.table`)", self.table),
+            )
+        };
+        Ok(NamespaceFile {
+            id: InodeId(FIRST_ID.0.saturating_add(version.0)),
+            layout: layout.ok_or_else(missing)?,
+        })
+    }
+
+    /// Creates a log with its first entry. Until the log is removed, that entry exists.
+    pub(super) async fn new_log(&self) -> Result<NamespaceFile, Status> {
+        let log = self.new_file(LOG_CHUNK_SIZE, 1).await?;
+        let first = Cursor::start(log.id).write(Head::Batch { writer: None }, &[], LOG_CHUNK_SIZE);
+        self.write(&log, 0, &first).await?;
+        Ok(log)
+    }
+
+    /// The place behind the first entry of a log.
+    pub(super) fn begin_of(log: &NamespaceFile) -> Cursor {
+        let mut cursor = Cursor::start(log.id);
+        cursor.write(Head::Batch { writer: None }, &[], log.layout.chunk_size);
+        cursor
+    }
+
+    async fn write(&self, file: &NamespaceFile, offset: u64, bytes: &[u8]) -> Result<(), Status> {
+        self.storage
+            .write(
+                file.id,
+                &file.layout,
+                offset,
+                self.buffers.copy_from(bytes).freeze(),
+            )
+            .await
+    }
+
+    /// Appends an entry if the log ends at `cursor`. Returns the new end, and whether a chunk was created.
+    pub(super) async fn append(
+        &self,
+        log: &NamespaceFile,
+        cursor: Cursor,
+        head: Head,
+        changes: &[u8],
+    ) -> Result<(Cursor, bool), Status> {
+        let (mut end, size) = (cursor, log.layout.chunk_size);
+        let data = self
+            .buffers
+            .copy_from(&end.write(head, changes, size))
+            .freeze();
+        let (mut done, mut has_created) = (0, false);
+        while done < data.len() {
+            let range = WriteRange {
+                inode: log.id,
+                layout: &log.layout,
+                offset: cursor.offset + done as u64,
+                data: data.slice(done..data.len()),
+            };
+            has_created |= range.offset.is_multiple_of(size.into());
+            done += match self.env.makes_mistake("append-anywhere") {
+                true => self
+                    .storage
+                    .write(log.id, &log.layout, range.offset, range.data)
+                    .await
+                    .map(|()| data.len())?,
+                false => self.storage.append_at_end(range).await?,
+            };
+        }
+        Ok((end, has_created))
+    }
+
+    /// Whether nobody has begun to remove a file.
+    pub(super) async fn exists(&self, file: &NamespaceFile) -> Result<bool, Status> {
+        let (found, _) = self
+            .storage
+            .read(file.id, &file.layout, 0, self.buffers.allocate(1))
+            .await;
+        Ok(found? == Found::All)
+    }
+
+    pub(super) async fn length(&self, file: &NamespaceFile) -> Result<u64, Status> {
+        let last = self.storage.last_chunk(file.id, &file.layout).await?;
+        Ok(last.map_or(0, |last| last.file_length(&file.layout)))
+    }
+
+    /// Reads the next piece of a file that has at least `length` bytes.
+    pub(super) async fn read(
+        &self,
+        file: &NamespaceFile,
+        reader: &mut Reader,
+        length: u64,
+    ) -> Result<Vec<Entry>, Failure> {
+        let offset = reader.cursor.offset;
+        let piece = PIECE_BYTES.max(file.layout.chunk_size.into());
+        let wanted = (length - offset).min(piece - offset % piece);
+        let buf = self
+            .buffers
+            .allocate(usize::try_from(wanted).expect("a piece is small"));
+        let (found, buf) = self.storage.read(file.id, &file.layout, offset, buf).await;
+        if found? != Found::All {
+            return Err(self.lost(file, offset, "data is missing"));
+        }
+        reader
+            .read(&buf, file.layout.chunk_size)
+            .map_err(|damaged| self.lost(file, damaged.offset, "the data is not what was expected"))
+    }
+
+    pub(super) fn lost(&self, file: &NamespaceFile, offset: u64, what: &str) -> Failure {
+        Failure::Lost(format!(
+            "{what} in {}",
+            name(file, &self.routing.current(), offset)
+        ))
+    }
+
+    /// Writes a version of a store, which has applied the log up to `position`. Returns the file and its length.
+    pub(super) async fn new_image(
+        &self,
+        store: &dyn Frozen,
+        position: Position,
+    ) -> Result<(NamespaceFile, u64), Failure> {
+        let image = self.new_file(IMAGE_CHUNK_SIZE, IMAGE_STRIPE_SIZE).await?;
+        let mut cursor = Cursor::start(image.id);
+        let mut bytes = cursor.write(Head::Image(position), &[], IMAGE_CHUNK_SIZE);
+        let (mut left, mut written) = (Some(KeyRange::all()), 0);
+        while let Some(range) = left {
+            let page = store.page(&range).await?;
+            bytes.extend(cursor.write(
+                Head::Records,
+                &entry_of_records(&page.items),
+                IMAGE_CHUNK_SIZE,
+            ));
+            left = page.rest(&range, false);
+            if left.is_none() || bytes.len() as u64 >= PIECE_BYTES {
+                self.write(&image, written, &std::mem::take(&mut bytes))
+                    .await?;
+                written = cursor.offset;
+            }
+        }
+        Ok((image, written))
+    }
+
+    /// Replaces the record `before`. Returns when the storage nodes have stored the new one, and this server knows it.
+    pub(super) async fn record(
+        &self,
+        namespace: NamespaceId,
+        before: Option<&StoredNamespace>,
+        files: &StoredNamespace,
+    ) -> Result<(), Status> {
+        let request = RecordStoredNamespaceRequest {
+            namespace,
+            before: before.map(StoredNamespace::newest),
+            files: files.clone(),
+        };
+        let version = self
+            .mgmtd
+            .call_within::<RecordStoredNamespace>(
+                &request,
+                self.env.now() + MANAGER_LIMIT,
+                MANAGER_ATTEMPT,
+            )
+            .await?;
+        self.map_with(version).await.map(drop)
+    }
+
+    /// Removes the files that can never be in a record again, because `files` is recorded: old ones, and those of servers that failed.
+    pub(super) async fn remove_others(&self, files: &StoredNamespace) -> Result<(), Status> {
+        let map = self.routing.current();
+        let chains: BTreeSet<_> = map
+            .tables
+            .values()
+            .flat_map(|table| &table.chains)
+            .collect();
+        let mut result = Ok(());
+        for chain in chains {
+            // One page is enough, because the next image continues.
+            let removed = async {
+                for id in self
+                    .storage
+                    .files_on(
+                        *chain,
+                        ChunkId {
+                            inode: FIRST_ID,
+                            index: 0,
+                        },
+                    )
+                    .await?
+                    .files
+                {
+                    if id < files.newest() && files.files().all(|file| file.id != id) {
+                        // The first chunk goes first (`exists`).
+                        self.storage.remove_some_from(*chain, id, 0..=0).await?;
+                        self.storage.remove_from(*chain, id).await?;
+                    }
+                }
+                Ok(())
+            };
+            result = result.and(removed.await);
+        }
+        result
+    }
+}

@@ -1,0 +1,125 @@
+//! Checks whether the store still works and has space, how fast it is, and when it was backed up. The managers get the results.
+
+use std::{sync::Arc, time::Duration};
+
+use common::{
+    http::Readiness,
+    sync::Mutex,
+    worker::{Next, Worker},
+};
+use kv::{Kv, ReadMode};
+use types::{
+    id::{DiskIndex, ROOT_INODE},
+    report::{Measurements, MetaState},
+};
+
+use crate::{
+    error::MetaError,
+    on_chains::{Activity, LogHandle},
+    service::Namespace,
+    store,
+};
+
+/// How often the store is checked.
+const INTERVAL: Duration = Duration::from_secs(2);
+/// The managers are told of the retirements in this time.
+const RETIREMENTS_KEPT: Duration = Duration::from_secs(600);
+/// What is said in addition when FoundationDB does not answer. Its library does not say why.
+const ADVICE: &str = "check with `fdbcli --exec status` on this host that the cluster runs and can be reached, and that the client library has \
+                      the same minor version as the cluster";
+
+/// What the checks have found, for the reports to the managers.
+pub(crate) type Measured = Arc<Mutex<Measurements>>;
+
+/// See the module documentation. An embedded store that has failed does not work again until it is reopened.
+pub(crate) struct StoreCheck {
+    pub(crate) namespace: Arc<Namespace>,
+    /// Describes the store in messages.
+    pub(crate) location: String,
+    pub(crate) readiness: Readiness,
+    pub(crate) measured: Measured,
+    /// Set if the namespace is on the chains.
+    pub(crate) log: Option<LogHandle>,
+}
+
+impl StoreCheck {
+    /// Returns how much longer an ordinary read takes than an urgent one.
+    async fn check(&self, kv: &dyn Kv) -> Result<Duration, MetaError> {
+        let env = &self.namespace.env;
+        let begun = env.now();
+        // A new store has no root yet.
+        store::inode::load(&mut *kv.begin_urgent(), ROOT_INODE, ReadMode::Snapshot).await?;
+        let urgent = env.now().duration_since(begun);
+        if let Ok(taken) = store::server::last_backup::load(&mut *kv.begin()).await {
+            let age = |taken_ns| env.wall().0.saturating_sub(taken_ns) / 1_000_000_000;
+            self.measured.lock().backup_age_seconds = taken.map(age);
+        }
+        Ok(env.now().duration_since(begun).saturating_sub(2 * urgent))
+    }
+}
+
+impl Worker for StoreCheck {
+    fn name(&self) -> &'static str {
+        "store-check"
+    }
+
+    async fn step(&mut self) -> Next {
+        let (kv, leases) = (&self.namespace.kv, &self.namespace.leases);
+        let (checked, peers) = (self.check(kv).await, leases.peers());
+        let failure = checked.as_ref().err().map(|error| match peers {
+            Some(_) => format!("cannot read {}: {error}; {ADVICE}", self.location),
+            None => error.to_string(),
+        });
+        let activity = self
+            .log
+            .as_ref()
+            .map_or(Activity::Serving, LogHandle::activity);
+        let stands_by = activity != Activity::Serving;
+        let failure = match activity {
+            Activity::Serving => failure,
+            Activity::Failed(reason) => Some(reason),
+            Activity::Loading(_) | Activity::StandingBy(_) => None,
+        };
+        match failure.as_ref().filter(|_| !stands_by) {
+            Some(failure) => self.readiness.not_ready("kv", failure.clone()),
+            None => self.readiness.ready("kv"),
+        }
+        let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
+        let throttled = checked.ok().filter(|_| peers.is_some()).unwrap_or_default();
+        let mut measured = self.measured.lock();
+        if let Some(failure) = failure.as_ref().filter(|_| {
+            measured
+                .meta
+                .as_ref()
+                .is_none_or(|it| it.store_failure.is_none())
+        }) {
+            tracing::warn!(failure, "this metadata server cannot use its store");
+        }
+        measured.refusing = Vec::from_iter(kv.is_full().then_some(DiskIndex(0)));
+        measured.meta = Some(MetaState {
+            is_on_foundationdb: peers.is_some(),
+            stands_by,
+            clients: count(leases.client_count()),
+            store_failure: failure,
+            throttled_ms: u32::try_from(throttled.as_millis()).unwrap_or(u32::MAX),
+            retirements: count(peers.map_or(0, |peers| peers.retirements(RETIREMENTS_KEPT))),
+        });
+        // The end of a pause should show soon.
+        Next::Wait(
+            if stands_by
+                || measured
+                    .meta
+                    .as_ref()
+                    .is_some_and(|it| it.store_failure.is_some())
+            {
+                INTERVAL / 20
+            } else {
+                INTERVAL
+            },
+        )
+    }
+
+    fn status(&self) -> String {
+        "checking".to_owned()
+    }
+}

@@ -1,0 +1,62 @@
+//! Faults of metadata servers that go on running.
+
+use common::env::Instant;
+
+use super::pick;
+use crate::{load, metadata::Metadata, world::World};
+
+/// Cuts a server off from some of the other servers, its clients and its store. With all of them, it is as if it hung. The caller repairs the
+/// links at this time.
+pub(super) fn trouble(world: &World, until: Instant) {
+    let (context, server) = (
+        &world.context,
+        &world.metadata[pick(world, world.metadata.len())],
+    );
+    let Some(name) = server.name() else {
+        return;
+    };
+    let hangs = pick(world, 3) == 0;
+    let [servers, clients, store] = [(); 3].map(|()| hangs || pick(world, 2) == 0);
+    let mut others: Vec<String> = Vec::new();
+    others.extend(
+        world
+            .metadata
+            .iter()
+            .filter_map(Metadata::name)
+            .filter(|_| servers)
+            .map(str::to_owned),
+    );
+    others.extend(
+        (1..=world.scenario.clients)
+            .filter(|_| clients)
+            .map(load::name),
+    );
+    others.retain(|other| other != name && (hangs || pick(world, 3) != 0));
+    if store && server.database.is_none() {
+        let managers = (0..world.scenario.managers)
+            .map(crate::manager::name)
+            .filter(|_| hangs || pick(world, 2) == 0);
+        others.extend(
+            world
+                .hosts
+                .iter()
+                .filter_map(|host| host.name().map(str::to_owned))
+                .chain(managers),
+        );
+    }
+    context.log.add(format_args!(
+        "{name} is cut off from {others:?}, and from its store: {store}"
+    ));
+    for other in &others {
+        let way = if hangs { 0 } else { pick(world, 4) };
+        if way != 1 {
+            context.network.cut(name, other);
+        }
+        if way != 2 {
+            context.network.cut(other, name);
+        }
+    }
+    if let Some(database) = server.database.as_ref().filter(|_| store) {
+        database.cut_for(until.saturating_duration_since(context.env.now()));
+    }
+}

@@ -1,0 +1,218 @@
+//! The namespace is stored on the chains, and the directory of a metadata server is only a cache (protocol NL1 to NL8).
+
+use std::{fs, path::PathBuf, time::Duration};
+
+use rustix::process::Signal;
+use serde_json::Value;
+use tests::{
+    cluster::Cluster, metrics, prober::Prober, process, run, second_mount::SecondMount, wait,
+};
+
+/// A takeover needs 3 s, and the terms of the previous server 2 s. A busy machine may need longer.
+const PAUSE_MAX: Duration = Duration::from_secs(25);
+
+/// Its log is replaced by an image every few seconds.
+fn cluster(servers: u32) -> Cluster {
+    let cluster = Cluster::up(&[
+        "--storage",
+        "2",
+        "--kv",
+        "chains",
+        "--meta",
+        &servers.to_string(),
+    ]);
+    for name in (1..=servers).map(|number| format!("meta-{number}")) {
+        cluster.kill(&name);
+        cluster.configure(&name, "embedded.log_bytes", "0");
+        cluster.start(&name);
+    }
+    cluster
+}
+
+fn data(cluster: &Cluster, name: &str) -> PathBuf {
+    cluster.dir().join(name).join("data")
+}
+
+fn make(cluster: &Cluster, round: &str) {
+    (0..50).for_each(|number| {
+        fs::create_dir(cluster.mount().join(format!("{round}-{number}")))
+            .expect("a directory can be made")
+    });
+}
+
+/// Through a new mount, which has nothing in its caches.
+fn count(cluster: &Cluster) -> usize {
+    let mount = SecondMount::new(cluster);
+    let names = fs::read_dir(mount.path())
+        .expect("it can be listed")
+        .flatten();
+    names
+        .filter(|it| it.file_name().to_string_lossy().contains('-'))
+        .count()
+}
+
+fn until_images(cluster: &Cluster, name: &str, images: u64) {
+    let admin = cluster.service(name).admin_address;
+    let written = || {
+        metrics::page(&admin)
+            .lines()
+            .find_map(|it| it.strip_prefix("penstock_meta_images_total ")?.parse().ok())
+            .unwrap_or(0_u64)
+    };
+    let before = written();
+    wait::until("new images", Duration::from_secs(60), || {
+        (written() >= before + images)
+            .then_some(())
+            .ok_or_else(String::new)
+    });
+}
+
+fn serving(cluster: &Cluster) -> String {
+    let node = wait::until("one server that serves", PAUSE_MAX, || {
+        let status: Value = serde_json::from_str(&cluster.command(&["status", "--json"]).stdout)
+            .map_err(|it| it.to_string())?;
+        let servers = status["metadata_servers"]
+            .as_array()
+            .cloned()
+            .unwrap_or_default();
+        match &servers
+            .iter()
+            .filter(|it| it["stands_by"] == false)
+            .collect::<Vec<_>>()[..]
+        {
+            [one] if servers.len() == 2 && one["clients"] != 0 => {
+                Ok(one["node"].as_u64().unwrap_or_default())
+            }
+            _ => Err(format!("{servers:?}")),
+        }
+    });
+    super::servers::name_of(cluster, node as u32)
+}
+
+fn until_refused(cluster: &Cluster, reason: &str) {
+    let _is_not_ready = cluster.dev_up(&["--timeout", "2"]);
+    wait::until("the reason", PAUSE_MAX, || {
+        let said = cluster.service("meta-1").reason.unwrap_or_default();
+        if said.contains(reason) {
+            Ok(())
+        } else {
+            Err(said)
+        }
+    });
+    cluster.kill("meta-1");
+}
+
+#[test]
+fn a_lost_or_damaged_directory_of_the_only_server_is_a_pause() {
+    let cluster = cluster(1);
+    let prober = Prober::start(&cluster.mount().join("probe"));
+    make(&cluster, "first");
+    until_images(&cluster, "meta-1", 1);
+    fs::rename(data(&cluster, "meta-1"), cluster.local("lost")).expect("it can be moved");
+    while fs::remove_dir_all(cluster.local("lost")).is_err() {}
+    make(&cluster, "second");
+    cluster.kill("meta-1");
+    cluster.start("meta-1");
+    make(&cluster, "third");
+    cluster.kill("meta-1");
+    let engine = data(&cluster, "meta-1").join("kv/engine");
+    run::ok(
+        "find",
+        [
+            &*engine.to_string_lossy(),
+            "-type",
+            "f",
+            "-exec",
+            "shred",
+            "-n",
+            "1",
+            "-s",
+            "4096",
+            "{}",
+            "+",
+        ],
+    );
+    cluster.start("meta-1");
+    assert!(data(&cluster, "meta-1").join("kv.old").exists());
+    run::note(&format!(
+        "longest stall {:?}",
+        prober.expect_no_error(PAUSE_MAX)
+    ));
+    assert_eq!(count(&cluster), 150);
+    let orphans = cluster
+        .command(&["admin", "file", "orphans", "--json"])
+        .expect_ok("orphans");
+    assert_eq!(
+        serde_json::from_str::<Value>(&orphans.stdout).expect("JSON")["unknown"],
+        0
+    );
+}
+
+#[test]
+fn another_server_takes_over_while_the_first_one_is_suspended_for_two_images() {
+    let cluster = cluster(2);
+    let prober = Prober::start(&cluster.mount().join("probe"));
+    let first = serving(&cluster);
+    let second = if first == "meta-1" {
+        "meta-2"
+    } else {
+        "meta-1"
+    };
+    make(&cluster, "first");
+    process::signal(cluster.pid(&first), Signal::STOP);
+    make(&cluster, "second");
+    until_images(&cluster, second, 2);
+    process::signal(cluster.pid(&first), Signal::CONT);
+    make(&cluster, "third");
+    cluster.kill(second);
+    make(&cluster, "fourth");
+    run::note(&format!(
+        "longest stall {:?}",
+        prober.expect_no_error(PAUSE_MAX)
+    ));
+    assert_eq!(count(&cluster), 200);
+}
+
+#[test]
+fn an_existing_store_moves_to_the_chains_and_a_backup_replaces_them_only_on_command() {
+    let cluster = Cluster::up(&["--storage", "1"]);
+    let config = cluster.dir().join("meta-1/config.toml");
+    let local = fs::read_to_string(&config).expect("it is there");
+    let (on_chains, _) = local
+        .split_once("[embedded")
+        .expect("dev up sets the interval");
+    make(&cluster, "first");
+    let restart = |text: &str| {
+        cluster.kill("meta-1");
+        fs::write(&config, text).expect("it can be written");
+    };
+    restart(on_chains);
+    cluster.start("meta-1");
+    let (backup, directory) = (
+        cluster.local("backup").display().to_string(),
+        data(&cluster, "meta-1").display().to_string(),
+    );
+    cluster
+        .command(&["admin", "backup", "create", &backup])
+        .expect_ok("create");
+    make(&cluster, "second");
+    assert_eq!(count(&cluster), 100);
+    restart(&local);
+    until_refused(&cluster, "is stored on the chains");
+
+    fs::write(&config, on_chains).expect("it can be written");
+    fs::remove_dir_all(&directory).expect("it can be removed");
+    cluster
+        .command(&["admin", "backup", "restore", &backup, "--to", &directory])
+        .expect_ok("restore");
+    until_refused(&cluster, "backup continue");
+    cluster
+        .command(&["admin", "backup", "continue", &directory])
+        .expect_ok("continue");
+    cluster.start("meta-1");
+    assert_eq!(count(&cluster), 50);
+    cluster.kill("meta-1");
+    fs::remove_dir_all(&directory).expect("it can be removed");
+    cluster.start("meta-1");
+    assert_eq!(count(&cluster), 50);
+}

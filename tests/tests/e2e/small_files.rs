@@ -1,0 +1,173 @@
+//! Budgets of requests for many small files (protocol UN1 to UN3 and LE15), and what becomes of attributes that a mount defers.
+
+use std::{
+    fs::{self, File, FileTimes, Permissions},
+    io::Write as _,
+    os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown},
+    path::Path,
+    thread,
+    time::{Duration, UNIX_EPOCH},
+};
+
+use rustix::process::Signal;
+use tests::{cluster::Cluster, metrics, process, run, second_mount::SecondMount, wait};
+
+/// How many requests with these methods the metadata server has answered.
+fn served(cluster: &Cluster, methods: &[&str]) -> f64 {
+    let page = metrics::page(&cluster.service("meta-1").admin_address);
+    let count = |line: &str| {
+        let (method, count) = line
+            .strip_prefix("net_request_seconds_count{method=\"meta.")?
+            .split_once("\"} ")?;
+        methods
+            .contains(&method)
+            .then(|| count.parse::<f64>().ok())?
+    };
+    page.lines().filter_map(count).sum()
+}
+
+#[test]
+fn tar_waits_for_little_more_than_one_change_for_each_file() {
+    const FILES: u32 = 500;
+    let cluster = Cluster::up(&["--storage", "1"]);
+    let (source, archive) = (cluster.local("source"), cluster.local("files.tar"));
+    for number in 0..FILES {
+        let path = source.join(format!("{}/{number}", number / 100));
+        fs::create_dir_all(path.parent().expect("it has one")).expect("a directory can be made");
+        fill(
+            &File::create_new(path).expect("a file can be made"),
+            [0o644, 0o755, 0o444][number as usize % 3],
+        );
+    }
+    let tar = |verb: &str, directory: &Path| {
+        run::ok(
+            "tar",
+            [
+                verb.as_ref(),
+                archive.as_os_str(),
+                "-C".as_ref(),
+                directory.as_os_str(),
+                ".".as_ref(),
+            ],
+        )
+    };
+    tar("cf", &source);
+    tar("xf", &cluster.mount());
+    let changes = served(
+        &cluster,
+        &[
+            "create",
+            "mkdir",
+            "set_attr",
+            "sync",
+            "open",
+            "close",
+            "set_xattr",
+        ],
+    ) / f64::from(FILES);
+    let closes = served(&cluster, &["close"]) / f64::from(FILES);
+    run::note(&format!(
+        "{changes:.2} changes for each file, of which {closes:.2} are closes in the background"
+    ));
+    assert!(
+        (1.0..=1.2).contains(&(changes - closes)),
+        "{changes}, {closes}"
+    );
+    tar("df", SecondMount::new(&cluster).path());
+}
+
+fn fill(mut file: &File, mode: u32) {
+    file.write_all(b"content").expect("it can be written");
+    let time = UNIX_EPOCH + Duration::from_secs(1000);
+    file.set_times(FileTimes::new().set_accessed(time).set_modified(time))
+        .expect("times can be set");
+    fchown(file, Some(7), Some(8)).expect("the owner can be set");
+    file.set_permissions(Permissions::from_mode(mode))
+        .expect("the mode can be set");
+}
+
+#[test]
+fn deferred_attributes_are_seen_everywhere_and_survive_the_process_of_the_mount() {
+    use std::os::unix::fs::OpenOptionsExt as _;
+    let cluster = Cluster::up(&["--storage", "1"]);
+    let (own, other) = (SecondMount::new(&cluster), cluster.mount());
+    let shown = |path: &Path| {
+        fs::metadata(path)
+            .map(|it| (it.mode() & 0o7777, it.uid(), it.gid(), it.mtime(), it.len()))
+            .expect("it exists")
+    };
+    for event in ["recall", "rename", "link", "fsync", "kill", "write"] {
+        let (path, before) = (own.path().join(event), served(&cluster, &["set_attr"]));
+        let mut file = File::options()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(&path)
+            .expect("it can be made");
+        fill(&file, 0o644);
+        assert_eq!(
+            (shown(&path), served(&cluster, &["set_attr"])),
+            ((0o644, 7, 8, 1000, 7), before),
+            "{event}"
+        );
+        let done = match event {
+            "rename" => fs::rename(&path, own.path().join("moved"))
+                .and_then(|()| fs::rename(own.path().join("moved"), &path)),
+            "link" => fs::hard_link(&path, own.path().join("linked")),
+            "fsync" => file.sync_all(),
+            "write" => file.write_all(b"!"),
+            "kill" => {
+                process::signal(own.serving_pid(), Signal::KILL);
+                Ok(())
+            }
+            _ => Ok(()),
+        };
+        done.expect(event);
+        let found = shown(&other.join(event));
+        assert_eq!(
+            (found.0, found.1, found.2, found.3 == 1000),
+            (0o644, 7, 8, event != "write"),
+            "{event}"
+        );
+        assert_eq!(shown(&path), found, "{event}");
+        // This takes a right from others.
+        file.set_permissions(Permissions::from_mode(0o600))
+            .expect("the mode can be set");
+        assert!(served(&cluster, &["set_attr"]) > before, "{event}");
+    }
+}
+
+#[test]
+fn sixteen_mounts_that_create_files_hardly_disturb_each_other() {
+    let cluster = Cluster::up(&["--storage", "1"]);
+    let mounts: Vec<_> = (0..16)
+        .map(|number| SecondMount::named(&cluster, &format!("mount-{number}")))
+        .collect();
+    for (is_shared, limit) in [(false, 0.1), (true, 0.5)] {
+        let before = [served(&cluster, &["follow"]), served(&cluster, &["create"])];
+        let end = wait::now() + Duration::from_secs(10);
+        thread::scope(|scope| {
+            for (host, mount) in mounts.iter().enumerate() {
+                scope.spawn(move || {
+                    let directory = mount.path().join(if is_shared {
+                        "shared".to_owned()
+                    } else {
+                        host.to_string()
+                    });
+                    fs::create_dir_all(&directory).expect("a directory can be made");
+                    // A busy machine needs longer for as many files as an idle one makes in that time.
+                    for number in (0..).take_while(|number| *number < 1000 || wait::now() < end) {
+                        File::create_new(directory.join(format!("{host}-{number}")))
+                            .expect("a file can be made");
+                    }
+                });
+            }
+        });
+        let creates = served(&cluster, &["create"]) - before[1];
+        let follows = (served(&cluster, &["follow"]) - before[0]) / creates;
+        run::note(&format!(
+            "one directory: {is_shared}; {creates} creates, {follows:.3} Follow for each"
+        ));
+        assert!(follows < limit, "{follows}");
+    }
+}
