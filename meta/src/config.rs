@@ -176,7 +176,7 @@ impl Config for MetaConfig {
     const REMOVED: &'static [RemovedKey] = &[RemovedKey {
         name: "leases",
         harmless: "true",
-        reason: "`leases = false` no longer exists, because all metadata servers on FoundationDB serve with leases; remove it from all of them",
+        reason: "all metadata servers on FoundationDB serve with leases now, so `leases = false` no longer exists",
     }];
     const TABLES: &'static [Fields] = &[Fields::of::<EmbeddedConfig>("embedded")];
 }

@@ -64,6 +64,8 @@ const POLL_WAIT: Duration = Duration::from_millis(600);
 
 /// The same while removals wait for the next request of the client.
 const SHORT_POLL_WAIT: Duration = Duration::from_millis(10);
+/// Clients that were refused a term need this long to get a new one, and to ask for their open files (protocol LE5).
+const RETURN_WAIT: Duration = Duration::from_secs(1);
 /// How long a read waits for a mark. After that, it answers without a lease.
 const MARK_WAIT: Duration = Duration::from_millis(100);
 /// How long a server that ends waits until its clients have given up their leases.
@@ -121,6 +123,8 @@ pub(crate) struct Announced<'a> {
     unexpected: Vec<Fact>,
     /// To be set before the commit, and again after it.
     pub(crate) ending: Ending,
+    /// Set if it had to wait for clients.
+    waited_since: Option<Instant>,
 }
 
 fn unexpected(author: Option<Changer>, facts: &[Fact]) -> Vec<Fact> {
@@ -415,27 +419,38 @@ impl LeaseServer {
         is_foreign: bool,
     ) -> Announced<'_> {
         let (client, unexpected) = (client_of(author), unexpected(author, &facts));
-        let is_private = {
+        let (is_private, refused) = {
             let mut table = self.table.lock();
             table.recent.begin(client, &facts);
             table.recent.begin(None, &unexpected);
-            !is_foreign && unexpected.is_empty() && table.is_private(client, &facts)
+            let is_private =
+                !is_foreign && unexpected.is_empty() && table.is_private(client, &facts);
+            table
+                .refused
+                .take_if(|at| *at + RETURN_WAIT <= self.env.now());
+            (is_private, table.refused)
         };
-        let announced = Announced {
+        let mut announced = Announced {
             leases: self,
             author,
             facts,
             unexpected,
             ending: Ending::Known,
+            waited_since: None,
         };
-        if is_private {
+        let facts = &announced.facts;
+        if refused.is_some() && removes(facts) {
+            announced.waited_since = Some(self.env.now());
+            self.env.sleep(RETURN_WAIT).await;
+        } else if is_private {
             return announced;
         }
-        let facts = &announced.facts;
-        let now = self
-            .until_terms_end(client, removes(facts), self.env.now())
-            .await;
+        let began = self.env.now();
+        let now = self.until_terms_end(client, removes(facts), began).await;
         let mut notified = self.table.lock().notify(author, facts, is_foreign, now);
+        if now != began || !notified.is_empty() {
+            announced.waited_since.get_or_insert(began);
+        }
         if !(is_foreign && self.env.makes_mistake("answer-tell-early")) {
             self.until_confirmed(&mut notified).await;
         }

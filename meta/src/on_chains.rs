@@ -3,7 +3,7 @@
 //! The embedded store of each server is a cache of them (`caches`). A server first brings it up to date, and follows the log (`following`). If
 //! the log stands still, it appends an entry and serves (`serving`), until an append fails. `frames` has the bytes, and `files` the requests.
 //!
-//! Invariants: **an entry is appended only at the end of the log,** so all servers see one order of commits, whoever believes that it serves.
+//! Invariants: **an entry is appended only at the end of the log,** so all servers see one order of commits, also if two believe that they serve.
 //! A server answers reads only for `VALID` after it has begun an append that succeeded, and the next one waits for longer than that.
 
 pub mod caches;
@@ -32,7 +32,7 @@ use self::{caches::Caches, files::Files, frames::Position};
 use crate::{
     error::MetaError,
     service::Namespace,
-    startup::settling::{CONDITION, Verdict},
+    startup::settling::{Activity, CONDITION, Verdict},
 };
 
 /// How often the server that serves appends to an idle log.
@@ -99,33 +99,18 @@ impl Applied {
     }
 }
 
-/// What a server is doing.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Activity {
-    /// It brings its store up to date.
-    Loading(String),
-    /// Nothing is wrong, but it does not serve.
-    StandingBy(String),
-    Serving,
-    Failed(String),
-}
-
 /// Lets others see and end the work of the `LogKeeper`.
 #[derive(Clone, Debug)]
 pub(crate) struct LogHandle {
-    activity: Arc<Mutex<Activity>>,
+    pub(crate) activity: Arc<Mutex<Activity>>,
     leave: mpsc::Sender<oneshot::Sender<()>>,
 }
 
 impl LogHandle {
-    pub(crate) fn activity(&self) -> Activity {
-        self.activity.lock().clone()
-    }
-
     /// Stops serving for good, and says so in the log. Then another server takes over at once.
     pub(crate) async fn leave(&self, env: &Env) {
         let (done, left) = oneshot::channel();
-        if self.leave.try_send(done).is_ok() && self.activity() == Activity::Serving {
+        if self.leave.try_send(done).is_ok() && *self.activity.lock() == Activity::Serving {
             let _has_left = env.timeout(VALID, left).await.is_ok();
         }
     }
@@ -148,7 +133,7 @@ pub(crate) struct LogKeeper {
     leave: tokio::sync::Mutex<mpsc::Receiver<oneshot::Sender<()>>>,
     /// The store, while it is open and works.
     cache: Option<Arc<dyn Cache>>,
-    /// The store has returned damaged data.
+    /// The store has failed, so it is replaced.
     is_damaged: bool,
 }
 
@@ -256,7 +241,9 @@ impl Worker for LogKeeper {
         if let Failure::Store(error) = &failure {
             self.is_damaged |= matches!(
                 error,
-                MetaError::Kv(KvError::Corrupt { .. } | KvError::Io { .. })
+                MetaError::Kv(
+                    KvError::Corrupt { .. } | KvError::Io { .. } | KvError::Poisoned { .. }
+                )
             );
             self.cache = None;
         }

@@ -429,7 +429,7 @@ async fn start(
         location,
         readiness,
         measured: Measured::default(),
-        log: log.clone(),
+        log: log.as_ref().map(|it| it.activity.clone()),
     };
     start_reports(config, links, check, &mut starting, settled.clone());
     start_lease_workers(config, &namespace, kv, &mut starting, &settled);

@@ -73,7 +73,7 @@ struct MetaView {
 }
 
 impl MetaView {
-    fn new((node, state): (NodeId, MetaState)) -> Self {
+    fn new(node: NodeId, state: &MetaState) -> Self {
         Self {
             node,
             store: if state.is_on_foundationdb {
@@ -289,7 +289,10 @@ fn build_report(
             // Most clusters have no movers.
             .filter(|count| count.kind != NodeKind::Mover || count.total > 0)
             .collect(),
-        metadata_servers: meta.into_iter().map(MetaView::new).collect(),
+        metadata_servers: meta
+            .iter()
+            .map(|(node, state)| MetaView::new(*node, state))
+            .collect(),
         chains,
         space: Space {
             capacity_bytes: space.capacity_bytes / u64::from(replicas),

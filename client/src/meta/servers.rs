@@ -91,7 +91,7 @@ impl State {
         self.current = address;
     }
 
-    fn is_alive(&self, address: &str) -> Option<bool> {
+    fn find_alive(&self, address: &str) -> Option<bool> {
         let found = self.order.1.iter().find(|(other, _)| **other == *address);
         found.map(|(_, is_alive)| *is_alive)
     }
@@ -127,7 +127,7 @@ impl Servers {
         let mut state = self.state.lock();
         self.update(&mut state, map);
         let address = state.current.clone()?;
-        let is_unheard = state.is_alive(&address) == Some(false) && state.order.1[0].1;
+        let is_unheard = state.find_alive(&address) == Some(false) && state.order.1[0].1;
         let chosen = Chosen {
             address,
             limit: if is_unheard {
@@ -192,7 +192,7 @@ impl Servers {
             || state
                 .current
                 .as_ref()
-                .is_none_or(|it| state.is_alive(it).is_none())
+                .is_none_or(|it| state.find_alive(it).is_none())
         {
             state.turn_to(first.map(|(address, _)| address));
         }

@@ -1,7 +1,8 @@
-//! The map of a cluster, and its jobs and settings.
+//! The map of a cluster, where the chunks of files are in it, and its jobs and settings.
 
 pub mod chain;
 pub mod job;
+pub mod layout;
 pub mod node;
 pub mod older;
 pub mod routing;

@@ -27,6 +27,8 @@ pub mod version;
 mod key;
 
 pub use self::{
-    cluster::{chain, job, node, older, routing, routing_delta, setting, stored_namespace, target},
-    namespace::{acl, data_set, dentry, inode, layout, lease, limit, lock, session, upload, user},
+    cluster::{
+        chain, job, layout, node, older, routing, routing_delta, setting, stored_namespace, target,
+    },
+    namespace::{acl, data_set, dentry, inode, lease, limit, lock, session, upload, user},
 };

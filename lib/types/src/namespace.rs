@@ -4,7 +4,6 @@ pub mod acl;
 pub mod data_set;
 pub mod dentry;
 pub mod inode;
-pub mod layout;
 pub mod lease;
 pub mod limit;
 pub mod lock;

@@ -49,7 +49,7 @@ pub struct Measurements {
 pub struct MetaState {
     /// Its store is FoundationDB.
     pub is_on_foundationdb: bool,
-    /// Another server serves instead of it (protocol LE8).
+    /// Another server serves instead of it (protocol NL4).
     pub stands_by: bool,
     /// The clients that have a term with it.
     pub clients: u32,

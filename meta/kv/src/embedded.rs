@@ -223,6 +223,16 @@ impl Frozen for SharedView {
     }
 }
 
+impl OpenStore {
+    /// Stops a cache when a read has failed, so that its owner replaces it (protocol NL6).
+    fn checked<T>(&self, read: Result<T, KvError>) -> Result<T, KvError> {
+        if let (Err(error), SyncPolicy::Chains) = (&read, self.config.sync) {
+            self.failure.set(error.to_string());
+        }
+        read
+    }
+}
+
 impl Backend for OpenStore {
     type Snapshot = SharedView;
     const IS_REMOTE: bool = false;
@@ -270,12 +280,12 @@ impl Snapshot for SharedView {
         self.shared.failure.check()?;
         let (shared, view) = (&self.shared, &self.view);
         if shared.engine.is_short_lived(key) {
-            return shared.engine.get(&view.snapshot, key);
+            return shared.checked(shared.engine.get(&view.snapshot, key));
         }
         if let Some(value) = shared.cache.get(key, view.version) {
             return Ok(Some(value));
         }
-        let found = shared.engine.get(&view.snapshot, key)?;
+        let found = shared.checked(shared.engine.get(&view.snapshot, key))?;
         if let Some(value) = &found {
             shared.cache.offer(key, value, view.version);
         }
@@ -286,10 +296,12 @@ impl Snapshot for SharedView {
         self.shared.failure.check()?;
         if options.limit <= INLINE_ITEMS_MAX {
             let engine = &self.shared.engine;
-            return engine.page(&self.view.snapshot, range, options);
+            return self
+                .shared
+                .checked(engine.page(&self.view.snapshot, range, options));
         }
         let (shared, view, range) = (self.shared.clone(), self.view.clone(), range.clone());
         let work = move || shared.engine.page(&view.snapshot, &range, options);
-        self.shared.env.blocking(work).await
+        self.shared.checked(self.shared.env.blocking(work).await)
     }
 }

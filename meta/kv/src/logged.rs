@@ -34,6 +34,9 @@ const JOBS_MAX: usize = 1024;
 /// A batch of this size gets no further transactions.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 
+/// The record with which a client gets a term is not larger.
+const TINY_BYTES: usize = 80;
+
 /// A local store that can be the cache of a log.
 pub(crate) trait Cacheable: Backend {
     /// Whether a transaction could commit now.
@@ -210,6 +213,8 @@ impl<B: Cacheable> Backend for Served<B> {
 pub struct LoggedKv {
     env: Env,
     served: Mutex<Option<Arc<dyn AnyServed>>>,
+    /// See `set_short_until`.
+    short_until: Mutex<Option<Instant>>,
 }
 
 impl LoggedKv {
@@ -218,7 +223,20 @@ impl LoggedKv {
         Arc::new(Self {
             env: env.clone(),
             served: Mutex::default(),
+            short_until: Mutex::default(),
         })
+    }
+
+    /// Until this time, the log has little space. Only commits that remove something, and tiny ones, are accepted.
+    pub fn set_short_until(&self, until: Instant) {
+        let mut short = self.short_until.lock();
+        *short = (*short).max(Some(until));
+    }
+
+    fn is_short(&self) -> bool {
+        self.short_until
+            .lock()
+            .is_some_and(|until| self.env.now() < until)
     }
 
     fn served(&self) -> Option<Arc<dyn AnyServed>> {
@@ -345,6 +363,9 @@ impl Commits {
 
     async fn admit(&self, batch: &Batch, request: &mut CommitRequest) -> Result<(), KvError> {
         self.served.check(request)?;
+        if self.kv.is_short() && request.writes.bytes() > TINY_BYTES && !request.writes.removes() {
+            return Err(KvError::Full);
+        }
         if request
             .reads
             .iter()

@@ -60,7 +60,7 @@ impl Earlier {
     }
 
     /// Notes that it has done so.
-    pub(super) fn has_asked(&mut self, client: ClientId) {
+    pub(super) fn note_asked(&mut self, client: ClientId) {
         if self.clients.get(&client) == Some(&true) {
             self.clients.remove(&client);
         }

@@ -14,6 +14,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
     },
+    time::Duration,
 };
 
 use async_trait::async_trait;
@@ -30,7 +31,7 @@ use types::{
 };
 
 use self::{changes::Changes, elsewhere::Elsewhere};
-use super::{LeaseServer, OpenElsewhere, Reading, recall::Patience, shared::Pending};
+use super::{LeaseServer, OpenElsewhere, Reading, recall::Patience, removes, shared::Pending};
 use crate::{
     error::MetaError,
     store::{inode, session, split_inode_key},
@@ -39,6 +40,10 @@ use crate::{
 /// How often a change runs again because it has found write leases. Those that it finds after that were given while it ran. Otherwise a
 /// change that reads a whole directory would never end while another host creates files in it.
 const RECALLS_MAX: u32 = 4;
+/// If a removal has waited this long, a client may have begun a new term meanwhile, in which it was not asked. The removal has also kept it
+/// from getting a lease on its open file. So the removal gives way for `ASKING_TIME`, and runs once more (protocol LE5).
+const LONG_WAIT: Duration = Duration::from_millis(200);
+const ASKING_TIME: Duration = Duration::from_millis(300);
 
 /// The client on whose behalf a transaction runs. It is not told of its own changes, because it gets the reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,6 +100,8 @@ struct Scope {
     recalls: AtomicU32,
     /// The operation has read files that other clients write since then.
     has_old: AtomicBool,
+    /// See `LONG_WAIT`.
+    has_given_way: AtomicBool,
     /// See `LeasedKv::is_alone`.
     is_alone: AtomicBool,
     /// The last `RecallReply::ended` of other servers.
@@ -115,6 +122,7 @@ impl Scope {
             open_elsewhere,
             recalls: AtomicU32::new(0),
             has_old: AtomicBool::new(false),
+            has_given_way: AtomicBool::new(false),
             is_alone: AtomicBool::new(false),
             ended: Mutex::default(),
             answered: Mutex::default(),
@@ -266,11 +274,13 @@ impl LeasedTransaction {
         let (mut announced, mut told) = match tells.is_empty() {
             true => (announcing.await, Vec::new()),
             false => {
-                let (announced, told) = Box::pin(futures::future::join(
+                let began = scope.leases.env.now();
+                let (mut announced, told) = Box::pin(futures::future::join(
                     announcing,
                     elsewhere::tell(&scope, tells),
                 ))
                 .await;
+                announced.waited_since = Some(began);
                 (announced, told?)
             }
         };
@@ -282,13 +292,22 @@ impl LeasedTransaction {
                 .extend(told.into_iter().filter(|it| it.has_readers));
             return Err(KvError::Conflict);
         }
+        let env = &scope.leases.env;
+        if open.is_some()
+            && removes(&announced.facts)
+            && (announced.waited_since).is_some_and(|since| since + LONG_WAIT <= env.now())
+            && !scope.has_given_way.swap(true, Relaxed)
+        {
+            drop((announced, told));
+            env.sleep(ASKING_TIME).await;
+            return Err(KvError::Conflict);
+        }
         let mut end = |ending| {
             announced.ending = ending;
             told.iter_mut().for_each(|it| it.ending = ending);
         };
         end(Ending::Unknown);
         let committed = self.inner.commit().await;
-        let env = &scope.leases.env;
         end(match (&committed, author) {
             (Err(KvError::CommitUnknown), _) if !env.makes_mistake("done-after-unknown") => {
                 Ending::Unknown

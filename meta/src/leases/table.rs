@@ -147,6 +147,8 @@ pub(super) struct Table {
     pub(super) process: Option<ProcessId>,
     /// No term is begun or prolonged after this time.
     pub(super) valid_until: Option<Instant>,
+    /// When a client could last not renew its term for that reason, if that was recently.
+    pub(super) refused: Option<Instant>,
     /// The server is about to end, and grants no leases.
     pub(super) is_ending: bool,
     pub(super) homes: BTreeMap<ClientId, Known>,
@@ -169,6 +171,7 @@ impl Table {
             marks: None,
             process: Some(process),
             valid_until: None,
+            refused: None,
             is_ending: false,
             homes: BTreeMap::new(),
         }
@@ -199,7 +202,7 @@ impl Table {
                 self.writers.end_earlier();
             }
             if request.has_asked {
-                self.earlier.has_asked(client);
+                self.earlier.note_asked(client);
             }
             let confirmed = request.confirmed;
             while term

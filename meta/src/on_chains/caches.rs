@@ -3,7 +3,7 @@
 //! ```text
 //! DATA/kv/       the store
 //! DATA/kv.new/   a store into which an image is loaded. It replaces the other one only when it is complete
-//! DATA/kv.old/   the last store that was replaced because it was damaged
+//! DATA/kv.old/   the last store that was replaced. It is only kept for people
 //! DATA/CONTINUE  exists if an operator wants the store to replace the namespace on the chains
 //! ```
 
@@ -30,7 +30,7 @@ use crate::store;
 
 const CURRENT: &str = "kv";
 const NEXT: &str = "kv.new";
-const DAMAGED: &str = "kv.old";
+const OLD: &str = "kv.old";
 const CHOSEN: &str = "CONTINUE";
 /// How long the last readers of a store that is closed have to end, and how often that is checked.
 const RELEASE_LIMIT: Duration = Duration::from_secs(10);
@@ -78,7 +78,6 @@ pub(crate) struct Directories {
     shutdown: ShutdownSignal,
     /// The one store that is open.
     opened: Mutex<Option<Arc<EmbeddedKv>>>,
-    is_damaged: Mutex<bool>,
 }
 
 impl Directories {
@@ -94,7 +93,6 @@ impl Directories {
             config,
             shutdown,
             opened: Mutex::default(),
-            is_damaged: Mutex::default(),
         }
     }
 
@@ -176,42 +174,36 @@ fn unless_missing(result: io::Result<()>) -> io::Result<()> {
 impl Caches for Directories {
     async fn open(&self) -> Result<Option<Arc<dyn Cache>>, String> {
         self.release().await?;
-        let opened = match self.open_in(CURRENT).await {
+        match self.open_in(CURRENT).await {
+            Ok(cache) => Ok(Some(cache)),
             Err(
-                error @ (OpenError::Damaged { .. }
-                | OpenError::Engine { .. }
-                | OpenError::Directory(DataDirError::Foreign { .. })),
-            ) => {
+                error @ (OpenError::Directory(DataDirError::InUse { .. }) | OpenError::Thread(_)),
+            ) => Err(error.to_string()),
+            Err(error) => {
                 tracing::error!(%error, "the local store is damaged");
-                None
+                Ok(None)
             }
-            opened => Some(opened.map_err(|error| error.to_string())?),
-        };
-        *self.is_damaged.lock() = opened.is_none();
-        Ok(opened)
+        }
     }
 
     async fn create_next(&self) -> Result<Arc<dyn Cache>, String> {
         self.release().await?;
-        self.change(|data| unless_missing(fs::remove_dir_all(data.join(NEXT))))
-            .await?;
+        self.change(|data| {
+            [NEXT, OLD]
+                .iter()
+                .try_for_each(|name| unless_missing(fs::remove_dir_all(data.join(name))))
+        })
+        .await?;
         self.open_in(NEXT).await.map_err(|error| error.to_string())
     }
 
     async fn replace(&self) -> Result<(), String> {
         self.close().await?;
         self.release().await?;
-        let is_damaged = *self.is_damaged.lock();
         self.change(move |data| {
-            let [current, next, aside] = [CURRENT, NEXT, DAMAGED].map(|name| data.join(name));
-            unless_missing(fs::remove_dir_all(&aside))?;
+            let [current, next, aside] = [CURRENT, NEXT, OLD].map(|name| data.join(name));
             unless_missing(fs::rename(&current, &aside))?;
-            fs::rename(next, current)?;
-            if is_damaged {
-                Ok(())
-            } else {
-                unless_missing(fs::remove_dir_all(aside))
-            }
+            fs::rename(next, current)
         })
         .await
     }

@@ -7,12 +7,12 @@ use common::{buf::BufPool, env::Env};
 use discovery::{MgmtdClient, RoutingCache};
 use kv::{Frozen, KeyRange, logged::entry_of_records};
 use types::{
-    chunk::ChunkId,
+    chunk::{ChunkId, NEW_CHUNK_PERCENT},
     id::{ChainTableId, InodeId, NamespaceId},
     routing::RoutingInfo,
-    rpc::mgmtd::{RecordStoredNamespace, RecordStoredNamespaceRequest, TakeVersion},
+    rpc::mgmtd::{GetSpace, RecordStoredNamespace, RecordStoredNamespaceRequest, TakeVersion},
     status::{Status, StatusCode},
-    stored_namespace::{FIRST_ID, NamespaceFile, StoredNamespace},
+    stored_namespace::{FIRST_ID, NamespaceFile, StoredNamespace, image_id, log_id},
     version::RoutingVersion,
 };
 
@@ -83,7 +83,12 @@ impl Files {
         }
     }
 
-    async fn new_file(&self, chunk_size: u32, stripe_size: u32) -> Result<NamespaceFile, Status> {
+    async fn new_file(
+        &self,
+        id: fn(RoutingVersion) -> InodeId,
+        chunk_size: u32,
+        stripe_size: u32,
+    ) -> Result<NamespaceFile, Status> {
         let version = self
             .mgmtd
             .call::<TakeVersion>(&(), self.env.now() + MANAGER_LIMIT)
@@ -105,14 +110,14 @@ impl Files {
             )
         };
         Ok(NamespaceFile {
-            id: InodeId(FIRST_ID.0.saturating_add(version.0)),
+            id: id(version),
             layout: layout.ok_or_else(missing)?,
         })
     }
 
     /// Creates a log with its first entry. Until the log is removed, that entry exists.
     pub(super) async fn new_log(&self) -> Result<NamespaceFile, Status> {
-        let log = self.new_file(LOG_CHUNK_SIZE, 1).await?;
+        let log = self.new_file(log_id, LOG_CHUNK_SIZE, 1).await?;
         let first = Cursor::start(log.id).write(Head::Batch { writer: None }, &[], LOG_CHUNK_SIZE);
         self.write(&log, 0, &first).await?;
         Ok(log)
@@ -170,7 +175,7 @@ impl Files {
         Ok((end, has_created))
     }
 
-    /// Whether nobody has begun to remove a file.
+    /// Whether the removal of a file has not begun.
     pub(super) async fn exists(&self, file: &NamespaceFile) -> Result<bool, Status> {
         let (found, _) = self
             .storage
@@ -219,7 +224,27 @@ impl Files {
         store: &dyn Frozen,
         position: Position,
     ) -> Result<(NamespaceFile, u64), Failure> {
-        let image = self.new_file(IMAGE_CHUNK_SIZE, IMAGE_STRIPE_SIZE).await?;
+        let image = self
+            .new_file(image_id, IMAGE_CHUNK_SIZE, IMAGE_STRIPE_SIZE)
+            .await?;
+        let written = self.write_image(&image, store, position).await;
+        if written.is_err() {
+            // The cluster may be full. If this fails too, `remove_others` does it later.
+            let _is_left = self
+                .storage
+                .remove_chunks(image.id, &image.layout, 0..=u32::MAX)
+                .await
+                .is_err();
+        }
+        Ok((image, written?))
+    }
+
+    async fn write_image(
+        &self,
+        image: &NamespaceFile,
+        store: &dyn Frozen,
+        position: Position,
+    ) -> Result<u64, Failure> {
         let mut cursor = Cursor::start(image.id);
         let mut bytes = cursor.write(Head::Image(position), &[], IMAGE_CHUNK_SIZE);
         let (mut left, mut written) = (Some(KeyRange::all()), 0);
@@ -232,12 +257,35 @@ impl Files {
             ));
             left = page.rest(&range, false);
             if left.is_none() || bytes.len() as u64 >= PIECE_BYTES {
-                self.write(&image, written, &std::mem::take(&mut bytes))
+                self.write(image, written, &std::mem::take(&mut bytes))
                     .await?;
                 written = cursor.offset;
             }
         }
-        Ok((image, written))
+        Ok(written)
+    }
+
+    /// Whether a disk of a log has used half of its reserve.
+    pub(super) async fn is_short_of_space(&self, log: &NamespaceFile) -> Result<bool, Status> {
+        let space = self
+            .mgmtd
+            .call::<GetSpace>(&(), self.env.now() + MANAGER_LIMIT)
+            .await?;
+        let map = self.routing.current();
+        let serving = log
+            .layout
+            .chain_of(&map, 0)
+            .into_iter()
+            .flat_map(|chain| chain.serving());
+        let places: Vec<_> = serving
+            .filter_map(|id| map.targets.get(&id))
+            .map(|it| (it.node, it.disk))
+            .collect();
+        let mut disks = space
+            .disks
+            .iter()
+            .filter(|it| it.failure.is_none() && places.contains(&(it.node, it.disk)));
+        Ok(disks.any(|it| it.used_bytes > it.capacity_bytes / 200 * (100 + NEW_CHUNK_PERCENT)))
     }
 
     /// Replaces the record `before`. Returns when the storage nodes have stored the new one, and this server knows it.

@@ -89,7 +89,7 @@ impl LogKeeper {
 
     /// `None` if the store is damaged.
     async fn open(&mut self) -> Result<Option<Found>, Failure> {
-        if self.cache.is_none() && !self.is_damaged {
+        if self.cache.is_none() && !std::mem::take(&mut self.is_damaged) {
             self.namespace.snapshots.clear();
             self.cache = self.caches.open().await.map_err(Failure::Other)?;
         }
@@ -162,15 +162,20 @@ impl LogKeeper {
         self.set(Activity::Loading(
             "checking that no other metadata server serves".to_owned(),
         ));
-        let log = stored.next_log.as_ref().unwrap_or(&stored.log);
-        let length = || self.env.timeout(TAKEOVER_AFTER, self.files.length(log));
-        let before = length().await.ok().and_then(Result::ok);
+        let lengths = || {
+            futures::future::try_join_all(stored.files().skip(1).map(|log| self.files.length(log)))
+        };
+        let before = lengths().await?;
         self.env.sleep(TAKEOVER_AFTER).await;
-        if before
-            .zip(length().await.ok().and_then(Result::ok))
-            .is_some_and(|(before, after)| before != after)
-        {
-            return Err(self.other("is to replace the namespace, but another metadata server serves. Stop it, or remove the file CONTINUE in this directory"));
+        let (after, map, own) = (
+            lengths().await?,
+            self.files.fresh_map().await?,
+            self.namespace.cluster.node(),
+        );
+        if before != after || map.metadata_servers_for(0).iter().any(|it| it.id != own) {
+            // For good, because a later pause of that server must not make this one replace all that it has stored since.
+            self.caches.end_choice().map_err(Failure::Other)?;
+            return Err(self.other("does not replace the namespace, because another metadata server runs. Stop all of them, and run `penstock admin backup continue` again"));
         }
         tracing::warn!(
             "this store replaces the namespace on the chains, as `penstock admin backup continue` has asked"
@@ -258,7 +263,6 @@ impl LogKeeper {
         }
         drop(next);
         self.caches.replace().await.map_err(Failure::Other)?;
-        self.is_damaged = false;
         tracing::info!(bytes = length, took = ?self.env.now().duration_since(begun), "the image of the namespace was loaded from the chains");
         Ok(())
     }

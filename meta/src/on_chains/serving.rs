@@ -1,6 +1,6 @@
 //! What the server that serves does: it appends the commits to the log, and writes new images (protocol NL2 to NL5).
 
-use std::convert::Infallible;
+use std::{convert::Infallible, time::Duration};
 
 use common::env::Instant;
 use kv::logged::{Batch, Cache, Commits};
@@ -16,6 +16,9 @@ use super::{
     files::Files,
     frames::{Cursor, Head, Position},
 };
+
+/// How often the space of the log is looked at.
+const SPACE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The end of the log.
 struct Appender<'a> {
@@ -38,6 +41,13 @@ impl Appender<'_> {
         let begun = env.now();
         let (end, has_created) = match files.append(&self.log, self.end, head, changes).await {
             Err(status) if status.code == StatusCode::NotAtEnd => return Err(Failure::Overtaken),
+            Err(status) if status.code == StatusCode::NoSpace => {
+                // The transactions run again when this server is back. They must not be in its way then.
+                self.keeper
+                    .kv
+                    .set_short_until(env.now() + 10 * SPACE_INTERVAL);
+                return Err(status.into());
+            }
             appended => appended?,
         };
         // In a log that was removed, an append can create a chunk, or continue one that another late server has created.
@@ -153,6 +163,20 @@ impl LogKeeper {
             biased;
             ended = appender.run(next_log.subscribe()) => ended,
             Err(failure) = self.keep_images(cache, position.subscribe(), &next_log) => Err(failure),
+            never = self.watch_space(position.subscribe()) => match never {},
+        }
+    }
+
+    /// Keeps the rest of the reserve for removals, which end the lack of space (protocol NL7).
+    async fn watch_space(&self, applied: watch::Receiver<Cursor>) -> Infallible {
+        loop {
+            let log = self.log_of(*applied.borrow());
+            if let Ok(log) = log
+                && self.files.is_short_of_space(&log).await == Ok(true)
+            {
+                self.kv.set_short_until(self.env.now() + 3 * SPACE_INTERVAL);
+            }
+            self.env.sleep(SPACE_INTERVAL).await;
         }
     }
 

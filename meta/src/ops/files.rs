@@ -1,6 +1,7 @@
 //! Operations on open files.
 
 pub mod close;
+mod deferred;
 pub mod get_writers;
 pub mod open;
 pub mod sync;

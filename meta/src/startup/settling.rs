@@ -176,6 +176,17 @@ pub(crate) fn check(
     }
 }
 
+/// What a server is doing whose namespace is on the chains.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Activity {
+    /// It brings its store up to date.
+    Loading(String),
+    /// Nothing is wrong, but it does not serve.
+    StandingBy(String),
+    Serving,
+    Failed(String),
+}
+
 /// What is known about the store.
 #[derive(Clone, Debug)]
 pub(crate) struct Verdict {

@@ -13,12 +13,8 @@ use types::{
     report::{Measurements, MetaState},
 };
 
-use crate::{
-    error::MetaError,
-    on_chains::{Activity, LogHandle},
-    service::Namespace,
-    store,
-};
+use super::settling::Activity;
+use crate::{error::MetaError, service::Namespace, store};
 
 /// How often the store is checked.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -39,7 +35,7 @@ pub(crate) struct StoreCheck {
     pub(crate) readiness: Readiness,
     pub(crate) measured: Measured,
     /// Set if the namespace is on the chains.
-    pub(crate) log: Option<LogHandle>,
+    pub(crate) log: Option<Arc<Mutex<Activity>>>,
 }
 
 impl StoreCheck {
@@ -73,7 +69,7 @@ impl Worker for StoreCheck {
         let activity = self
             .log
             .as_ref()
-            .map_or(Activity::Serving, LogHandle::activity);
+            .map_or(Activity::Serving, |it| it.lock().clone());
         let stands_by = activity != Activity::Serving;
         let failure = match activity {
             Activity::Serving => failure,

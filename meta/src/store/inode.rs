@@ -52,10 +52,10 @@ pub async fn prefetch(
     Ok(())
 }
 
-/// Whether a stored value is the inode of a directory. `None` if it is damaged.
-pub fn is_directory(value: &[u8]) -> Option<bool> {
+/// The kind of a stored inode. `None` if it is damaged.
+pub fn decode_kind(value: &[u8]) -> Option<FileKind> {
     let inode: Inode = codec::decode(value).ok()?;
-    Some(inode.kind() == FileKind::Directory)
+    Some(inode.kind())
 }
 
 /// Writes an inode.

@@ -246,7 +246,7 @@ fn record_stored(
         ));
     }
     let ids =
-        types::stored_namespace::FIRST_ID.0..=types::stored_namespace::FIRST_ID.0 + map.version.0;
+        types::stored_namespace::FIRST_ID.0..=types::stored_namespace::image_id(map.version).0;
     if !new.files().all(|file| {
         ids.contains(&file.id.0) && file.layout.is_valid() && file.layout.chain_of(map, 0).is_some()
     }) {

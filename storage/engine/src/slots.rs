@@ -151,7 +151,7 @@ const REFUSAL_MIN: Duration = Duration::from_secs(5);
 pub(crate) enum Purpose {
     /// For a chunk that has no slot yet.
     NewChunk,
-    /// For a new version of a chunk. Its old slot will be free afterwards. Also for the files of the namespace.
+    /// For a new version of a chunk. Its old slot will be free afterwards. Also for the log of the namespace.
     NewVersion,
 }
 

@@ -79,7 +79,7 @@ pub struct SimClient {
     /// Set if this client uses files instead of chunks.
     pub(crate) mount: Option<Mount>,
     /// If the files lie in directories of their own: for how long all clients use one file, before they turn to the next.
-    turn: Option<Duration>,
+    period: Option<Duration>,
     /// Stops the map subscription that a simulated client has.
     _shutdown: Option<Shutdown>,
 }
@@ -107,7 +107,7 @@ pub(crate) async fn spread(clients: &mut [SimClient], time: Duration) -> Result<
         directories.push(made.map_err(|status| format!("no directory was made: {status}"))?);
     }
     for client in clients {
-        client.turn = Some(time / client.placement.chunks);
+        client.period = Some(time / client.placement.chunks);
         client
             .mount
             .iter_mut()
@@ -156,7 +156,7 @@ impl SimClient {
             buffers,
             storage,
             mount: None,
-            turn: None,
+            period: None,
             _shutdown: None,
         }
     }
@@ -192,8 +192,8 @@ impl SimClient {
         env.clone().spawn("sim-client", async move {
             let begun = env.now();
             for _ in 0..operations {
-                let longest = match self.turn {
-                    Some(turn) if self.below(6) == 0 => turn / 2,
+                let longest = match self.period {
+                    Some(period) if self.below(6) == 0 => period / 2,
                     Some(_) => PAUSES_MAX[0],
                     None => PAUSES_MAX[self.below(2) as usize],
                 };
@@ -206,9 +206,9 @@ impl SimClient {
                     self.burst().await;
                     continue;
                 }
-                let chunk = match self.turn.filter(|_| self.below(4) != 0) {
-                    Some(turn) => {
-                        (env.now() - begun).div_duration_f32(turn) as u32 % self.placement.chunks
+                let chunk = match self.period.filter(|_| self.below(4) != 0) {
+                    Some(period) => {
+                        (env.now() - begun).div_duration_f32(period) as u32 % self.placement.chunks
                     }
                     None => self.below(self.placement.chunks),
                 };

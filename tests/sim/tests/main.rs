@@ -57,6 +57,16 @@ fn a_sample_of_seeds_with_the_namespace_on_the_chains_breaks_no_rule() {
     sample(Load::Chains);
 }
 
+/// `docs/status.md` says that most of the other `SERVER_MISTAKES` are not found yet.
+#[test]
+fn planted_mistakes_with_marks_and_rounds_are_found() {
+    find(
+        ["grant-without-mark", "reuse-snapshot"],
+        Load::Servers,
+        1000,
+    );
+}
+
 #[test]
 fn every_planted_mistake_on_the_chains_is_found() {
     find(sim::CHAIN_MISTAKES, Load::Chains, 1000);

@@ -158,7 +158,7 @@ fn changes_wait_only_for_a_moment_for_a_host_that_hangs() {
 }
 
 #[test]
-fn an_operator_can_switch_leases_off_while_programs_have_locks() {
+fn locks_that_a_mount_manages_survive_a_restart_of_the_metadata_server() {
     let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);
     let second = SecondMount::new(&cluster);
     let open = |path: &Path| {
@@ -172,7 +172,6 @@ fn an_operator_can_switch_leases_off_while_programs_have_locks() {
     let idle = open(&cluster.mount().join("idle"));
     idle.lock().expect("the file can be locked");
     idle.unlock().expect("the lock can be released");
-    cluster.configure("meta-1", "leases", "false");
     cluster.kill("meta-1");
     cluster.start("meta-1");
     let there = open(&second.path().join("file"));

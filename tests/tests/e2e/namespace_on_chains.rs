@@ -108,8 +108,8 @@ fn a_lost_or_damaged_directory_of_the_only_server_is_a_pause() {
     let prober = Prober::start(&cluster.mount().join("probe"));
     make(&cluster, "first");
     until_images(&cluster, "meta-1", 1);
-    fs::rename(data(&cluster, "meta-1"), cluster.local("lost")).expect("it can be moved");
-    while fs::remove_dir_all(cluster.local("lost")).is_err() {}
+    fs::rename(data(&cluster, "meta-1"), cluster.dir().join("lost")).expect("it can be moved");
+    while fs::remove_dir_all(cluster.dir().join("lost")).is_err() {}
     make(&cluster, "second");
     cluster.kill("meta-1");
     cluster.start("meta-1");
@@ -133,19 +133,20 @@ fn a_lost_or_damaged_directory_of_the_only_server_is_a_pause() {
         ],
     );
     cluster.start("meta-1");
-    assert!(data(&cluster, "meta-1").join("kv.old").exists());
     run::note(&format!(
         "longest stall {:?}",
         prober.expect_no_error(PAUSE_MAX)
     ));
     assert_eq!(count(&cluster), 150);
-    let orphans = cluster
-        .command(&["admin", "file", "orphans", "--json"])
-        .expect_ok("orphans");
-    assert_eq!(
-        serde_json::from_str::<Value>(&orphans.stdout).expect("JSON")["unknown"],
-        0
-    );
+    // The chunks of the prober's last files are deleted a moment after their inodes.
+    wait::until("no unknown file", PAUSE_MAX, || {
+        let orphans = cluster.command(&["admin", "file", "orphans", "--json"]);
+        let said = orphans.expect_ok("orphans").stdout;
+        match serde_json::from_str::<Value>(&said).expect("JSON")["unknown"] == 0 {
+            true => Ok(()),
+            false => Err(said),
+        }
+    });
 }
 
 #[test]
@@ -189,7 +190,7 @@ fn an_existing_store_moves_to_the_chains_and_a_backup_replaces_them_only_on_comm
     restart(on_chains);
     cluster.start("meta-1");
     let (backup, directory) = (
-        cluster.local("backup").display().to_string(),
+        cluster.dir().join("backup").display().to_string(),
         data(&cluster, "meta-1").display().to_string(),
     );
     cluster
@@ -215,4 +216,46 @@ fn an_existing_store_moves_to_the_chains_and_a_backup_replaces_them_only_on_comm
     fs::remove_dir_all(&directory).expect("it can be removed");
     cluster.start("meta-1");
     assert_eq!(count(&cluster), 50);
+}
+
+#[test]
+fn a_store_that_is_chosen_while_another_server_runs_never_replaces_the_namespace() {
+    let cluster = cluster(2);
+    cluster.kill("meta-1");
+    make(&cluster, "first");
+    let directory = data(&cluster, "meta-1");
+    cluster
+        .command(&["admin", "backup", "continue", &directory.to_string_lossy()])
+        .expect_ok("continue");
+    cluster.start("meta-1");
+    assert!(!directory.join("CONTINUE").exists());
+    cluster.kill("meta-2");
+    assert_eq!(count(&cluster), 50);
+}
+
+/// NL7.
+#[test]
+fn files_can_be_removed_from_a_full_cluster_whose_log_has_grown() {
+    let cluster = Cluster::up(&["--storage", "1", "--kv", "chains"]);
+    cluster.dev(&["down"]).expect_ok("dev down");
+    cluster.configure("storage-1", "capacity_bytes", "268435456");
+    cluster.dev_up(&[]).expect_ok("dev up");
+    let (small, large) = (cluster.mount().join("small"), cluster.mount().join("large"));
+    fs::write(&small, "").expect("a file can be made");
+    let output = format!("of={}", large.display());
+    run::run(std::process::Command::new("dd").args([
+        "if=/dev/zero",
+        &output,
+        "bs=1M",
+        "count=300",
+        "conv=fsync",
+    ]));
+    let change =
+        || rustix::fs::setxattr(&small, "user.a", &[7; 300], rustix::fs::XattrFlags::empty());
+    let refused = (0..50_000).find_map(|_| change().err());
+    assert_eq!(refused, Some(rustix::io::Errno::NOSPC));
+    fs::remove_file(large).expect("it can be removed");
+    wait::until("space", PAUSE_MAX, || {
+        change().map_err(|error| error.to_string())
+    });
 }

@@ -3,7 +3,7 @@
 use std::{
     fs::{self, File, FileTimes, Permissions},
     io::Write as _,
-    os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown},
+    os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown},
     path::Path,
     thread,
     time::{Duration, UNIX_EPOCH},
@@ -88,7 +88,6 @@ fn fill(mut file: &File, mode: u32) {
 
 #[test]
 fn deferred_attributes_are_seen_everywhere_and_survive_the_process_of_the_mount() {
-    use std::os::unix::fs::OpenOptionsExt as _;
     let cluster = Cluster::up(&["--storage", "1"]);
     let (own, other) = (SecondMount::new(&cluster), cluster.mount());
     let shown = |path: &Path| {
@@ -135,6 +134,29 @@ fn deferred_attributes_are_seen_everywhere_and_survive_the_process_of_the_mount(
             .expect("the mode can be set");
         assert!(served(&cluster, &["set_attr"]) > before, "{event}");
     }
+}
+
+#[test]
+fn deferred_attributes_of_a_suspended_mount_undo_no_later_change() {
+    let cluster = Cluster::up(&["--storage", "1"]);
+    let (own, path) = (SecondMount::new(&cluster), cluster.mount().join("file"));
+    let file = File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(own.path().join("file"))
+        .expect("it can be made");
+    file.set_permissions(Permissions::from_mode(0o644))
+        .expect("the mode can be set");
+    process::signal(own.serving_pid(), Signal::STOP);
+    let changed = fs::set_permissions(&path, Permissions::from_mode(0o600));
+    process::signal(own.serving_pid(), Signal::CONT);
+    changed.expect("it waits for the end of the write lease");
+    file.sync_all().expect("it can be synced");
+    assert_eq!(
+        fs::metadata(&path).expect("it exists").mode() & 0o777,
+        0o600
+    );
 }
 
 #[test]

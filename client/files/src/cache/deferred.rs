@@ -1,7 +1,7 @@
 //! Changes of times, mode and owner that go with the next report of a file under a write lease (protocol LE15). Pure.
 //!
 //! Programs like `tar` set them on each file that they create. A change is deferred only if the metadata server certainly allows it, and if
-//! its loss would give no right to anybody but the user who makes it.
+//! its loss would give no right to another user than its author.
 
 use serde::{Deserialize, Serialize};
 use types::{

@@ -2,13 +2,18 @@
 
 use client::Listener;
 use common::shutdown::ShutdownSignal;
-use futures::future::BoxFuture;
+use futures::{StreamExt, future::BoxFuture, stream};
 use types::{lease::Fact, rpc::meta::StillOpen};
 
 use crate::FileSystem;
 
 /// With more open files, they are not protected when another host removes them after a new term has begun.
 const OPEN_FILES_ASKED: usize = 10_000;
+/// So many are asked for at the same time.
+const PARALLEL: usize = 64;
+/// The pauses for a file that gets no lease. Each is shorter than the time for which a removal gives way, and together they are longer than
+/// it waits for a server that is gone.
+const PAUSES_MS: [u64; 50] = [100; 50];
 
 impl FileSystem {
     /// Keeps leases until `shutdown`, so that names and attributes are cached.
@@ -42,10 +47,15 @@ impl Listener for Notices<'_> {
             return files.leases().note_asked(term);
         }
         self.0.env().spawn_detached("open-files", async move {
-            for inode in open {
+            let files = &files;
+            let asked = stream::iter(open).for_each_concurrent(PARALLEL, |inode| async move {
+                // The next term asks by itself.
+                let goes_on = move |_: &u64| files.leases().last_term() == term;
+                let pauses = PAUSES_MS.into_iter().take_while(goes_on);
                 // If this fails, the file was removed.
-                let _removed = files.protect(inode).await.is_err();
-            }
+                let _removed = files.protect_with(inode, pauses).await.is_err();
+            });
+            asked.await;
             files.leases().note_asked(term);
         });
     }

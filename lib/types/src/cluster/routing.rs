@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     chain::{Chain, ChainTable},
+    layout::Layout,
     node::{Node, NodeKind, NodeStatus},
     stored_namespace::StoredNamespace,
     target::Target,
@@ -111,6 +112,15 @@ impl RoutingInfo {
             .range(first..=last)
             .next_back()
             .map(|(_, table)| table)
+    }
+}
+
+impl Layout {
+    /// The chain of a chunk; `None` when the map does not know the table or the chain.
+    pub fn chain_of<'a>(&self, routing: &'a RoutingInfo, index: u32) -> Option<&'a Chain> {
+        let table = routing.tables.get(&(self.table, self.table_version))?;
+        let position = self.chain_position(index, table.chains.len());
+        routing.chains.get(table.chains.get(position)?)
     }
 }
 

@@ -2,14 +2,30 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{id::InodeId, namespace::layout::Layout};
+use super::layout::Layout;
+use crate::{id::InodeId, version::RoutingVersion};
 
-/// The files of the namespace have this id plus a version of the map. The ids of other files are far below it.
+/// The files of the namespace have ids from here on. The ids of other files are far below it.
 pub const FIRST_ID: InodeId = InodeId(1 << 62);
 
 /// Whether these chunks belong to an image or a log of the namespace.
 pub fn owns(inode: InodeId) -> bool {
     inode >= FIRST_ID
+}
+
+/// The id of the log for which a server has taken this version of the map.
+pub fn log_id(version: RoutingVersion) -> InodeId {
+    InodeId(FIRST_ID.0 | version.0 << 1)
+}
+
+/// The same for an image.
+pub fn image_id(version: RoutingVersion) -> InodeId {
+    InodeId(log_id(version).0 | 1)
+}
+
+/// Whether these chunks belong to a log.
+pub fn is_log(inode: InodeId) -> bool {
+    owns(inode) && inode.0 & 1 == 0
 }
 
 /// An image or a log. It has no name and no inode.

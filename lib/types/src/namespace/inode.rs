@@ -5,8 +5,9 @@ mod older;
 
 use serde::{Deserialize, Serialize};
 
-use super::{acl::Acls, layout::Layout};
+use super::acl::Acls;
 use crate::{
+    cluster::layout::Layout,
     codec::{DecodeError, Versioned},
     extension::{Extensions, TooNew},
     id::{ClientId, InodeId},

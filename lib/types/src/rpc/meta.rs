@@ -30,12 +30,12 @@ pub use self::{
 };
 use crate::{
     capability::Capability,
+    cluster::layout::Layout,
     id::{ChainId, ChainTableId, InodeId, LockOwner, SessionId},
     namespace::{
         data_set::{DataSet, DataSetUse},
         dentry::Dentry,
         inode::{Inode, InodeFlags, Modified, SpecialKind},
-        layout::Layout,
         limit::{LimitId, LimitedDirectory},
         lock::FileLock,
         upload::Upload,

@@ -7,8 +7,8 @@ use crate::{
     capability::Capability,
     checksum::Checksum,
     chunk::{ChunkId, ChunkMeta, Update, UpdateTag},
+    cluster::layout::Layout,
     id::{ChainId, InodeId, TargetId},
-    namespace::layout::Layout,
     rpc::{
         BulkIndex,
         callers::{ADMINS, CLIENTS, META, STORAGE},

@@ -52,8 +52,12 @@ impl Changes {
     /// Takes a record that the transaction reads or writes.
     pub(super) fn learn(&mut self, key: &[u8], value: &[u8]) {
         let inode = split_inode_key(inode::PREFIX, key).map(|(inode, _)| inode);
-        self.kinds
-            .extend(inode.and_then(|id| Some((id, inode::is_directory(value)?))));
+        self.kinds.extend(inode.and_then(|id| {
+            Some((
+                id,
+                inode::decode_kind(value)? == types::inode::FileKind::Directory,
+            ))
+        }));
     }
 
     pub(super) fn is_directory(&self, inode: InodeId) -> bool {

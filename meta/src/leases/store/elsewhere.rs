@@ -221,7 +221,7 @@ impl LeasedTransaction {
         }
     }
 
-    /// Reads the marks of the units that change, for conflict, and marks a new directory. Returns whom to tell.
+    /// Reads the marks of the units that change, for conflict, and marks a new directory. Returns the servers to tell.
     pub(super) async fn prepare(&mut self, facts: &[Fact]) -> Result<Tells, KvError> {
         let leases = self.scope.leases.clone();
         let (own, env) = (leases.process(), &leases.env);

@@ -8,10 +8,10 @@ use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
     id::InodeId,
-    inode::{CLOCKS_DIFFER_NS, FileKind, Inode, InodeData, InodeFlags, TruncateIntent, signed},
+    inode::{FileKind, Inode, InodeData, InodeFlags, TruncateIntent, signed},
     layout::FILE_LENGTH_MAX,
     lease::Fact,
-    rpc::meta::{AttrChange, DeferredAttributes, Ownership, SetAttr, SetAttrRequest, SetTime},
+    rpc::meta::{AttrChange, SetAttr, SetAttrRequest, SetTime},
     user::Identity,
     version::TruncateVersion,
 };
@@ -86,30 +86,6 @@ impl Operation for SetAttr {
         store::inode::store(txn, &inode);
         store::with_content(txn, inode).await
     }
-}
-
-/// Applies what a client has deferred (protocol LE15). If that is not allowed any more, or another client has changed the file since, the
-/// client has lost its write lease, and the changes are lost with it.
-pub(crate) fn take_deferred(
-    ctx: &Context<'_>,
-    inode: &mut Inode,
-    mut deferred: DeferredAttributes,
-) {
-    let (who, after) = (ctx.identity(), deferred.after);
-    let is_overtaken = inode.times.ctime_ns > deferred.changed_ns
-        && (![deferred.before, after].contains(&Ownership::of(inode))
-            || inode.was_written_by_others(ctx.caller.client, deferred.changed_ns));
-    let is_allowed = permission::check_unprotected(inode).is_ok()
-        && permission::check_chown(who, inode, Some(after.uid), Some(after.gid)).is_ok()
-        && inode.acls.is_empty()
-        && after.mode & !0o1777 == 0;
-    if is_overtaken || !is_allowed {
-        return tracing::warn!(inode = %inode.id, client = %ctx.caller.client, "times, mode and owner that a client has set are not applied");
-    }
-    deferred.changed_ns = deferred
-        .changed_ns
-        .min(ctx.now_ns.saturating_add(CLOCKS_DIFFER_NS));
-    deferred.apply(inode);
 }
 
 /// Refuses what the flags of the inode do not allow. As in Linux, `touch` works on an inode that is append-only.

@@ -209,7 +209,7 @@ fn apply_report(
         .attributes
         .filter(|it| known || it.changed_ns > inode.times.ctime_ns)
     {
-        crate::ops::attributes::set_attr::take_deferred(ctx, inode, deferred);
+        super::deferred::take(ctx, inode, deferred);
     }
     if !may_write {
         // A retry, whose report was applied the first time, or a client without the right to write.

@@ -60,7 +60,7 @@ impl Operation for Sync {
             known.ok_or(denied)?;
         }
         if let Some(deferred) = report.attributes {
-            crate::ops::attributes::set_attr::take_deferred(ctx, &mut inode, deferred);
+            super::deferred::take(ctx, &mut inode, deferred);
         }
         inode.mode = permission::mode_after_write(ctx.identity(), &inode);
         inode.times.reported(report.modified, ctx.now_ns);

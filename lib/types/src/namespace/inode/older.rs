@@ -4,12 +4,8 @@ use serde::Deserialize;
 
 use super::{InodeFlags, SpecialKind, Times, TruncateIntent, WrittenBy};
 use crate::{
-    codec,
-    codec::DecodeError,
-    extension::Extensions,
-    id::InodeId,
-    namespace::{acl::Acls, layout::OlderLayout},
-    version::TruncateVersion,
+    cluster::layout::OlderLayout, codec, codec::DecodeError, extension::Extensions, id::InodeId,
+    namespace::acl::Acls, version::TruncateVersion,
 };
 
 #[derive(Deserialize)]

@@ -245,7 +245,7 @@ impl Inner {
         let purpose = match old {
             Some(old) if old.slot().position().group.class >= class => Purpose::NewVersion,
             // Otherwise no file could be removed from a full cluster (protocol NL7).
-            _ if types::stored_namespace::owns(request.key.chunk.inode) => Purpose::NewVersion,
+            _ if types::stored_namespace::is_log(request.key.chunk.inode) => Purpose::NewVersion,
             _ => Purpose::NewChunk,
         };
         let slot = self.slots.allocate(class, purpose).await?;

@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     chunk::ChunkId,
-    cluster::{chain::Chain, routing::RoutingInfo},
     codec,
     codec::{DecodeError, Versioned},
     extension::Extensions,
@@ -103,13 +102,6 @@ impl Layout {
         let order = permutation(self.seed, self.stripe_size);
         let position = |shift: u32| (self.base as usize + shift as usize) % table_length.max(1);
         order.into_iter().map(position).collect()
-    }
-
-    /// The chain of a chunk; `None` when the map does not know the table or the chain.
-    pub fn chain_of<'a>(&self, routing: &'a RoutingInfo, index: u32) -> Option<&'a Chain> {
-        let table = routing.tables.get(&(self.table, self.table_version))?;
-        let position = self.chain_position(index, table.chains.len());
-        routing.chains.get(table.chains.get(position)?)
     }
 
     /// Splits the range of `length` bytes from `offset` into parts of chunks, in order.
