@@ -64,8 +64,6 @@ const POLL_WAIT: Duration = Duration::from_millis(600);
 
 /// The same while removals wait for the next request of the client.
 const SHORT_POLL_WAIT: Duration = Duration::from_millis(10);
-/// Clients that were refused a term need this long to get a new one, and to ask for their open files (protocol LE5).
-const RETURN_WAIT: Duration = Duration::from_secs(1);
 /// How long a read waits for a mark. After that, it answers without a lease.
 const MARK_WAIT: Duration = Duration::from_millis(100);
 /// How long a server that ends waits until its clients have given up their leases.
@@ -210,7 +208,7 @@ impl LeaseServer {
     /// Grants no terms after this time, because another server may serve then (protocol NL3).
     pub(crate) fn set_valid_until(&self, until: Instant) {
         if !self.env.makes_mistake("read-without-log") {
-            self.table.lock().valid_until = Some(until);
+            self.table.lock().renew(until, self.env.now());
         }
     }
 
@@ -419,16 +417,14 @@ impl LeaseServer {
         is_foreign: bool,
     ) -> Announced<'_> {
         let (client, unexpected) = (client_of(author), unexpected(author, &facts));
-        let (is_private, refused) = {
+        let (is_private, misses_clients) = {
             let mut table = self.table.lock();
             table.recent.begin(client, &facts);
             table.recent.begin(None, &unexpected);
             let is_private =
                 !is_foreign && unexpected.is_empty() && table.is_private(client, &facts);
-            table
-                .refused
-                .take_if(|at| *at + RETURN_WAIT <= self.env.now());
-            (is_private, table.refused)
+            let misses_clients = removes(&facts) && table.misses_clients(|| self.env.now());
+            (is_private, misses_clients)
         };
         let mut announced = Announced {
             leases: self,
@@ -439,9 +435,9 @@ impl LeaseServer {
             waited_since: None,
         };
         let facts = &announced.facts;
-        if refused.is_some() && removes(facts) {
+        if misses_clients {
             announced.waited_since = Some(self.env.now());
-            self.env.sleep(RETURN_WAIT).await;
+            self.env.sleep(table::RETURN_TIME).await;
         } else if is_private {
             return announced;
         }

@@ -63,8 +63,7 @@ impl LeaseServer {
         if !self.table.lock().is_home(client, request.moves) {
             self.settle(kv, client, request.moves, deadline).await?;
         }
-        let reply = self.poll(client, &request).await;
-        reply.ok_or_else(|| self.refuse())
+        self.poll(client, &request).await.ok_or_else(not_ready)
     }
 
     /// Stores that a client has its term here. It gets no leases before that, so that other servers know of them.
@@ -76,7 +75,7 @@ impl LeaseServer {
         deadline: Instant,
     ) -> Result<(), MetaError> {
         let _noting = self.noting.read().await;
-        let process = self.granting_process().ok_or_else(|| self.refuse())?;
+        let process = self.granting_process().ok_or_else(not_ready)?;
         let home = Home {
             process,
             moves,
@@ -125,16 +124,6 @@ impl LeaseServer {
         });
         known.is_stored |= known.home == home;
         Ok(())
-    }
-
-    /// The error for a client that gets no term. Removals wait for a while after it.
-    fn refuse(&self) -> MetaError {
-        let mut table = self.table.lock();
-        if !table.homes.is_empty() {
-            table.refused = Some(self.env.now());
-        }
-        let message = "this metadata server grants no terms, because its store has not answered for a while; its /healthz says more";
-        Status::new(StatusCode::NotReady, message).into()
     }
 
     /// The next request of these clients stores their records again.
@@ -310,6 +299,11 @@ async fn find_left(txn: &mut dyn Transaction, absent: &[Absent]) -> Result<Vec<A
         left.extend((!is_known || absent.is_silent).then_some(*absent));
     }
     Ok(left)
+}
+
+fn not_ready() -> MetaError {
+    let message = "this metadata server grants no terms, because its store has not answered for a while; its /healthz says more";
+    Status::new(StatusCode::NotReady, message).into()
 }
 
 /// The background worker that removes the records of clients that are gone.

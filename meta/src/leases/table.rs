@@ -31,6 +31,8 @@ use super::{
 };
 use crate::{leases::Opened, store::server::leased::Home};
 
+/// When terms are granted again, clients need this long to get theirs, and to ask for their open files (protocol LE5).
+pub(super) const RETURN_TIME: Duration = Duration::from_secs(1);
 /// How often the write leases of clients that are gone are removed, if no other client wants them.
 const SWEEP_EVERY: Duration = Duration::from_secs(5);
 /// A client with more notices that it has not confirmed gets no further term.
@@ -147,8 +149,8 @@ pub(super) struct Table {
     pub(super) process: Option<ProcessId>,
     /// No term is begun or prolonged after this time.
     pub(super) valid_until: Option<Instant>,
-    /// When a client could last not renew its term for that reason, if that was recently.
-    pub(super) refused: Option<Instant>,
+    /// When it was last prolonged too late.
+    resumed: Option<Instant>,
     /// The server is about to end, and grants no leases.
     pub(super) is_ending: bool,
     pub(super) homes: BTreeMap<ClientId, Known>,
@@ -171,10 +173,26 @@ impl Table {
             marks: None,
             process: Some(process),
             valid_until: None,
-            refused: None,
+            resumed: None,
             is_ending: false,
             homes: BTreeMap::new(),
         }
+    }
+
+    /// Prolongs the time in which terms are granted.
+    pub(super) fn renew(&mut self, until: Instant, now: Instant) {
+        if self.valid_until.replace(until).is_some_and(|it| it <= now) {
+            self.resumed = Some(now);
+        }
+    }
+
+    /// Whether clients may have lost their terms because this server could not grant any, and have not asked for their open files again.
+    pub(super) fn misses_clients(&self, now: impl FnOnce() -> Instant) -> bool {
+        let Some(until) = self.valid_until.filter(|_| !self.homes.is_empty()) else {
+            return false;
+        };
+        let now = now();
+        until <= now || self.resumed.is_some_and(|at| at + RETURN_TIME > now)
     }
 
     /// Takes what a client confirms, and prolongs its term until `until`, or begins the term `new`. `now_ns` is the time of the server's clock.

@@ -116,7 +116,8 @@ impl Roster {
         });
         let (mut all, is_renewed) = renewed.await?;
         if is_renewed {
-            self.leases.table.lock().valid_until = Some(begun + VALID);
+            let now = self.leases.env.now();
+            self.leases.table.lock().renew(begun + VALID, now);
             all.retain(|(id, _)| *id != own);
         } else {
             tracing::warn!(
