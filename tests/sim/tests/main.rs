@@ -111,9 +111,20 @@ fn every_planted_mistake_is_found() {
     find(sim::MISTAKES, Load::Chunks, 1000);
 }
 
+/// Fewer than one seed in a few hundred shows this one of `FILE_MISTAKES`.
+const RARE_WITH_FILES: &str = "keep-overtaken-reply";
+
 #[test]
 fn every_planted_mistake_with_files_is_found() {
-    find(sim::FILE_MISTAKES, Load::Files, 1000);
+    let mistakes = sim::FILE_MISTAKES.into_iter();
+    let mistakes = mistakes.filter(|it| *it != RARE_WITH_FILES);
+    find(mistakes, Load::Files, 1000);
+}
+
+#[test]
+#[ignore = "the suite `simulation` runs it"]
+fn the_rare_planted_mistake_with_files_is_found() {
+    find([RARE_WITH_FILES], Load::Files, 10_000);
 }
 
 #[test]
