@@ -111,7 +111,7 @@ fn every_planted_mistake_is_found() {
     find(sim::MISTAKES, Load::Chunks, 1000);
 }
 
-/// Fewer than one seed in a few hundred shows this one of `FILE_MISTAKES`.
+/// The first 1,000 seeds do not show this one of `FILE_MISTAKES`.
 const RARE_WITH_FILES: &str = "keep-overtaken-reply";
 
 #[test]
