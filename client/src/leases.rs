@@ -264,7 +264,10 @@ impl MetaLeases {
                 } else {
                     state.notices[own].max(state.notices[lease])
                 };
-                let last = notice.max(state.term_began);
+                let last = match self.env.makes_mistake("keep-other-term") {
+                    true => notice,
+                    false => notice.max(state.term_began),
+                };
                 match since.is_cacheable && last <= since.notices {
                     true => until.saturating_duration_since(now),
                     false => Duration::ZERO,

@@ -323,13 +323,10 @@ impl LeaseServer {
         let (now, mut table) = (asking.begun, self.table.lock());
         let Asking {
             client,
-            mut term,
+            term,
             mut ticket,
             ..
         } = asking;
-        if self.env.makes_mistake("keep-other-term") {
-            term = table.term_of(client).unwrap_or(term);
-        }
         if self.env.makes_mistake("mark-after-read") {
             ticket = table.recent.ticket();
         }

@@ -9,7 +9,7 @@ use std::{
     cell::Cell,
     ffi::{c_int, c_long, c_void},
     process::Command,
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed},
 };
 
 use common::shutdown::Shutdown;
@@ -60,12 +60,21 @@ unsafe impl GlobalAlloc for Counting {
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;
 
+/// How far the monotonic clock of this program is ahead.
+static SKIPPED_NS: AtomicI64 = AtomicI64::new(0);
+
 /// Replaces the function of the C library in this program.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn clock_gettime(clock: c_int, time: *mut c_void) -> c_int {
     count(1);
     // SAFETY: the system call has the same arguments.
     let result: c_long = unsafe { libc::syscall(libc::SYS_clock_gettime, clock, time) };
+    if result == 0 && clock == libc::CLOCK_MONOTONIC {
+        // SAFETY: the kernel has just written a `timespec` there.
+        let time = unsafe { &mut *time.cast::<libc::timespec>() };
+        let nanos = time.tv_nsec + SKIPPED_NS.load(Relaxed);
+        (time.tv_sec, time.tv_nsec) = (time.tv_sec + nanos / 1_000_000_000, nanos % 1_000_000_000);
+    }
     c_int::try_from(result).unwrap_or(-1)
 }
 
@@ -75,8 +84,9 @@ async fn spent(request: impl AsyncFn(u64)) -> [u64; 2] {
     for number in 0..FILES {
         let (begun, before) = (env.now(), COUNTS.each_ref().map(|it| it.load(Relaxed)));
         request(number).await;
-        // Otherwise it depends on the speed of the machine which thread commits the next one.
-        env.sleep(6 * (env.now() - begun)).await;
+        // The store counts as idle after this time. Otherwise it depends on the speed of the machine which thread commits the next one.
+        let idle = 6 * (env.now() - begun);
+        SKIPPED_NS.fetch_add(i64::try_from(idle.as_nanos()).unwrap(), Relaxed);
         for which in 0..2 {
             spent[which].push(COUNTS[which].load(Relaxed) - before[which]);
         }

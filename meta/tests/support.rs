@@ -564,7 +564,8 @@ fn collector(namespace: Arc<Namespace>) -> Collector {
         grace: Duration::ZERO,
         scan: Duration::from_secs(5),
     };
-    Collector::new(namespace, timing, Shutdown::new().signal())
+    static NEVER: std::sync::LazyLock<Shutdown> = std::sync::LazyLock::new(Shutdown::new);
+    Collector::new(namespace, timing, NEVER.signal())
 }
 
 pub(crate) fn code(error: MetaError) -> StatusCode {

@@ -37,9 +37,9 @@ impl Shutdown {
 }
 
 impl ShutdownSignal {
-    /// True after the shutdown was requested.
+    /// Whether `wait` returns at once.
     pub fn is_triggered(&self) -> bool {
-        *self.0.borrow()
+        *self.0.borrow() || self.0.has_changed().is_err()
     }
 
     /// Returns when the shutdown was requested, or when all copies of `Shutdown` were dropped.
@@ -108,6 +108,13 @@ mod tests {
         shutdown.trigger();
         let mut signal = shutdown.signal();
         signal.wait().await;
+        assert!(signal.is_triggered());
+    }
+
+    /// Otherwise a loop that waits for the signal and then looks at it would spin.
+    #[test]
+    fn a_dropped_shutdown_counts_as_triggered() {
+        let signal = Shutdown::new().signal();
         assert!(signal.is_triggered());
     }
 }

@@ -40,10 +40,9 @@ use crate::{
 /// How often a change runs again because it has found write leases. Those that it finds after that were given while it ran. Otherwise a
 /// change that reads a whole directory would never end while another host creates files in it.
 const RECALLS_MAX: u32 = 4;
-/// If a removal has waited this long, a client may have begun a new term meanwhile, in which it was not asked. The removal has also kept it
-/// from getting a lease on its open file. So the removal gives way for `ASKING_TIME`, and runs once more (protocol LE5).
+/// A removal that has waited this long may have waited for the end of a term whose client has turned to another server. That client is a holder
+/// there by now, so the removal runs once more, and asks it (protocol LE5).
 const LONG_WAIT: Duration = Duration::from_millis(200);
-const ASKING_TIME: Duration = Duration::from_millis(300);
 
 /// The client on whose behalf a transaction runs. It is not told of its own changes, because it gets the reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,7 +100,7 @@ struct Scope {
     /// The operation has read files that other clients write since then.
     has_old: AtomicBool,
     /// See `LONG_WAIT`.
-    has_given_way: AtomicBool,
+    has_asked_again: AtomicBool,
     /// See `LeasedKv::is_alone`.
     is_alone: AtomicBool,
     /// The last `RecallReply::ended` of other servers.
@@ -122,7 +121,7 @@ impl Scope {
             open_elsewhere,
             recalls: AtomicU32::new(0),
             has_old: AtomicBool::new(false),
-            has_given_way: AtomicBool::new(false),
+            has_asked_again: AtomicBool::new(false),
             is_alone: AtomicBool::new(false),
             ended: Mutex::default(),
             answered: Mutex::default(),
@@ -296,10 +295,9 @@ impl LeasedTransaction {
         if open.is_some()
             && removes(&announced.facts)
             && (announced.waited_since).is_some_and(|since| since + LONG_WAIT <= env.now())
-            && !scope.has_given_way.swap(true, Relaxed)
+            && !scope.has_asked_again.swap(true, Relaxed)
+            && !env.makes_mistake("ask-once")
         {
-            drop((announced, told));
-            env.sleep(ASKING_TIME).await;
             return Err(KvError::Conflict);
         }
         let mut end = |ending| {

@@ -539,6 +539,7 @@ impl Table {
     }
 
     /// The last term of a client.
+    #[cfg(test)]
     pub(super) fn term_of(&self, client: ClientId) -> Option<TermId> {
         self.current.get(&client).copied()
     }

@@ -186,7 +186,9 @@ impl Faults {
         if !world.metadata.is_empty()
             && (is_only || pick(world, 4) < 1 + 2 * usize::from(on_chains))
         {
-            if world.metadata.len() > 1 && pick(world, 4) > usize::from(on_chains) {
+            if world.scenario.load == Load::Servers && pick(world, 8) == 0 {
+                servers::keep_apart(world).await;
+            } else if world.metadata.len() > 1 && pick(world, 4) > usize::from(on_chains) {
                 // Long enough for a takeover and two images.
                 let until =
                     self.away(world) + AWAY_MAX * u32::from(on_chains && pick(world, 2) == 0);

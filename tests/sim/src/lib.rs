@@ -19,6 +19,7 @@ pub mod event_log;
 pub mod history;
 pub mod load;
 pub mod notes;
+pub mod open_files;
 pub mod operator;
 mod run;
 pub mod scaling;
@@ -37,7 +38,7 @@ mod slow_device;
 mod world;
 
 pub use run::{
-    CHAIN_MISTAKES, FILE_MISTAKES, MISTAKES, PAUSE_MISTAKES, RARE_MISTAKES, Report,
-    SERVER_MISTAKES, run, run_with,
+    CHAIN_MISTAKES, FILE_MISTAKES, LENDING_MISTAKES, MARK_MISTAKES, MISTAKES, PAUSE_MISTAKES,
+    RARE_MISTAKES, Report, run, run_with,
 };
 pub use scenario::{Load, Scenario};

@@ -3,6 +3,7 @@
 
 mod burst;
 mod mount;
+pub(crate) mod races;
 
 use std::time::Duration;
 
@@ -73,13 +74,11 @@ pub struct SimClient {
     env: Env,
     notes: Notes,
     number: u32,
-    placement: Placement,
+    pub(crate) placement: Placement,
     buffers: BufPool,
     storage: StorageClient,
     /// Set if this client uses files instead of chunks.
     pub(crate) mount: Option<Mount>,
-    /// If the files lie in directories of their own: for how long all clients use one file, before they turn to the next.
-    period: Option<Duration>,
     /// Stops the map subscription that a simulated client has.
     _shutdown: Option<Shutdown>,
 }
@@ -95,25 +94,6 @@ pub(crate) fn view_of(context: &Context, endpoint: Endpoint) -> (MgmtdClient, Ro
 /// The name of a client on the network.
 pub(crate) fn name(number: u32) -> String {
     format!("client-{number}")
-}
-
-/// Gives each file a directory, and makes all clients use one file after the other within this time. So they often use a directory for the
-/// first time while others change it.
-pub(crate) async fn spread(clients: &mut [SimClient], time: Duration) -> Result<(), String> {
-    let mut directories = Vec::new();
-    for chunk in 0..clients[0].placement.chunks {
-        let mount = clients[chunk as usize % clients.len()].mount.as_ref();
-        let made = mount.expect("they use files").make_directory(chunk).await;
-        directories.push(made.map_err(|status| format!("no directory was made: {status}"))?);
-    }
-    for client in clients {
-        client.period = Some(time / client.placement.chunks);
-        client
-            .mount
-            .iter_mut()
-            .for_each(|mount| mount.directories.clone_from(&directories));
-    }
-    Ok(())
 }
 
 impl SimClient {
@@ -156,7 +136,6 @@ impl SimClient {
             buffers,
             storage,
             mount: None,
-            period: None,
             _shutdown: None,
         }
     }
@@ -190,13 +169,8 @@ impl SimClient {
     pub(crate) fn start(self, operations: u32, mut stop: ShutdownSignal) -> Task<()> {
         let env = self.env.clone();
         env.clone().spawn("sim-client", async move {
-            let begun = env.now();
             for _ in 0..operations {
-                let longest = match self.period {
-                    Some(period) if self.below(6) == 0 => period / 2,
-                    Some(_) => PAUSES_MAX[0],
-                    None => PAUSES_MAX[self.below(2) as usize],
-                };
+                let longest = PAUSES_MAX[self.below(2) as usize];
                 let pause = env.random_below(longest.as_micros() as u64);
                 let told = env.timeout(Duration::from_micros(pause), stop.wait());
                 if told.await.is_ok() {
@@ -206,12 +180,7 @@ impl SimClient {
                     self.burst().await;
                     continue;
                 }
-                let chunk = match self.period.filter(|_| self.below(4) != 0) {
-                    Some(period) => {
-                        (env.now() - begun).div_duration_f32(period) as u32 % self.placement.chunks
-                    }
-                    None => self.below(self.placement.chunks),
-                };
+                let chunk = self.below(self.placement.chunks);
                 // Some files are cut often.
                 let action = match self.mount.is_some() && chunk % 3 == 1 && self.below(4) == 0 {
                     true => self.cut(),
@@ -236,6 +205,10 @@ impl SimClient {
                 .await?;
         }
         Ok(())
+    }
+
+    fn mount(&self) -> &Mount {
+        self.mount.as_ref().expect("the client uses files")
     }
 
     fn below(&self, limit: u32) -> u32 {

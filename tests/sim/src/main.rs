@@ -49,7 +49,8 @@ fn all_mistakes() -> impl Iterator<Item = &'static str> {
         .into_iter()
         .chain(sim::FILE_MISTAKES)
         .chain(sim::PAUSE_MISTAKES)
-        .chain(sim::SERVER_MISTAKES)
+        .chain(sim::MARK_MISTAKES)
+        .chain(sim::LENDING_MISTAKES)
         .chain(sim::CHAIN_MISTAKES)
         .chain(sim::RARE_MISTAKES)
 }

@@ -53,11 +53,13 @@ impl Metadata {
             jitter: Duration::from_millis(env.random_below(3) * env.random_below(8)),
             key: Duration::ZERO,
             shard_items: 3,
+            late: [0, 30, 30, 80][env.random_below(4) as usize],
+            unknown: [0, 30, 150][env.random_below(3) as usize],
             ..Behaviour::default()
         };
         let (database, mark_ms) = (
             SimulatedDb::new(env, behaviour),
-            [1, 500, 60_000][env.random_below(3) as usize],
+            [50, 500, 60_000][env.random_below(3) as usize],
         );
         Self::on(
             context,

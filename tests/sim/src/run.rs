@@ -16,6 +16,7 @@ use crate::{
     context::Context,
     faults::Faults,
     history::{Action, CELLS},
+    load::races::{self, Races},
     operator, pauses,
     scenario::{Load, Scenario},
     world::World,
@@ -72,10 +73,8 @@ pub const MISTAKES: [&str; 11] = [
 /// The same for clients that use files.
 ///
 /// - `keep-name`: a client uses a cached name after a notice about it (LE4).
-/// - `keep-overtaken-reply`: it caches a reply although a notice has arrived since the request (LE4).
-pub const FILE_MISTAKES: [&str; 9] = [
+pub const FILE_MISTAKES: [&str; 8] = [
     "keep-name",
-    "keep-overtaken-reply",
     "skip-recall",
     "return-early",
     "forget-terms",
@@ -100,10 +99,11 @@ pub const PAUSE_MISTAKES: [&str; 2] = ["end-lease-early", "send-old-data"];
 /// - `done-after-unknown`, `keep-doubted-mark`: a commit can take effect after leases were granted again (MS5).
 /// - `clear-held-mark`, `clear-without-conflict`: a mark is removed that is in use (MS6).
 /// - `renew-when-retired`, `remove-record-early`: a record is gone while its server's clients have terms (MS7, MS8).
-/// - `keep-other-term`: a client keeps an answer of a server with which it has no term any more (UN4).
-/// - `lend-despite-marks`, `lend-without-conflict`, `lend-after-recall`: a write lease is given although another client uses the file (MS9).
-/// - `skip-second-read`, `forget-moved-leases`, `end-lease-of-retired`: a file is used without what was written under its lease (MS9).
-pub const SERVER_MISTAKES: [&str; 20] = [
+/// - `keep-other-term`: a client keeps answers of an earlier term (UN4).
+/// - `keep-overtaken-reply`: it caches a reply although a notice has arrived since the request (LE4).
+///
+/// `open_files` uses one more, `ask-once`: a removal that has waited for long does not ask again who has the file open (LE5).
+pub const MARK_MISTAKES: [&str; 15] = [
     "grant-without-mark",
     "mark-after-read",
     "reuse-snapshot",
@@ -118,6 +118,14 @@ pub const SERVER_MISTAKES: [&str; 20] = [
     "renew-when-retired",
     "remove-record-early",
     "keep-other-term",
+    "keep-overtaken-reply",
+];
+
+/// The same for their write leases (MS9).
+///
+/// - `lend-despite-marks`, `lend-without-conflict`, `lend-after-recall`: a write lease is given although another client uses the file.
+/// - `skip-second-read`, `forget-moved-leases`, `end-lease-of-retired`: a file is used without what was written under its lease.
+pub const LENDING_MISTAKES: [&str; 6] = [
     "lend-despite-marks",
     "lend-without-conflict",
     "lend-after-recall",
@@ -246,7 +254,8 @@ async fn judge(seed: u64, env: &Env, scenario: Scenario) -> Report {
     let (broken, undecided) = match world.scenario.load {
         Load::Chunks => linearizable::check(&context.history, chunks),
         Load::Files | Load::Access | Load::Pauses | Load::Servers | Load::Chains => {
-            linearizable::check_files(&context.history, chunks)
+            let raced = races::files(chunks.end);
+            linearizable::check_files(&context.history, chunks.chain(raced))
         }
     };
     context.violated(broken);
@@ -270,9 +279,19 @@ async fn live(world: &mut World, faults: &mut Faults) -> Result<(), String> {
     let share =
         world.scenario.operations_per_chunk * world.scenario.chunks / world.scenario.clients;
     let clients = world.clients.clone().into_iter();
-    let clients: Vec<Task<()>> = clients
+    let mut clients: Vec<Task<()>> = clients
         .map(|client| client.start(share.max(1), stop.signal()))
         .collect();
+    for lane in (0..races::LANES).filter(|_| world.scenario.load == Load::Servers) {
+        let races = Races {
+            context: world.context.clone(),
+            placement: world.clients[0].placement,
+            lane,
+            other_clients: world.scenario.clients,
+            closes_early: world.scenario.closes_early,
+        };
+        clients.push((world.context.env).spawn("sim-races", races.run()));
+    }
     let is_short = world.scenario.load == Load::Access;
     let intruder = world.intruder.clone().map(|intruder| {
         let attacks = async move { intruder.run(is_short).await };

@@ -63,11 +63,7 @@ impl Trial {
     /// 256 clients for each server.
     pub fn saturating(servers: u32, share_directory: bool) -> Self {
         // The first changes of a shared directory are slow, until it is busy (protocol UN3).
-        let warm_up = Duration::from_millis(if share_directory {
-            200 + 125 * u64::from(servers)
-        } else {
-            300
-        });
+        let warm_up = Duration::from_millis(if share_directory { 700 } else { 300 });
         Self {
             servers,
             clients: 256 * servers,
@@ -95,15 +91,23 @@ pub struct Measured {
 /// # Errors
 /// What has failed.
 pub fn measure(trial: Trial) -> Result<Measured, String> {
-    on_servers(trial.servers, async |world| load(world, trial).await)
+    on_servers(trial.servers, slow_clock, async |world| {
+        load(world, trial).await
+    })
 }
 
-fn on_servers<T>(
+fn slow_clock() -> Env {
+    Env::seeded(1).with_drift(CLOCK_RATE)
+}
+
+/// Runs `work` in a cluster without faults, whose metadata servers share a healthy FoundationDB.
+pub(crate) fn on_servers<T>(
     servers: u32,
+    env: impl FnOnce() -> Env,
     work: impl AsyncFnOnce(&mut World) -> Result<T, String>,
 ) -> Result<T, String> {
     runtime(1).block_on(async {
-        let env = Env::seeded(1).with_drift(CLOCK_RATE);
+        let env = env();
         let mut world = World::start(&env, Scenario::calm(&env, Load::Chunks)).await?;
         world.metadata = Metadata::healthy(&world.context, servers, world.directory());
         for server in &mut world.metadata {
@@ -114,6 +118,8 @@ fn on_servers<T>(
                 .set_service_time(server.name().unwrap_or_default(), SERVICE_TIME);
         }
         world.wait_until_recovered().await?;
+        // A client that comes before a server has stored its record stays with another one for a minute.
+        env.sleep(Duration::from_secs(1)).await;
         let result = work(&mut world).await;
         world.context.network.remove_all();
         result
@@ -125,7 +131,7 @@ fn on_servers<T>(
 /// # Errors
 /// What has failed.
 pub fn rounds() -> Result<Vec<(String, u32)>, String> {
-    on_servers(2, async |world| {
+    on_servers(2, slow_clock, async |world| {
         let (mount, client) = Mount::connect(&world.context, 1, true).await?;
         let database = world.metadata[0]
             .database

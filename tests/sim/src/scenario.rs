@@ -17,7 +17,7 @@ pub enum Load {
     Access,
     /// Files in a small cluster, whose writers pause for up to 30 s with write leases and unsent data.
     Pauses,
-    /// Files in many directories, and three metadata servers on FoundationDB that hang, die and are cut off from each other.
+    /// Files, also in `races`, and three metadata servers on FoundationDB that hang, die and are cut off from each other.
     Servers,
     /// Files, and two metadata servers whose namespace is on the chains. They also pause across a takeover and new images.
     Chains,
@@ -149,6 +149,7 @@ impl Scenario {
             chains: 1,
             clients: 0,
             drift_max: 0,
+            disk_bytes: 1 << 40,
             protected: false,
             operator: Operator::Absent,
             racks: 0,
@@ -169,9 +170,10 @@ impl Scenario {
         if self.load == Load::Servers {
             (self.protected, self.operator, self.metadata_servers) = (false, Operator::Absent, 3);
             (self.managers, self.storage, self.replicas, self.chains) = (1, 1, 1, 1);
-            (self.clients, self.chunks) = (self.clients.clamp(3, 4), 6);
-            self.trouble /= 4;
-            self.trouble_every /= 2;
+            (self.clients, self.chunks) = (2, 3);
+            self.operations_per_chunk /= 6;
+            self.trouble /= 3;
+            self.trouble_every = self.trouble_every * 3 / 4;
         }
         if self.load == Load::Chains {
             (self.protected, self.operator, self.metadata_servers) = (false, Operator::Absent, 2);

@@ -122,9 +122,6 @@ impl World {
             };
             world.clients.push(client);
         }
-        if world.scenario.load == Load::Servers {
-            crate::load::spread(&mut world.clients, world.scenario.trouble).await?;
-        }
         world.wait_until_recovered().await?;
         Ok(world)
     }

@@ -57,14 +57,21 @@ fn a_sample_of_seeds_with_the_namespace_on_the_chains_breaks_no_rule() {
     sample(Load::Chains);
 }
 
-/// `docs/status.md` says that most of the other `SERVER_MISTAKES` are not found yet.
 #[test]
-fn planted_mistakes_with_marks_and_rounds_are_found() {
-    find(
-        ["grant-without-mark", "reuse-snapshot"],
-        Load::Servers,
-        1000,
-    );
+fn every_planted_mistake_with_marks_is_found() {
+    find(sim::MARK_MISTAKES, Load::Servers, 2000);
+}
+
+#[test]
+fn every_planted_mistake_with_write_leases_of_other_servers_is_found() {
+    find(sim::LENDING_MISTAKES, Load::Servers, 2000);
+}
+
+/// Protocol LE5.
+#[test]
+fn a_mount_keeps_its_open_files_when_it_turns_to_another_server() {
+    assert_eq!(sim::open_files::lost(None), Ok([0, 0]));
+    assert_ne!(sim::open_files::lost(Some("ask-once")).unwrap(), [0, 0]);
 }
 
 #[test]
@@ -92,8 +99,8 @@ fn every_planted_mistake_with_pauses_is_found() {
     find(sim::PAUSE_MISTAKES, Load::Pauses, 1000);
 }
 
-/// Every planted mistake must be found within this number of seeds. The rarest one shows in about one of 60, and every
-/// change of the servers leads to other runs.
+/// Every planted mistake must be found within this number of seeds. The rarest ones show in about one of 60 (`lend-after-recall` in
+/// one of 300), and every change of the servers leads to other runs.
 fn find(mistakes: impl IntoIterator<Item = &'static str>, load: Load, seeds: u64) {
     for mistake in mistakes {
         let is_found = |seed: &u64| {
@@ -111,20 +118,9 @@ fn every_planted_mistake_is_found() {
     find(sim::MISTAKES, Load::Chunks, 1000);
 }
 
-/// The first 1,000 seeds do not show this one of `FILE_MISTAKES`.
-const RARE_WITH_FILES: &str = "keep-overtaken-reply";
-
 #[test]
 fn every_planted_mistake_with_files_is_found() {
-    let mistakes = sim::FILE_MISTAKES.into_iter();
-    let mistakes = mistakes.filter(|it| *it != RARE_WITH_FILES);
-    find(mistakes, Load::Files, 1000);
-}
-
-#[test]
-#[ignore = "the suite `simulation` runs it"]
-fn the_rare_planted_mistake_with_files_is_found() {
-    find([RARE_WITH_FILES], Load::Files, 10_000);
+    find(sim::FILE_MISTAKES, Load::Files, 1000);
 }
 
 #[test]

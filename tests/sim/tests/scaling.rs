@@ -25,7 +25,6 @@ fn many_clients_share_their_commits() {
 }
 
 #[test]
-#[ignore = "the suite `simulation` runs it"]
 fn eight_servers_create_six_times_as_much_as_one_and_twice_as_much_in_one_directory() {
     for (share_directory, factor) in [(false, 6.0), (true, 2.0)] {
         let [one, eight] =

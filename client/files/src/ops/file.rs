@@ -114,20 +114,11 @@ impl FileSystem {
     /// # Errors
     /// `Stale` when the file was removed meanwhile.
     pub async fn protect(&self, inode: InodeId) -> Result<(), Status> {
-        self.protect_with(inode, LEASE_PAUSES_MS).await
-    }
-
-    /// The same, with an attempt before each of these pauses.
-    pub(crate) async fn protect_with(
-        &self,
-        inode: InodeId,
-        pauses_ms: impl IntoIterator<Item = u64>,
-    ) -> Result<(), Status> {
         // A file that only this client writes is protected anyway.
         let is_leased = || {
             self.ctx.cache.valid(inode, |_, _| ()).is_some() || self.own_attributes(inode).is_some()
         };
-        for pause in pauses_ms {
+        for pause in LEASE_PAUSES_MS {
             self.until_removals_end(inode).await?;
             if !self.leases().are_granted() || is_leased() {
                 break;

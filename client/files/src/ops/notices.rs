@@ -11,9 +11,6 @@ use crate::FileSystem;
 const OPEN_FILES_ASKED: usize = 10_000;
 /// So many are asked for at the same time.
 const PARALLEL: usize = 64;
-/// The pauses for a file that gets no lease. Each is shorter than the time for which a removal gives way, and together they are longer than
-/// it waits for a server that is gone.
-const PAUSES_MS: [u64; 50] = [100; 50];
 
 impl FileSystem {
     /// Keeps leases until `shutdown`, so that names and attributes are cached.
@@ -49,11 +46,9 @@ impl Listener for Notices<'_> {
         self.0.env().spawn_detached("open-files", async move {
             let files = &files;
             let asked = stream::iter(open).for_each_concurrent(PARALLEL, |inode| async move {
-                // The next term asks by itself.
-                let goes_on = move |_: &u64| files.leases().last_term() == term;
-                let pauses = PAUSES_MS.into_iter().take_while(goes_on);
-                // If this fails, the file was removed.
-                let _removed = files.protect_with(inode, pauses).await.is_err();
+                // The next term asks by itself. If the request fails, the file was removed.
+                let _removed =
+                    files.leases().last_term() == term && files.protect(inode).await.is_err();
             });
             asked.await;
             files.leases().note_asked(term);

@@ -62,6 +62,9 @@ impl fmt::Debug for MemNetwork {
     }
 }
 
+/// More than a server ever has. As with real transports, only each connection has a limit.
+const REQUESTS_MAX: u32 = 1 << 28;
+
 struct Listener {
     /// The server's clock. A deadline is sent as the time that is left.
     env: Env,
@@ -69,7 +72,8 @@ struct Listener {
     /// alive.
     accept: Mutex<Option<Accept>>,
     protection: Option<Protection>,
-    outstanding: Arc<Semaphore>,
+    /// Each request that is under way has one of `REQUESTS_MAX` permits, so that a server that stops can wait for all.
+    under_way: Arc<Semaphore>,
     /// Triggered when the server takes no new calls.
     stopping: Shutdown,
     closed: Shutdown,
@@ -190,6 +194,7 @@ impl MemNetwork {
             network: self.clone(),
             name: name.to_owned(),
             key,
+            outstanding: Arc::new(Semaphore::new(config.outstanding_max as usize)),
             stopping: listener.stopping.signal(),
             closed: listener.closed.signal(),
             listener,
@@ -212,7 +217,7 @@ impl MemNetwork {
             protection,
             env: env.clone(),
             accept: Mutex::new(Some(accept)),
-            outstanding: Arc::new(Semaphore::new(config.outstanding_max as usize)),
+            under_way: Arc::new(Semaphore::new(REQUESTS_MAX as usize)),
             stopping: Shutdown::new(),
             closed: Shutdown::new(),
         });
@@ -226,7 +231,7 @@ impl MemNetwork {
         let kill = Shutdown::new();
         let keep = kill.clone();
         let (shared, name) = (self.shared.clone(), name.to_owned());
-        let (drain, all) = (config.drain_ms_max, config.outstanding_max);
+        let drain = config.drain_ms_max;
         let timer = env.clone();
         let task = env.spawn("mem-server", async move {
             // The signal fires when its last sender is gone, and a `Server` may be dropped.
@@ -248,7 +253,7 @@ impl MemNetwork {
             }
             let drained = timer.timeout(
                 Duration::from_millis(drain),
-                listener.outstanding.acquire_many(all),
+                listener.under_way.acquire_many(REQUESTS_MAX),
             );
             tokio::select! {
                 _ = drained => {}
@@ -271,6 +276,8 @@ struct MemConnection {
     /// The key of the caller.
     key: Option<PublicKey>,
     listener: Arc<Listener>,
+    /// See `NetConfig::outstanding_max`.
+    outstanding: Arc<Semaphore>,
     stopping: ShutdownSignal,
     closed: ShutdownSignal,
 }
@@ -428,8 +435,9 @@ impl MemConnection {
         if let Some(turn) = turn {
             self.env.sleep_until(turn).await;
         }
-        let permit = self.listener.outstanding.clone().acquire_owned().await;
-        let permit = permit.map_err(|_| self.gone())?;
+        let own = self.outstanding.clone().acquire_owned().await;
+        let under_way = self.listener.under_way.clone().acquire_owned().await;
+        let permits = own.ok().zip(under_way.ok()).ok_or_else(|| self.gone())?;
         let (sender, receiver) = oneshot::channel();
         let left = message.deadline.saturating_duration_since(self.env.now());
         let now = self.listener.env.now();
@@ -454,7 +462,7 @@ impl MemConnection {
             reply_to: Box::new(MemReply {
                 sender,
                 config: self.config.clone(),
-                _outstanding: permit,
+                _permits: permits,
             }),
             admission: Box::new(()),
         };
@@ -601,7 +609,7 @@ struct MemReply {
     sender: oneshot::Sender<Result<Vec<u8>, Status>>,
     config: Arc<NetConfig>,
     /// Given back when the reply is sent. A server that stops waits for all permits, and so loses no reply.
-    _outstanding: OwnedSemaphorePermit,
+    _permits: (OwnedSemaphorePermit, OwnedSemaphorePermit),
 }
 
 #[async_trait]

@@ -1,5 +1,5 @@
-//! A database in memory that takes as long as FoundationDB does, for simulations and tests. It also throttles, ends pages early, and is
-//! away on request.
+//! A database in memory that takes as long as FoundationDB does, for simulations and tests. On request, it also throttles, ends pages early,
+//! is late, hides the results of commits, and is away.
 //!
 //! Timers have a resolution of 1 ms. For shorter delays, use an `Env` whose clock is slow (`Env::with_drift`).
 
@@ -24,6 +24,9 @@ use crate::{
 const PAGE_BYTES: usize = 80_000;
 /// With more keys in the table of busy ones, those that are free again are removed.
 const BUSY_MAX: usize = 100_000;
+/// See `Behaviour::late` and `Behaviour::unknown`.
+const LATE_MAX: Duration = Duration::from_millis(500);
+const UNKNOWN_MAX: Duration = Duration::from_secs(4);
 
 /// How the database behaves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,6 +37,11 @@ pub struct Behaviour {
     pub commit: Duration,
     /// Each of these takes up to this much longer, at random.
     pub jitter: Duration,
+    /// So many of 1,000 requests and answers are late, by up to half a second. Commits wait for disks, so three times as many of
+    /// their answers are.
+    pub late: u64,
+    /// So many of 1,000 commits get an unknown result at once, because the connection breaks for up to half a second. They arrive up to 4 s later.
+    pub unknown: u64,
     /// For how long a read or write occupies its key.
     pub key: Duration,
     /// The time between two read versions that are not urgent. Zero unless the database throttles.
@@ -49,6 +57,8 @@ impl Default for Behaviour {
             read: Duration::from_micros(750),
             commit: Duration::from_millis(3),
             jitter: Duration::ZERO,
+            late: 0,
+            unknown: 0,
             key: Duration::from_micros(50),
             throttle: Duration::ZERO,
             shard_items: usize::MAX,
@@ -130,7 +140,8 @@ impl SimulatedDb {
 
     /// Holds back the requests and answers of this connection for a while. A commit that was sent can take effect after that.
     pub fn cut_for(&self, duration: Duration) {
-        *self.away_until.lock() = self.cluster.env.now() + duration;
+        let until = &mut *self.away_until.lock();
+        *until = (*until).max(self.cluster.env.now() + duration);
     }
 
     /// What all connections have done.
@@ -143,7 +154,10 @@ impl SimulatedDb {
         let (env, behaviour) = (&self.cluster.env, self.cluster.state.lock().behaviour);
         let jitter = u64::try_from(behaviour.jitter.as_micros()).unwrap_or(u64::MAX);
         let jitter = Duration::from_micros(env.random_below(jitter.saturating_add(1)));
-        self.wait_until(env.now() + (duration(&behaviour) + jitter) / 2)
+        let late = self
+            .draw_delay(behaviour.late, LATE_MAX)
+            .unwrap_or_default();
+        self.wait_until(env.now() + (duration(&behaviour) + jitter) / 2 + late)
             .await;
         loop {
             let until = *self.away_until.lock();
@@ -152,6 +166,20 @@ impl SimulatedDb {
             }
             self.wait_until(until).await;
         }
+    }
+
+    /// A delay in so many of 1,000 calls. Each order of magnitude is as likely as the next.
+    fn draw_delay(&self, per_thousand: u64, longest: Duration) -> Option<Duration> {
+        let env = &self.cluster.env;
+        (per_thousand > 0 && env.random_below(1000) < per_thousand).then(|| {
+            let longest = longest / (1 << env.random_below(8));
+            longest / 2 + longest / 2000 * u32::try_from(env.random_below(1000)).unwrap_or(0)
+        })
+    }
+
+    async fn wait_for(&self, delay: Option<Duration>) {
+        self.wait_until(self.cluster.env.now() + delay.unwrap_or_default())
+            .await;
     }
 
     async fn wait_until(&self, time: Instant) {
@@ -217,9 +245,16 @@ impl Database for SimulatedDb {
     }
 
     fn commit(&self, request: &CommitRequest, priority: Priority) -> Answer<CommitVersion> {
-        let (db, request) = (self.clone(), request.clone());
+        let (mut db, request) = (self.clone(), request.clone());
+        let unknown = self.cluster.state.lock().behaviour.unknown;
+        let delay = self.draw_delay(unknown, UNKNOWN_MAX);
+        if delay.is_some() {
+            db = self.connect();
+            self.cut_for(self.draw_delay(500, LATE_MAX).unwrap_or_default());
+        }
         // A task, because a commit that was sent takes effect also if its sender stops waiting.
         let committing = self.cluster.env.spawn("simulated-commit", async move {
+            db.wait_for(delay).await;
             db.travel(|it| it.commit).await;
             if request.read_version.is_none() {
                 db.pass_throttle(priority).await;
@@ -232,11 +267,16 @@ impl Database for SimulatedDb {
                 counts.commits += 1;
                 counts.conflicts += u64::from(committed.is_err());
             }
+            let late = 2 * db.cluster.state.lock().behaviour.late;
+            db.wait_for(db.draw_delay(late, LATE_MAX)).await;
             db.travel(|it| it.commit).await;
             committed
         });
         let unknown = Err(crate::KvError::CommitUnknown);
-        committing.join().map(|it| it.unwrap_or(unknown)).boxed()
+        match delay {
+            Some(_) => std::future::ready(unknown).boxed(),
+            None => committing.join().map(|it| it.unwrap_or(unknown)).boxed(),
+        }
     }
 }
 

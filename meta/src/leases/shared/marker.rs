@@ -17,7 +17,7 @@ use crate::{
     store::server::{leased, mark},
 };
 
-/// How often old marks are looked for.
+/// How often old marks are looked for, unless they are kept for less.
 const INTERVAL: Duration = Duration::from_millis(500);
 /// The same while the mark of a busy directory waits for its last holders. Each change of the directory costs a `Tell` until it is gone.
 const BUSY_INTERVAL: Duration = Duration::from_millis(20);
@@ -149,7 +149,7 @@ impl Worker for Marker {
         }
         if self.due <= env.now() {
             self.clear().await;
-            self.due = env.now() + INTERVAL;
+            self.due = env.now() + self.kept.clamp(BUSY_INTERVAL, INTERVAL);
         } else if !has_written {
             let _is_wanted = env
                 .timeout_at(self.due, self.leases.marks_wanted.notified())

@@ -74,21 +74,25 @@ impl Table {
         let is_of_file = |fact: &Fact| matches!(fact.unit(), Unit::Group(_));
         let is_useless = !facts.is_empty() && granted.except.len() == facts.len();
         granted.is_cacheable = !is_useless && !granted.except.iter().any(is_of_file);
-        let Some(term) = self.terms.get_mut(&id).filter(|_| granted.is_cacheable) else {
-            return granted;
-        };
         let mut except = granted.except.iter().peekable();
-        for fact in facts
-            .iter()
-            .filter(|fact| except.next_if_eq(fact).is_none())
-        {
-            let holders = self.holders.entry(fact.lease()).or_default();
-            if holders.insert(id, Holder::default()).is_none() {
-                term.held += 1;
-                self.held += 1;
+        for fact in facts {
+            let is_kept = except.next_if_eq(&fact).is_none() && granted.is_cacheable;
+            // The client may have the file open. So it is asked if the removal runs again, although it gets no lease (protocol LE5).
+            if is_kept
+                || matches!(fact, Fact::Inode(it) if self.recent.may_lack(client, ticket, &Fact::File(*it)))
+            {
+                self.hold(id, fact.lease());
             }
         }
         granted
+    }
+
+    fn hold(&mut self, id: TermId, lease: Fact) {
+        let holders = self.holders.entry(lease).or_default();
+        if holders.insert(id, Holder::default()).is_none() {
+            self.terms.entry(id).and_modify(|term| term.held += 1);
+            self.held += 1;
+        }
     }
 
     fn is_full(&mut self, now: Instant) -> bool {

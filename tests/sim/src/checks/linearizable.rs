@@ -16,7 +16,10 @@ pub fn check(history: &History, chunks: Range<u32>) -> (Vec<String>, u32) {
 }
 
 /// Checks files. Reads and writes of several cells are not atomic there, so each cell has a history of its own.
-pub(crate) fn check_files(history: &History, files: Range<u32>) -> (Vec<String>, u32) {
+pub(crate) fn check_files(
+    history: &History,
+    files: impl Iterator<Item = u32>,
+) -> (Vec<String>, u32) {
     let cells = files.flat_map(|file| (0..CELLS).map(move |cell| (file, cell)));
     let histories = cells.map(|(file, cell)| {
         let mut operations = history.of_chunk(file);

@@ -1,9 +1,29 @@
 //! Faults of metadata servers that go on running.
 
+use std::time::Duration;
+
 use common::env::Instant;
 
 use super::pick;
-use crate::{load, metadata::Metadata, world::World};
+use crate::{load, metadata::Metadata, scenario::Load, world::World};
+
+/// Long enough for servers to retire one that they cannot reach (protocol MS7).
+const APART: Duration = Duration::from_secs(6);
+
+/// Cuts a server off from all other servers, and from nothing else. So it goes on granting leases while it is retired. Returns when the links
+/// are repaired.
+pub(super) async fn keep_apart(world: &World) {
+    let context = &world.context;
+    let Some(name) = world.metadata[pick(world, world.metadata.len())].name() else {
+        return;
+    };
+    (context.log).add(format_args!("{name} is cut off from all other servers"));
+    for other in world.metadata.iter().filter_map(Metadata::name) {
+        context.network.cut(other, name);
+    }
+    context.env.sleep(APART).await;
+    context.network.join();
+}
 
 /// Cuts a server off from some of the other servers, its clients and its store. With all of them, it is as if it hung. The caller repairs the
 /// links at this time.
@@ -17,6 +37,7 @@ pub(super) fn trouble(world: &World, until: Instant) {
     };
     let hangs = pick(world, 3) == 0;
     let [servers, clients, store] = [(); 3].map(|()| hangs || pick(world, 2) == 0);
+    let racing = load::races::ALL_CLIENTS * u32::from(world.scenario.load == Load::Servers);
     let mut others: Vec<String> = Vec::new();
     others.extend(
         world
@@ -27,7 +48,7 @@ pub(super) fn trouble(world: &World, until: Instant) {
             .map(str::to_owned),
     );
     others.extend(
-        (1..=world.scenario.clients)
+        (1..=world.scenario.clients + racing)
             .filter(|_| clients)
             .map(load::name),
     );

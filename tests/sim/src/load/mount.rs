@@ -35,8 +35,8 @@ pub(crate) struct Mount {
     pub(crate) files: FileSystem,
     pub(crate) number: u32,
     root: Identity,
-    /// The directory of each file. Empty if all lie in the top directory.
-    pub(super) directories: Vec<InodeId>,
+    /// The directory of the files, unless that is the top directory.
+    pub(super) directory: Option<InodeId>,
     /// The files that stay open. Programs lock them for each operation.
     shared: Arc<Mutex<BTreeMap<u32, (HandleId, InodeId)>>>,
     _shutdown: Arc<Shutdown>,
@@ -62,7 +62,7 @@ impl Mount {
             files,
             number,
             root: Identity::root(),
-            directories: Vec::new(),
+            directory: None,
             shared: Arc::default(),
             _shutdown: shutdown,
         };
@@ -91,11 +91,16 @@ impl Mount {
 
     /// The directory of a name. New files begin in the top directory, so that renames change two.
     fn directory(&self, name: &[u8]) -> InodeId {
-        let chunk = str::from_utf8(name)
-            .ok()
-            .and_then(|name| name.strip_prefix("file-")?.parse::<usize>().ok());
-        let directory = chunk.and_then(|chunk| self.directories.get(chunk));
-        directory.copied().unwrap_or(self.files.top())
+        let directory = self.directory.filter(|_| name.starts_with(b"file-"));
+        directory.unwrap_or(self.files.top())
+    }
+
+    /// Looks a file up, only to have it in the cache.
+    pub(super) async fn look_up(&self, chunk: u32) {
+        let name = format!("file-{chunk}").into_bytes();
+        let found = self.files.lookup(&self.root, self.directory(&name), &name);
+        let found = self.files.operation(found);
+        let _exists = found.expect("the client is connected").await.is_ok();
     }
 
     /// Performs one operation as a program does. Returns what a read has read. Every third file stays open, and is locked for each operation.
@@ -222,7 +227,7 @@ impl Mount {
         Ok((created.handle, created.inode.id))
     }
 
-    async fn read_open(&self, handle: HandleId) -> Result<Vec<u8>, Status> {
+    pub(crate) async fn read_open(&self, handle: HandleId) -> Result<Vec<u8>, Status> {
         let length = u32::try_from(ROW_BYTES).expect("a row is short");
         let read = self.files.read(handle, 0, length).await?;
         let mut bytes = read.map(|read| read.to_vec()).unwrap_or_default();
@@ -230,7 +235,12 @@ impl Mount {
         Ok(bytes)
     }
 
-    async fn write(&self, name: &[u8], offset: usize, bytes: &[u8]) -> Result<Vec<u8>, Status> {
+    pub(crate) async fn write(
+        &self,
+        name: &[u8],
+        offset: usize,
+        bytes: &[u8],
+    ) -> Result<Vec<u8>, Status> {
         let (handle, _) = self.create(name, Access::Write).await?;
         let data = self.files.buffers().copy_from(bytes);
         let written = self
@@ -293,7 +303,10 @@ impl Mount {
             .await?;
         let read = self.read_open(opened.handle).await;
         self.close(opened.handle).await?;
-        read
+        // Like a program that reads as many bytes as `stat` has shown.
+        let (mut bytes, length) = (read?, found.value.length().min(ROW_BYTES as u64));
+        bytes[length as usize..].fill(0);
+        Ok(bytes)
     }
 
     pub(crate) async fn close(&self, handle: HandleId) -> Result<(), Status> {
