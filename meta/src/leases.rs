@@ -447,6 +447,11 @@ impl LeaseServer {
         if !(is_foreign && self.env.makes_mistake("answer-tell-early")) {
             self.until_confirmed(&mut notified).await;
         }
+        let missed = self.table.lock().missed_until(facts, || self.env.now());
+        if let Some(until) = missed {
+            announced.waited_since.get_or_insert(began);
+            self.env.sleep_until(until).await;
+        }
         announced
     }
 

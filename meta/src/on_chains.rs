@@ -1,4 +1,4 @@
-//! The namespace on the chains (protocol NL1 to NL8, ADR 0067): an image and a log, which are files without names.
+//! The namespace on the chains (protocol NL1 to NL8, ADR 0066): an image and a log, which are files without names.
 //!
 //! The embedded store of each server is a cache of them (`caches`). A server first brings it up to date, and follows the log (`following`). If
 //! the log stands still, it appends an entry and serves (`serving`), until an append fails. `frames` has the bytes, and `files` the requests.

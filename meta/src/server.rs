@@ -37,7 +37,7 @@ use crate::{
     error::MetaError,
     leases::{
         HomeKeeper,
-        shared::{MarkSweeper, Marker, Peers, Roster},
+        shared::{MarkSweeper, Marker, Peers, Refuse, Roster},
     },
     on_chains::{
         Local, LogHandle, LogKeeper,
@@ -49,7 +49,7 @@ use crate::{
     service,
     service::{Namespace, duty, inode_ids::IdRecorder},
     startup::{
-        settling::{Settled, Settling},
+        settling::{self, Settled, Settling},
         store_check::{Measured, StoreCheck},
     },
     store,
@@ -394,6 +394,7 @@ async fn start(
             .map_err(ServeError::Store)?;
     }
     let (verdict, settled) = Settled::new();
+    let refuse = settling::refusing(&verdict, &readiness);
     let addresses = Addresses {
         listen: &config.listen,
         advertise: &config.advertise,
@@ -432,7 +433,7 @@ async fn start(
         log: log.as_ref().map(|it| it.activity.clone()),
     };
     start_reports(config, links, check, &mut starting, settled.clone());
-    start_lease_workers(config, &namespace, kv, &mut starting, &settled);
+    start_lease_workers(config, &namespace, kv, &mut starting, &settled, refuse);
     start_workers(config, &namespace, &mut starting, &settled);
     Ok(Started {
         starting,
@@ -487,6 +488,7 @@ fn start_lease_workers(
     kv: Arc<dyn Kv>,
     starting: &mut Starting,
     settled: &Settled,
+    refuse: Refuse,
 ) {
     let leases = &namespace.leases;
     let (ending, mut end) = (leases.clone(), starting.shutdown().signal());
@@ -500,10 +502,11 @@ fn start_lease_workers(
     }));
     if let Some(peers) = leases.peers() {
         let (address, namespace) = (starting.advertised().to_owned(), namespace.clone());
-        starting.start(settled.then(Roster {
+        starting.start(settled.as_member(Roster {
             leases: leases.clone(),
             peers: peers.clone(),
             address,
+            refuse,
         }));
         starting.start(settled.then(Marker::new(
             leases,

@@ -9,6 +9,7 @@ use std::{
 use anyhow::{Context as _, bail};
 use clap::{Args as ClapArgs, Subcommand};
 use common::{env::Env, shutdown};
+use meta::on_chains::caches;
 use meta::{
     backup::{
         BackupError, Progress, create,
@@ -63,6 +64,8 @@ Example:
 Use this after `backup restore`, or when the chain of the namespace's log has lost data. All changes
 that DATA lacks are lost. Stop all metadata servers and mounts, run this on the machine of DATA, and
 start that server first. It writes its store to the chains, and the other servers load it from there.
+The managers and storage nodes must run. If any server writes to the log after this command, nothing
+is replaced, and you have to repeat it.
 
 Example:
   penstock admin backup continue /data/meta")]
@@ -146,9 +149,9 @@ pub(super) async fn run(
             }
         }
         BackupVerb::Continue { data } => {
-            meta::on_chains::caches::choose(data)?;
+            choose_store(env, args, data).await?;
             let said = format!(
-                "at its next start, the metadata server of {} replaces the namespace on the chains",
+                "at its next start, the metadata server of {} replaces the namespace on the chains, unless another one runs until then",
                 data.display()
             );
             match json {
@@ -159,6 +162,20 @@ pub(super) async fn run(
         }
         BackupVerb::Restore(restore) => restore_backup(env, args, restore, json).await,
     }
+}
+
+/// Notes where the log ends now, so that the store never replaces later changes.
+async fn choose_store(env: &Env, cluster: &ClusterArgs, data: &Path) -> anyhow::Result<()> {
+    let (client, end) = cluster::connect(env, &cluster::file(cluster)?).await?;
+    let found = match &client.routing.current().stored {
+        Some(stored) => Some(caches::end_of_log(&client.storage, stored).await),
+        None => None,
+    };
+    client.end_session().await;
+    end.trigger();
+    let found = found.context("the namespace of this cluster is not on the chains, so there is nothing to replace; just start the server")?;
+    let log = found.context("find the end of the log on the chains")?;
+    Ok(caches::choose(data, &log)?)
 }
 
 async fn restore_backup(

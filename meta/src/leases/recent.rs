@@ -4,8 +4,9 @@
 //! only costs the client a request. A change is noted for its fact and for the whole lease. So a reply about one file is not refused
 //! because another host removes files with neighbouring ids.
 
-use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::hash::BuildHasher as _;
 
+use rustc_hash::FxBuildHasher;
 use types::{id::ClientId, lease::Fact};
 
 const SLOTS: usize = 4096;
@@ -59,7 +60,7 @@ impl Default for Recent {
 impl Recent {
     fn slot(&mut self, part: Part, fact: &Fact) -> &mut Slot {
         // Without a random seed, so that a simulated run can be repeated.
-        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one((part, fact));
+        let hash = FxBuildHasher.hash_one((part, fact));
         let index = usize::try_from(hash % SLOTS as u64).unwrap_or_default();
         &mut self.slots[index]
     }

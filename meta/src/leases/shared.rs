@@ -36,7 +36,7 @@ use types::{
 
 pub(crate) use self::{
     marker::{MarkSweeper, Marker},
-    roster::Roster,
+    roster::{Refuse, Roster},
 };
 use super::LeaseServer;
 use crate::{
@@ -77,6 +77,8 @@ struct Known {
     removals: u64,
     /// When this server has found itself retired.
     retirements: Vec<Instant>,
+    /// Set while it stands by because another server could not reach it: when it may serve again at the earliest.
+    apart_until: Option<Instant>,
 }
 
 #[derive(Clone, Debug)]
@@ -226,6 +228,11 @@ impl Peers {
         let (retirements, now) = (&mut self.known.lock().retirements, self.env.now());
         retirements.retain(|at| *at + time > now);
         retirements.len()
+    }
+
+    /// Whether this server stands by, because it and another one cannot reach each other.
+    pub(crate) fn is_apart(&self) -> bool {
+        self.known.lock().apart_until.is_some()
     }
 
     /// The record of a process whose mark or client was found in the store. `None` if it is gone.

@@ -31,8 +31,8 @@ use super::{
 };
 use crate::{leases::Opened, store::server::leased::Home};
 
-/// When terms are granted again, clients need this long to get theirs, and to ask for their open files (protocol LE5).
-pub(super) const RETURN_TIME: Duration = Duration::from_secs(1);
+/// When terms have run out, clients need this long to get new ones, and to ask for their open files (protocol LE5).
+pub(super) const RETURN_TIME: Duration = Duration::from_millis(1500);
 /// How often the write leases of clients that are gone are removed, if no other client wants them.
 const SWEEP_EVERY: Duration = Duration::from_secs(5);
 /// A client with more notices that it has not confirmed gets no further term.
@@ -54,6 +54,8 @@ struct Term {
     heard: Heard,
     /// It is not prolonged any more.
     is_last: bool,
+    /// The client has ended it.
+    has_ended: bool,
     /// The notices that are not confirmed.
     notices: VecDeque<Notice>,
     /// The number of the last notice.
@@ -71,6 +73,7 @@ impl Term {
             until,
             heard,
             is_last: false,
+            has_ended: false,
             notices: VecDeque::new(),
             last: 0,
             held: 0,
@@ -135,6 +138,9 @@ pub(super) struct Table {
     current: BTreeMap<ClientId, TermId>,
     holders: HashMap<Fact, BTreeMap<TermId, Holder>>,
     held: usize,
+    /// On a shared store: the leases on files whose holders have let their terms run out, and until when removals wait for these clients to
+    /// ask another server (protocol LE5).
+    missed: BTreeMap<Fact, Instant>,
     pub(super) writers: Writers,
     /// When clients with too many leases were last looked for.
     checked_shares: Instant,
@@ -164,6 +170,7 @@ impl Table {
             current: BTreeMap::new(),
             holders: HashMap::new(),
             held: 0,
+            missed: BTreeMap::new(),
             writers: Writers::default(),
             checked_shares: now,
             silence: Silence::new(now),
@@ -188,11 +195,26 @@ impl Table {
 
     /// Whether clients may have lost their terms because this server could not grant any, and have not asked for their open files again.
     pub(super) fn misses_clients(&self, now: impl FnOnce() -> Instant) -> bool {
-        let Some(until) = self.valid_until.filter(|_| !self.homes.is_empty()) else {
+        // On a shared store, they may have turned to other servers.
+        let has_clients = self.marks.is_some() || !self.homes.is_empty();
+        let Some(until) = self.valid_until.filter(|_| has_clients) else {
             return false;
         };
         let now = now();
         until <= now || self.resumed.is_some_and(|at| at + RETURN_TIME > now)
+    }
+
+    /// Until when the removal of these files waits for holders that may be turning to another server.
+    pub(super) fn missed_until(
+        &mut self,
+        facts: &[Fact],
+        now: impl FnOnce() -> Instant,
+    ) -> Option<Instant> {
+        let now = (self.marks.is_some() && super::removes(facts)).then(now)?;
+        self.forget_ended(now);
+        let files = facts.iter().filter(|fact| matches!(fact, Fact::File(_)));
+        let ends = files.filter_map(|fact| self.missed.get(&fact.lease()));
+        ends.max().copied().filter(|end| *end > now)
     }
 
     /// Takes what a client confirms, and prolongs its term until `until`, or begins the term `new`. `now_ns` is the time of the server's clock.
@@ -234,7 +256,7 @@ impl Table {
             let first = term.notices.front();
             term.is_last |= first.is_some_and(|first| first.sent + TERM <= now);
             if request.ends {
-                term.until = now;
+                (term.until, term.has_ended) = (now, true);
                 self.forget_ended(now);
                 self.silence.forget(client);
                 return Begun {
@@ -309,9 +331,13 @@ impl Table {
             return;
         }
         let (mut silent, has_others) = (Vec::new(), self.current.len() > 1);
+        let mut run_out = BTreeMap::new();
         self.terms.retain(|id, term| {
             let is_over = term.until <= now;
             if is_over {
+                if self.marks.is_some() && !term.has_ended {
+                    run_out.insert(*id, term.until + RETURN_TIME);
+                }
                 self.held -= term.held;
                 if self.current.get(&term.client) == Some(id) {
                     silent.push((term.client, term.heard));
@@ -324,7 +350,11 @@ impl Table {
         }
         let terms = &self.terms;
         self.current.retain(|_, term| terms.contains_key(term));
-        self.holders.retain(|_, holders| {
+        self.holders.retain(|lease, holders| {
+            let ends = holders.keys().filter_map(|term| run_out.get(term));
+            if let (Fact::Inodes(_), Some(end)) = (lease, ends.max()) {
+                self.missed.insert(lease.clone(), *end);
+            }
             holders.retain(|term, _| terms.contains_key(term));
             !holders.is_empty()
         });
@@ -344,6 +374,7 @@ impl Table {
     fn sweep(&mut self, now: Instant) {
         self.swept = now;
         self.busy.prune(now);
+        self.missed.retain(|_, end| *end > now);
         // Other servers may hear these clients. Their records decide (`homes`).
         if self.marks.is_some() {
             return;

@@ -4,7 +4,7 @@
 //! DATA/kv/       the store
 //! DATA/kv.new/   a store into which an image is loaded. It replaces the other one only when it is complete
 //! DATA/kv.old/   the last store that was replaced. It is only kept for people
-//! DATA/CONTINUE  exists if an operator wants the store to replace the namespace on the chains
+//! DATA/CONTINUE  exists if an operator wants the store to replace the namespace on the chains. It says where the log ended then
 //! ```
 
 use std::{
@@ -15,6 +15,7 @@ use std::{
 };
 
 use async_trait::async_trait;
+use client::StorageClient;
 use common::{
     data_dir::{DataDir, DataDirError},
     env::Env,
@@ -25,7 +26,9 @@ use kv::{
     embedded::{EmbeddedConfig, EmbeddedKv, OpenError},
     logged::Cache,
 };
+use types::{status::Status, stored_namespace::StoredNamespace};
 
+use super::files::length;
 use crate::store;
 
 const CURRENT: &str = "kv";
@@ -48,9 +51,9 @@ pub trait Caches: Send + Sync + 'static {
     /// Replaces the store by the second one. The caller has dropped all caches.
     async fn replace(&self) -> Result<(), String>;
 
-    /// Whether an operator wants the store to replace the namespace on the chains.
-    fn is_chosen(&self) -> bool {
-        false
+    /// If an operator wants the store to replace the namespace on the chains: what `end_of_log` returned then.
+    fn choice(&self) -> Option<String> {
+        None
     }
 
     /// Notes that the store has done so.
@@ -59,15 +62,32 @@ pub trait Caches: Send + Sync + 'static {
     }
 }
 
+/// Describes where the log of a namespace ends. That changes twice a second while a server serves.
+///
+/// # Errors
+/// When the chain of the log does not answer.
+pub async fn end_of_log(
+    storage: &StorageClient,
+    stored: &StoredNamespace,
+) -> Result<String, Status> {
+    let mut text = String::new();
+    for log in stored.files().skip(1) {
+        text += &format!(
+            "Log {} has {} bytes.\n",
+            log.id,
+            length(storage, log).await?
+        );
+    }
+    Ok(text)
+}
+
 /// Lets the store in the data directory of a stopped metadata server replace the namespace on the chains, at the next start of that server.
+/// It does so only if `end_of_log` still returns `end`.
 ///
 /// # Errors
 /// When this is no such directory, or a server uses it.
-pub fn choose(data: &Path) -> Result<(), DataDirError> {
-    DataDir::open_existing(data, "meta", store::server::format::FORMAT)?.write(
-        CHOSEN,
-        "The next start replaces the namespace on the chains.\n",
-    )
+pub fn choose(data: &Path, end: &str) -> Result<(), DataDirError> {
+    DataDir::open_existing(data, "meta", store::server::format::FORMAT)?.write(CHOSEN, end)
 }
 
 /// See the module documentation.
@@ -208,8 +228,10 @@ impl Caches for Directories {
         .await
     }
 
-    fn is_chosen(&self) -> bool {
-        self.data.join(CHOSEN).exists()
+    fn choice(&self) -> Option<String> {
+        // A file that cannot be read matches no log.
+        let path = self.data.join(CHOSEN);
+        (path.exists()).then(|| fs::read_to_string(&path).unwrap_or_default())
     }
 
     fn end_choice(&self) -> Result<(), String> {

@@ -58,6 +58,11 @@ fn name(file: &NamespaceFile, map: &RoutingInfo, offset: u64) -> String {
     )
 }
 
+pub(super) async fn length(storage: &StorageClient, file: &NamespaceFile) -> Result<u64, Status> {
+    let last = storage.last_chunk(file.id, &file.layout).await?;
+    Ok(last.map_or(0, |last| last.file_length(&file.layout)))
+}
+
 impl Files {
     /// A map that has all changes so far.
     pub(super) async fn fresh_map(&self) -> Result<Arc<RoutingInfo>, Status> {
@@ -185,8 +190,7 @@ impl Files {
     }
 
     pub(super) async fn length(&self, file: &NamespaceFile) -> Result<u64, Status> {
-        let last = self.storage.last_chunk(file.id, &file.layout).await?;
-        Ok(last.map_or(0, |last| last.file_length(&file.layout)))
+        length(&self.storage, file).await
     }
 
     /// Reads the next piece of a file that has at least `length` bytes.

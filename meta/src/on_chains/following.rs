@@ -14,6 +14,7 @@ use types::{
 
 use super::{
     Activity, Applied, Failure, LogKeeper, TAKEOVER_AFTER,
+    caches::end_of_log,
     files::Files,
     frames::{Cursor, Head, Position, Reader},
 };
@@ -61,8 +62,8 @@ impl LogKeeper {
                 continue;
             };
             match found {
-                Some(found) if self.caches.is_chosen() => self.replace_stored(stored, found).await?,
-                None if self.caches.is_chosen() => return Err(self.other("is empty or damaged, so the namespace cannot continue from it. Remove the file CONTINUE in it")),
+                Some(found) if self.caches.choice().is_some() => self.replace_stored(stored, found).await?,
+                None if self.caches.choice().is_some() => return Err(self.other("is empty or damaged, so the namespace cannot continue from it. Remove the file CONTINUE in it")),
                 Some(Found { applied: None, .. }) => {
                     return Err(self.other(
                         "was restored from a backup, or is an old copy, and the chains have a namespace that is probably newer. To use that one, \
@@ -162,20 +163,18 @@ impl LogKeeper {
         self.set(Activity::Loading(
             "checking that no other metadata server serves".to_owned(),
         ));
-        let lengths = || {
-            futures::future::try_join_all(stored.files().skip(1).map(|log| self.files.length(log)))
-        };
-        let before = lengths().await?;
         self.env.sleep(TAKEOVER_AFTER).await;
         let (after, map, own) = (
-            lengths().await?,
+            end_of_log(&self.files.storage, stored).await?,
             self.files.fresh_map().await?,
             self.namespace.cluster.node(),
         );
-        if before != after || map.metadata_servers_for(0).iter().any(|it| it.id != own) {
+        if self.caches.choice() != Some(after)
+            || map.metadata_servers_for(0).iter().any(|it| it.id != own)
+        {
             // For good, because a later pause of that server must not make this one replace all that it has stored since.
             self.caches.end_choice().map_err(Failure::Other)?;
-            return Err(self.other("does not replace the namespace, because another metadata server runs. Stop all of them, and run `penstock admin backup continue` again"));
+            return Err(self.other("does not replace the namespace, because another metadata server runs, or has run since the command. Stop all of them, and run `penstock admin backup continue` again"));
         }
         tracing::warn!(
             "this store replaces the namespace on the chains, as `penstock admin backup continue` has asked"

@@ -27,7 +27,10 @@ use types::{
     status::{Status, StatusCode},
 };
 
-use crate::store::{bootstrap, server::format::Owner};
+use crate::{
+    leases::shared::Refuse,
+    store::{bootstrap, server::format::Owner},
+};
 
 /// The name of this condition in the readiness report.
 pub(crate) const CONDITION: &str = "namespace";
@@ -196,6 +199,18 @@ pub(crate) struct Verdict {
     pub(crate) refusal: Option<String>,
 }
 
+/// Lets the roster of a shared store make this server stand by.
+pub(crate) fn refusing(verdict: &watch::Sender<Verdict>, readiness: &Readiness) -> Refuse {
+    let (verdict, readiness) = (verdict.clone(), readiness.clone());
+    Box::new(move |refusal| {
+        match &refusal {
+            Some(reason) => readiness.not_ready(CONDITION, reason.clone()),
+            None => readiness.ready(CONDITION),
+        }
+        verdict.send_modify(|verdict| verdict.refusal = refusal);
+    })
+}
+
 /// Tells whether the server may serve.
 #[derive(Clone, Debug)]
 pub(crate) struct Settled(watch::Receiver<Verdict>);
@@ -216,12 +231,7 @@ impl Settled {
         self.0.wait_for(|it| it.is_member).await.is_ok()
     }
 
-    /// The same until the server serves.
-    async fn wait(&mut self) -> bool {
-        self.0.wait_for(|it| it.refusal.is_none()).await.is_ok()
-    }
-
-    /// Refuses requests until then.
+    /// Refuses requests while the server does not serve.
     pub(crate) fn guard(&self, router: Router) -> Guarded {
         Guarded {
             settled: self.clone(),
@@ -229,11 +239,20 @@ impl Settled {
         }
     }
 
-    /// Delays the work of a worker until then.
+    /// Delays the work of a worker meanwhile.
     pub(crate) fn then<W: Worker>(&self, worker: W) -> Later<W> {
         Later {
             settled: self.clone(),
             worker,
+            may_work: |verdict| verdict.refusal.is_none(),
+        }
+    }
+
+    /// The same for a worker that goes on while the server stands by.
+    pub(crate) fn as_member<W: Worker>(&self, worker: W) -> Later<W> {
+        Later {
+            may_work: |verdict| verdict.is_member,
+            ..self.then(worker)
         }
     }
 }
@@ -273,6 +292,7 @@ impl Handler for Guarded {
 pub(crate) struct Later<W> {
     settled: Settled,
     worker: W,
+    may_work: fn(&Verdict) -> bool,
 }
 
 impl<W: Worker> Worker for Later<W> {
@@ -285,7 +305,8 @@ impl<W: Worker> Worker for Later<W> {
     }
 
     async fn step(&mut self) -> Next {
-        match self.settled.wait().await {
+        let may_work = self.settled.0.wait_for(self.may_work).await.is_ok();
+        match may_work {
             true => self.worker.step().await,
             false => Next::Done,
         }

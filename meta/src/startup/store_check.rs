@@ -70,7 +70,7 @@ impl Worker for StoreCheck {
             .log
             .as_ref()
             .map_or(Activity::Serving, |it| it.lock().clone());
-        let stands_by = activity != Activity::Serving;
+        let stands_by = activity != Activity::Serving || peers.is_some_and(|it| it.is_apart());
         let failure = match activity {
             Activity::Serving => failure,
             Activity::Failed(reason) => Some(reason),

@@ -15,11 +15,11 @@ compile_error!(
 );
 
 pub mod checks;
+pub mod directed;
 pub mod event_log;
 pub mod history;
 pub mod load;
 pub mod notes;
-pub mod open_files;
 pub mod operator;
 mod run;
 pub mod scaling;

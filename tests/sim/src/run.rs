@@ -102,7 +102,7 @@ pub const PAUSE_MISTAKES: [&str; 2] = ["end-lease-early", "send-old-data"];
 /// - `keep-other-term`: a client keeps answers of an earlier term (UN4).
 /// - `keep-overtaken-reply`: it caches a reply although a notice has arrived since the request (LE4).
 ///
-/// `open_files` uses one more, `ask-once`: a removal that has waited for long does not ask again who has the file open (LE5).
+/// `directed` uses one more, `ask-once`: a removal that has waited for long does not ask again who has the file open (LE5).
 pub const MARK_MISTAKES: [&str; 15] = [
     "grant-without-mark",
     "mark-after-read",

@@ -63,7 +63,11 @@ impl Trial {
     /// 256 clients for each server.
     pub fn saturating(servers: u32, share_directory: bool) -> Self {
         // The first changes of a shared directory are slow, until it is busy (protocol UN3).
-        let warm_up = Duration::from_millis(if share_directory { 700 } else { 300 });
+        let warm_up = Duration::from_millis(if share_directory {
+            200 + 125 * u64::from(servers)
+        } else {
+            300
+        });
         Self {
             servers,
             clients: 256 * servers,

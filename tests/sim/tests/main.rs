@@ -64,14 +64,29 @@ fn every_planted_mistake_with_marks_is_found() {
 
 #[test]
 fn every_planted_mistake_with_write_leases_of_other_servers_is_found() {
-    find(sim::LENDING_MISTAKES, Load::Servers, 2000);
+    // Only about one of 1,000 seeds shows this one, so its race is also run on purpose.
+    let rare = "lend-after-recall";
+    assert_eq!(sim::directed::old_lengths(None), Ok(0));
+    assert_ne!(sim::directed::old_lengths(Some(rare)).unwrap(), 0);
+    let others = sim::LENDING_MISTAKES.into_iter().filter(|it| *it != rare);
+    find(others, Load::Servers, 1000);
 }
 
 /// Protocol LE5.
 #[test]
 fn a_mount_keeps_its_open_files_when_it_turns_to_another_server() {
-    assert_eq!(sim::open_files::lost(None), Ok([0, 0]));
-    assert_ne!(sim::open_files::lost(Some("ask-once")).unwrap(), [0, 0]);
+    assert_eq!(sim::directed::lost_open_files(None), Ok([0; 3]));
+    let lost = sim::directed::lost_open_files(Some("ask-once")).unwrap();
+    eprintln!("with the planted mistake: {lost:?}");
+    assert_ne!(lost, [0; 3]);
+}
+
+/// Protocol MS7. A retired server once began again at once, and changes waited for it again and again.
+#[test]
+fn two_servers_that_cannot_reach_each_other_are_one_pause() {
+    let pause = sim::directed::pause_in_a_partition().unwrap();
+    eprintln!("{pause:?}");
+    assert!((3..12).contains(&pause.as_secs()), "{pause:?}");
 }
 
 #[test]
@@ -99,8 +114,8 @@ fn every_planted_mistake_with_pauses_is_found() {
     find(sim::PAUSE_MISTAKES, Load::Pauses, 1000);
 }
 
-/// Every planted mistake must be found within this number of seeds. The rarest ones show in about one of 60 (`lend-after-recall` in
-/// one of 300), and every change of the servers leads to other runs.
+/// Every planted mistake must be found within this number of seeds. The rarest ones show in about one of 100, and every
+/// change of the servers leads to other runs.
 fn find(mistakes: impl IntoIterator<Item = &'static str>, load: Load, seeds: u64) {
     for mistake in mistakes {
         let is_found = |seed: &u64| {

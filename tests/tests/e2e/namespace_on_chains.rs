@@ -229,8 +229,15 @@ fn a_store_that_is_chosen_while_another_server_runs_never_replaces_the_namespace
         .expect_ok("continue");
     cluster.start("meta-1");
     assert!(!directory.join("CONTINUE").exists());
+    // Neither does it if the other one has ended before this one starts.
+    cluster.kill("meta-1");
+    cluster
+        .command(&["admin", "backup", "continue", &directory.to_string_lossy()])
+        .expect_ok("continue");
+    make(&cluster, "second");
     cluster.kill("meta-2");
-    assert_eq!(count(&cluster), 50);
+    cluster.start("meta-1");
+    assert_eq!(count(&cluster), 100);
 }
 
 /// NL7.

@@ -3,14 +3,20 @@
 use client::Listener;
 use common::shutdown::ShutdownSignal;
 use futures::{StreamExt, future::BoxFuture, stream};
-use types::{lease::Fact, rpc::meta::StillOpen};
+use types::{
+    id::InodeId,
+    lease::{Fact, Unit},
+    rpc::meta::StillOpen,
+    user::Identity,
+};
 
 use crate::FileSystem;
 
 /// With more open files, they are not protected when another host removes them after a new term has begun.
 const OPEN_FILES_ASKED: usize = 10_000;
-/// So many are asked for at the same time.
+/// So many groups of them are asked for at the same time, and so many files of a group whose first file gets no lease.
 const PARALLEL: usize = 64;
+const PARALLEL_IN_GROUP: usize = 8;
 
 impl FileSystem {
     /// Keeps leases until `shutdown`, so that names and attributes are cached.
@@ -19,6 +25,31 @@ impl FileSystem {
             let (meta, listener) = (self.metadata_servers(), Notices(self));
             self.leases().follow(meta, shutdown, &listener).await;
         })
+    }
+
+    /// Gets leases on open files. A lease covers a group of neighbouring ids, so one request for each group is usually enough. It has to be
+    /// fast, because removals wait for it only for a moment (protocol LE5).
+    async fn protect_all(&self, mut open: Vec<InodeId>, term: u64) {
+        // The next term asks by itself.
+        let goes_on = || self.leases().last_term() == term;
+        open.sort_unstable();
+        let groups = open.chunk_by(|one, next| Unit::of_file(*one) == Unit::of_file(*next));
+        let groups: Vec<Vec<InodeId>> = groups.map(<[_]>::to_vec).collect();
+        let asked = stream::iter(groups).for_each_concurrent(PARALLEL, |group| async move {
+            let (first, own) = (group[0], Identity::of_client());
+            if !goes_on()
+                || self.existing(&own, first).await.is_ok()
+                    && self.ctx.cache.valid(first, |_, _| ()).is_some()
+            {
+                return;
+            }
+            let each =
+                stream::iter(group).for_each_concurrent(PARALLEL_IN_GROUP, |inode| async move {
+                    let _removed = goes_on() && self.protect(inode).await.is_err();
+                });
+            each.await;
+        });
+        asked.await;
     }
 }
 
@@ -44,13 +75,7 @@ impl Listener for Notices<'_> {
             return files.leases().note_asked(term);
         }
         self.0.env().spawn_detached("open-files", async move {
-            let files = &files;
-            let asked = stream::iter(open).for_each_concurrent(PARALLEL, |inode| async move {
-                // The next term asks by itself. If the request fails, the file was removed.
-                let _removed =
-                    files.leases().last_term() == term && files.protect(inode).await.is_err();
-            });
-            asked.await;
+            files.protect_all(open, term).await;
             files.leases().note_asked(term);
         });
     }

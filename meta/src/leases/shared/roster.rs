@@ -7,6 +7,9 @@
 //!
 //! **When a record is removed, all terms of its server are over.** A server grants terms only for `VALID` after it began a renewal that has
 //! succeeded, and a retired one cannot renew. It begins again as a new process.
+//!
+//! A server that was retired although it renewed in time could not be reached. If it began again at once, its clients would stay, it would mark
+//! their units again, and the change that has waited for it would wait again. So it first stands by, and its clients turn to other servers.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -14,6 +17,7 @@ use common::{
     env::Instant,
     worker::{Next, Worker},
 };
+use futures::future::join_all;
 use kv::{Transaction, transact_urgently};
 use net::protection::Protection;
 use types::{
@@ -40,6 +44,10 @@ const LIMIT: Duration = Duration::from_secs(1);
 const SILENT: u32 = 6;
 /// The last term of a server is over this long after its last renewal.
 const REMOVAL: Duration = VALID.saturating_add(TERM).saturating_add(MARGIN);
+/// A server that could not be reached stands by for at least this long. By then, its record is gone, and the changes that waited are made.
+const APART: Duration = Duration::from_secs(5);
+const _: () = assert!(exceeds(APART, &[REMOVAL, INTERVAL]));
+const APART_REASON: &str = "this metadata server stands by, because it and another one cannot reach each other at their advertised addresses";
 
 // One renewal may fail without a retirement.
 const _: () = assert!(exceeds(
@@ -57,13 +65,16 @@ const _: () = assert!(exceeds(
     ]
 ));
 
+/// Makes the server refuse all requests for a reason, or serve again.
+pub(crate) type Refuse = Box<dyn Fn(Option<String>) + Send + Sync>;
+
 /// See the module documentation.
-#[derive(Debug)]
 pub(crate) struct Roster {
     pub(crate) leases: Arc<LeaseServer>,
     pub(crate) peers: Arc<Peers>,
     /// Where other servers reach this one.
     pub(crate) address: String,
+    pub(crate) refuse: Refuse,
 }
 
 impl Roster {
@@ -95,10 +106,7 @@ impl Roster {
     /// Renews the record of this server, and reads all others.
     async fn renew(&self, own: ProcessId) -> Result<(), MetaError> {
         let (env, peers) = (&self.peers.env, &self.peers);
-        let (begun, before) = (
-            env.now(),
-            BTreeSet::from_iter(peers.known.lock().others.keys().copied()),
-        );
+        let (begun, before) = (env.now(), self.known_processes());
         let renewed = transact_urgently(env, &*peers.kv, begun + LIMIT, |txn| {
             Box::pin(async move {
                 let (all, found) = (process::all(txn).await?, process::load(txn, own).await?);
@@ -123,12 +131,42 @@ impl Roster {
             tracing::warn!(
                 "other metadata servers have retired this one, because it was silent or could not be reached; it begins anew"
             );
+            let was_in_time = self.leases.granting_process().is_some();
+            peers.known.lock().apart_until = was_in_time.then(|| env.now() + APART);
             self.leases.table.lock().retire();
             peers.known.lock().retirements.push(env.now());
             metrics::retired();
         }
         self.take(all, before);
         Ok(())
+    }
+
+    fn known_processes(&self) -> BTreeSet<ProcessId> {
+        self.peers.known.lock().others.keys().copied().collect()
+    }
+
+    /// Whether this server goes on standing by. After `APART`, it does so while it reaches some live servers and not all. If it reaches none,
+    /// the clients may not reach them either.
+    async fn stays_apart(&self) -> Result<bool, MetaError> {
+        let (peers, before) = (&self.peers, self.known_processes());
+        let Some(until) = peers.known.lock().apart_until else {
+            return Ok(false);
+        };
+        let mut all = process::all(&mut *peers.kv.begin_urgent()).await?;
+        self.take(all.clone(), before);
+        all.retain(|(_, it)| it.state == State::Live);
+        let reached = match until > peers.env.now() {
+            true => vec![false; all.len()],
+            false => join_all(all.iter().map(|(_, it)| peers.reaches(&it.address))).await,
+        };
+        let stays =
+            reached.contains(&false) && (until > peers.env.now() || reached.contains(&true));
+        (self.refuse)(stays.then(|| APART_REASON.to_owned()));
+        let known = &mut *peers.known.lock();
+        known.apart_until = stays.then_some(until);
+        // Otherwise it would retire the server that has retired it.
+        (known.others.values_mut()).for_each(|it| (it.is_suspect, it.unreached) = (false, 0));
+        Ok(stays)
     }
 
     /// Takes the records of the others. `before` are the processes that were known before these were read.
@@ -206,17 +244,7 @@ impl Roster {
         for (id, address) in pinged {
             let peers = self.peers.clone();
             self.peers.env.spawn_detached("ping", async move {
-                // No change has this number.
-                let request = DoneRequest {
-                    id: 0,
-                    ending: Ending::Known,
-                };
-                let sent = peers
-                    .send::<Done>(&address, &request, peers.env.now() + LIMIT)
-                    .await;
-                let is_reached = sent
-                    .err()
-                    .is_none_or(|status| status.code == StatusCode::Overloaded);
+                let is_reached = peers.reaches(&address).await;
                 if let Some(peer) = peers.known.lock().others.get_mut(&id) {
                     peer.unreached = if is_reached { 0 } else { peer.unreached + 1 };
                 }
@@ -233,7 +261,7 @@ impl Roster {
         if let Some(own) = self.leases.process() {
             self.renew(own).await?;
         }
-        if self.leases.process().is_none() {
+        if self.leases.process().is_none() && !self.stays_apart().await? {
             self.register().await?;
         }
         self.ping();
@@ -274,6 +302,18 @@ async fn end(
 }
 
 impl Peers {
+    /// Pings a server.
+    async fn reaches(&self, address: &str) -> bool {
+        // No change has this number.
+        let request = DoneRequest {
+            id: 0,
+            ending: Ending::Known,
+        };
+        let sent = self.send::<Done>(address, &request, self.env.now() + LIMIT);
+        let failure = sent.await.err();
+        failure.is_none_or(|status| status.code == StatusCode::Overloaded)
+    }
+
     /// Retires this server, which is about to end. `has_ended` says that all its clients have given up their leases.
     pub(crate) async fn leave(
         &self,

@@ -150,6 +150,7 @@ impl Table {
             .iter()
             .filter_map(|fact| self.holders.get(&fact.lease()));
         self.earlier.is_over()
+            && !facts.iter().any(|it| self.missed.contains_key(&it.lease()))
             && holders
                 .flat_map(|holders| holders.keys())
                 .all(|id| Some(id) == own)
@@ -210,6 +211,8 @@ impl Table {
         now: Instant,
         ignores_holders: bool,
     ) -> Vec<Unit> {
+        self.forget_ended(now);
+        let is_missed = |lease| self.missed.get(&lease).is_some_and(|end| *end > now);
         let holds = |(id, holder): (&TermId, &Holder)| {
             let term = self.terms.get(id).filter(|term| term.until > now);
             term.is_some_and(|term| {
@@ -220,7 +223,7 @@ impl Table {
         };
         let is_held = |unit: Unit| {
             let holders = unit.leases().filter_map(|lease| self.holders.get(&lease));
-            !ignores_holders && holders.flatten().any(holds)
+            !ignores_holders && (holders.flatten().any(holds) || unit.leases().any(is_missed))
         };
         let marks = self.marks.as_mut();
         marks

@@ -104,11 +104,17 @@ impl Judge<'_> {
                     remedy,
                 );
             }
-            if state.retirements > 0 {
-                let text = format!(
-                    "other metadata servers have retired server {node} {} times in ten minutes, and changes waited each time",
-                    state.retirements
-                );
+            let is_apart = state.is_on_foundationdb && state.stands_by;
+            if is_apart || state.retirements > 0 {
+                let text = match is_apart {
+                    true => format!(
+                        "metadata server {node} stands by, because it and another one cannot reach each other"
+                    ),
+                    false => format!(
+                        "other metadata servers have retired server {node} {} times in ten minutes, and changes waited each time",
+                        state.retirements
+                    ),
+                };
                 let remedy = "check that the metadata servers reach each other at their advertised addresses, and that this one is not overloaded";
                 self.add(Kind::MetaRetired, format!("node {node}"), text, remedy);
             }
