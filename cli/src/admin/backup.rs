@@ -168,7 +168,7 @@ pub(super) async fn run(
 async fn choose_store(env: &Env, cluster: &ClusterArgs, data: &Path) -> anyhow::Result<()> {
     let (client, end) = cluster::connect(env, &cluster::file(cluster)?).await?;
     let found = match &client.routing.current().stored {
-        Some(stored) => Some(caches::end_of_log(&client.storage, stored).await),
+        Some(stored) => Some(caches::EndOfLog::find(&client.storage, stored).await),
         None => None,
     };
     client.end_session().await;

@@ -26,7 +26,10 @@ use kv::{
     embedded::{EmbeddedConfig, EmbeddedKv, OpenError},
     logged::Cache,
 };
-use types::{status::Status, stored_namespace::StoredNamespace};
+use types::{
+    status::Status,
+    stored_namespace::{NamespaceFile, StoredNamespace},
+};
 
 use super::files::length;
 use crate::store;
@@ -51,7 +54,7 @@ pub trait Caches: Send + Sync + 'static {
     /// Replaces the store by the second one. The caller has dropped all caches.
     async fn replace(&self) -> Result<(), String>;
 
-    /// If an operator wants the store to replace the namespace on the chains: what `end_of_log` returned then.
+    /// If an operator wants the store to replace the namespace on the chains: what `EndOfLog::text` returned then.
     fn choice(&self) -> Option<String> {
         None
     }
@@ -62,32 +65,38 @@ pub trait Caches: Send + Sync + 'static {
     }
 }
 
-/// Describes where the log of a namespace ends. That changes twice a second while a server serves.
-///
-/// # Errors
-/// When the chain of the log does not answer.
-pub async fn end_of_log(
-    storage: &StorageClient,
-    stored: &StoredNamespace,
-) -> Result<String, Status> {
-    let mut text = String::new();
-    for log in stored.files().skip(1) {
-        text += &format!(
-            "Log {} has {} bytes.\n",
-            log.id,
-            length(storage, log).await?
-        );
+/// Where the logs of a namespace end. That changes twice a second while a server serves.
+#[derive(Clone, Debug)]
+pub struct EndOfLog(pub(super) Vec<(NamespaceFile, u64)>);
+
+impl EndOfLog {
+    /// Asks the storage nodes.
+    ///
+    /// # Errors
+    /// When the chain of a log does not answer.
+    pub async fn find(storage: &StorageClient, stored: &StoredNamespace) -> Result<Self, Status> {
+        let mut ends = Vec::new();
+        for log in stored.files().skip(1) {
+            ends.push((log.clone(), length(storage, log).await?));
+        }
+        Ok(Self(ends))
     }
-    Ok(text)
+
+    /// The content of the file `CONTINUE`, without its last line break.
+    pub(super) fn text(&self) -> String {
+        let line =
+            |(log, length): &(NamespaceFile, u64)| format!("Log {} has {length} bytes.", log.id);
+        self.0.iter().map(line).collect::<Vec<_>>().join("\n")
+    }
 }
 
 /// Lets the store in the data directory of a stopped metadata server replace the namespace on the chains, at the next start of that server.
-/// It does so only if `end_of_log` still returns `end`.
+/// It does so only if the log still has this end.
 ///
 /// # Errors
 /// When this is no such directory, or a server uses it.
-pub fn choose(data: &Path, end: &str) -> Result<(), DataDirError> {
-    DataDir::open_existing(data, "meta", store::server::format::FORMAT)?.write(CHOSEN, end)
+pub fn choose(data: &Path, end: &EndOfLog) -> Result<(), DataDirError> {
+    DataDir::open_existing(data, "meta", store::server::format::FORMAT)?.write(CHOSEN, &end.text())
 }
 
 /// See the module documentation.
@@ -231,7 +240,8 @@ impl Caches for Directories {
     fn choice(&self) -> Option<String> {
         // A file that cannot be read matches no log.
         let path = self.data.join(CHOSEN);
-        (path.exists()).then(|| fs::read_to_string(&path).unwrap_or_default())
+        let text = (path.exists()).then(|| fs::read_to_string(&path).unwrap_or_default())?;
+        Some(text.trim_end().to_owned())
     }
 
     fn end_choice(&self) -> Result<(), String> {

@@ -180,6 +180,17 @@ impl Files {
         Ok((end, has_created))
     }
 
+    /// Appends a byte that is no entry, if the log has this length. From then on, no server can follow the log or append to it.
+    pub(super) async fn seal(&self, log: &NamespaceFile, length: u64) -> Result<(), Status> {
+        let range = WriteRange {
+            inode: log.id,
+            layout: &log.layout,
+            offset: length,
+            data: self.buffers.copy_from(&[u8::MAX]).freeze(),
+        };
+        self.storage.append_at_end(range).await.map(drop)
+    }
+
     /// Whether the removal of a file has not begun.
     pub(super) async fn exists(&self, file: &NamespaceFile) -> Result<bool, Status> {
         let (found, _) = self

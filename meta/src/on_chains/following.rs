@@ -14,7 +14,7 @@ use types::{
 
 use super::{
     Activity, Applied, Failure, LogKeeper, TAKEOVER_AFTER,
-    caches::end_of_log,
+    caches::EndOfLog,
     files::Files,
     frames::{Cursor, Head, Position, Reader},
 };
@@ -164,29 +164,35 @@ impl LogKeeper {
             "checking that no other metadata server serves".to_owned(),
         ));
         self.env.sleep(TAKEOVER_AFTER).await;
-        let (after, map, own) = (
-            end_of_log(&self.files.storage, stored).await?,
+        let (end, map, own) = (
+            EndOfLog::find(&self.files.storage, stored).await?,
             self.files.fresh_map().await?,
             self.namespace.cluster.node(),
         );
-        if self.caches.choice() != Some(after)
+        if self.caches.choice() != Some(end.text())
             || map.metadata_servers_for(0).iter().any(|it| it.id != own)
         {
-            // For good, because a later pause of that server must not make this one replace all that it has stored since.
-            self.caches.end_choice().map_err(Failure::Other)?;
-            return Err(self.other("does not replace the namespace, because another metadata server runs, or has run since the command. Stop all of them, and run `penstock admin backup continue` again"));
+            return Err(self.refuse_choice());
         }
         tracing::warn!(
             "this store replaces the namespace on the chains, as `penstock admin backup continue` has asked"
         );
-        self.publish(Some(stored), &found).await?;
+        self.publish(Some((stored, &end)), &found).await?;
         self.caches.end_choice().map_err(Failure::Other)
     }
 
-    /// Writes an image of a store and an empty log, and records them.
+    /// For good, because a later pause of the other server must not make this one replace all that it has stored since.
+    fn refuse_choice(&self) -> Failure {
+        let refusal = "does not replace the namespace, because another metadata server runs, or the log has changed since the command. Stop all \
+                       of them, and run `penstock admin backup continue` again";
+        let ended = self.caches.end_choice();
+        ended.map_or_else(Failure::Other, |()| self.other(refusal))
+    }
+
+    /// Writes an image of a store and an empty log, and records them. They replace `before` if its log still has this end.
     async fn publish(
         &self,
-        before: Option<&StoredNamespace>,
+        before: Option<(&StoredNamespace, &EndOfLog)>,
         found: &Found,
     ) -> Result<(), Failure> {
         self.set(Activity::Loading(
@@ -202,6 +208,15 @@ impl LogKeeper {
             .files
             .new_image(&*Applied::of(&*found.cache).await?.0, position)
             .await?;
+        // The image can take long, and another server may begin to serve at any time before the record.
+        for (old, length) in before.iter().flat_map(|(_, end)| &end.0) {
+            match self.files.seal(old, *length).await {
+                Err(status) if status.code == StatusCode::NotAtEnd => {
+                    return Err(self.refuse_choice());
+                }
+                sealed => sealed?,
+            }
+        }
         // Before the record, because a store without a position is not used once there is one.
         found
             .cache
@@ -218,7 +233,7 @@ impl LogKeeper {
             .files
             .record(
                 namespace,
-                before,
+                before.map(|(stored, _)| stored),
                 &StoredNamespace {
                     image,
                     image_bytes,

@@ -3,6 +3,8 @@
 //! After each start it listens under a new name, like a process that has moved to another address. So all messages of
 //! the previous process can be blocked permanently.
 
+mod slow_device;
+
 use std::{sync::Arc, time::Duration};
 
 use common::shutdown::Shutdown;
@@ -18,7 +20,8 @@ use net::Gone;
 use storage::{OpenedDisk, StorageConfig};
 use types::id::{ChainId, DiskId, DiskIndex, TargetId};
 
-use crate::{context::Context, scenario::Scenario, slow_device::SlowDevice};
+use self::slow_device::SlowDevice;
+use crate::{context::Context, scenario::Scenario};
 
 /// Each disk has this target, which no map names. That happens if the managers are started from an old copy, so it must stay (OP4).
 pub(crate) const UNLISTED: TargetId = TargetId(1 << 40);

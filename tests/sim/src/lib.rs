@@ -34,7 +34,6 @@ mod linearize;
 mod manager;
 mod metadata;
 mod pauses;
-mod slow_device;
 mod world;
 
 pub use run::{
