@@ -2,13 +2,13 @@
 
 use std::{
     path::Path,
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
     time::Duration,
 };
 
 use serde_json::Value;
 
-use crate::{binary, cluster::Cluster, wait};
+use crate::{binary, cluster::Cluster, process::Killed, wait};
 
 /// Invites a storage node. Returns the token.
 pub fn invite(cluster: &Cluster, name: &str, more: &[&str]) -> String {
@@ -21,7 +21,9 @@ pub fn invite(cluster: &Cluster, name: &str, more: &[&str]) -> String {
 
 /// The process of the node. It is killed when this is dropped.
 #[derive(Debug)]
-pub struct Node(Child);
+pub struct Node {
+    _process: Killed,
+}
 
 impl Node {
     /// Starts it with these environment variables.
@@ -32,7 +34,9 @@ impl Node {
             .arg(dir);
         command.envs(variables.iter().cloned());
         let child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn();
-        Self(child.expect("the program starts"))
+        Self {
+            _process: Killed(child.expect("the program starts")),
+        }
     }
 
     /// Starts a server of the cluster that was killed. Unlike `Cluster::start`, this needs no working manager.
@@ -42,7 +46,9 @@ impl Node {
         let mut command = Command::new(binary::path());
         command.args([role, "--config"]).arg(config);
         let child = command.stderr(Stdio::null()).spawn();
-        Self(child.expect("the program starts"))
+        Self {
+            _process: Killed(child.expect("the program starts")),
+        }
     }
 
     /// Starts it, and waits until two storage nodes are alive.
@@ -54,11 +60,5 @@ impl Node {
             is_alive.then_some(()).ok_or(status)
         });
         node
-    }
-}
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        let _ended = self.0.kill().and_then(|()| self.0.wait()).is_ok();
     }
 }

@@ -1,9 +1,19 @@
 //! Processes as the kernel shows them: whether they are alive, their memory, and their processor time.
 
-use std::{fs, time::Duration};
+use std::{fs, process::Child, time::Duration};
 
 pub use measure::process::{child_of, is_alive, parent_of};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+
+/// A process that is killed when this is dropped.
+#[derive(Debug)]
+pub struct Killed(pub Child);
+
+impl Drop for Killed {
+    fn drop(&mut self) {
+        let _ended = self.0.kill().and_then(|()| self.0.wait()).is_ok();
+    }
+}
 
 /// Sends a signal to a process, directly.
 ///

@@ -23,7 +23,7 @@ use crate::{
     cache::inode::{ContentStamp, InodeState},
     context::Context,
     locks::Locks,
-    reports::{Durable, Reports},
+    reports::{Durable, Reports, check_attributes},
     sessions::{Sessions, batches::Together},
     tables::{
         closings::Closing,
@@ -261,6 +261,7 @@ impl Closes {
             drop((exchange, writer));
             return self.sessions.writing(handle).await.map(|_session| ());
         }
+        check_attributes(&self.ctx, &draft, &inode);
         file.state.apply(|it| it.reported(&draft, &inode));
         if inode.nlink > 0 {
             handle.set_writer(&mut writer, Writer::Resting);

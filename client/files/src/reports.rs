@@ -150,6 +150,7 @@ impl Reports {
                 .change_inode::<Sync>(&draft.identity, file.inode, &request);
             match reported.await {
                 Ok(inode) => {
+                    check_attributes(&self.ctx, &draft, &inode);
                     file.state.apply(|it| it.reported(&draft, &inode));
                     file.state.apply(|it| it.refreshed(outdated));
                     if durable == Durable::Yes && draft.report.count_holes {
@@ -235,6 +236,22 @@ impl Reports {
 /// Whether a report was refused because the grant does not allow its writes any more.
 pub(crate) fn is_forbidden(status: &Status) -> bool {
     matches!(status.code, StatusCode::AccessDenied | StatusCode::ReadOnly)
+}
+
+/// Tells programs if the reply to a report lacks the attributes that they have set (protocol LE15).
+pub(crate) fn check_attributes(ctx: &Context, draft: &Draft, inode: &Inode) {
+    if draft.lacks_attributes(inode) {
+        let reason = "another client has changed the file while this one was cut off";
+        lose_attributes(ctx, inode.id, reason);
+    }
+}
+
+/// `fsync`, `close` and the end of the client then fail, as for lost data (protocol B6).
+pub(crate) fn lose_attributes(ctx: &Context, inode: InodeId, reason: &str) {
+    let message = format!("the times, mode or owner that a program has set are lost: {reason}");
+    tracing::error!(file = ctx.describe(inode), "{message}");
+    ctx.errors
+        .add(inode, Status::new(StatusCode::DataLost, message));
 }
 
 /// A file that was removed needs no report. After any other failure the report is sent again later.

@@ -7,7 +7,11 @@ use common::env::Env;
 use files::{Access, HandleId};
 use futures::future::{try_join, try_join_all};
 use net::Gone;
-use types::{status::Status, user::Identity};
+use types::{
+    rpc::meta::{GetAttr, InodeRequest},
+    status::Status,
+    user::Identity,
+};
 
 use crate::{
     load::{self, Mount},
@@ -140,7 +144,13 @@ async fn mount_at(world: &World, server: usize) -> Result<Mount, String> {
     loop {
         let (mount, client) = Mount::connect(&world.context, 1, true).await?;
         if server_of(world, &client) == Some(server) {
-            world.context.env.sleep(REMOVE_EVERY).await;
+            while mount.files.leases().term().is_none() {
+                let (root, inode) = (Identity::root(), mount.files.top());
+                // A request lets simulated time pass.
+                let request = InodeRequest { inode };
+                let asked = client.meta.call::<GetAttr>(&root, &request);
+                asked.await.map_err(|it| it.to_string())?;
+            }
             return Ok(mount);
         }
     }

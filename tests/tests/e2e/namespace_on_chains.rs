@@ -1,11 +1,24 @@
 //! The namespace is stored on the chains, and the directory of a metadata server is only a cache (protocol NL1 to NL8).
 
-use std::{fs, path::PathBuf, time::Duration};
+use std::{
+    fs,
+    io::{BufRead as _, BufReader},
+    path::PathBuf,
+    process::{Command, Stdio},
+    time::Duration,
+};
 
 use rustix::process::Signal;
 use serde_json::Value;
 use tests::{
-    cluster::Cluster, metrics, prober::Prober, process, run, second_mount::SecondMount, wait,
+    binary,
+    cluster::Cluster,
+    metrics,
+    prober::Prober,
+    process::{self, Killed},
+    run,
+    second_mount::SecondMount,
+    wait,
 };
 
 /// A takeover needs 3 s, and the terms of the previous server 2 s. A busy machine may need longer.
@@ -240,6 +253,39 @@ fn a_store_that_is_chosen_while_another_server_runs_never_replaces_the_namespace
     assert_eq!(count(&cluster), 100);
 }
 
+/// The server is suspended between its check that no other one runs and its record. The result has to be right wherever the signal finds it.
+#[test]
+fn a_chosen_store_never_replaces_what_another_server_has_stored_during_a_pause() {
+    let cluster = cluster(2);
+    cluster.kill("meta-2");
+    make(&cluster, "first");
+    cluster.kill("meta-1");
+    let directory = data(&cluster, "meta-1");
+    cluster
+        .command(&["admin", "backup", "continue", &directory.to_string_lossy()])
+        .expect_ok("continue");
+    let mut chosen = Command::new(binary::path());
+    let chosen = chosen.args(["meta", "--config"]).stderr(Stdio::piped());
+    let chosen = chosen.arg(cluster.dir().join("meta-1/config.toml")).spawn();
+    let mut chosen = Killed(chosen.expect("it starts"));
+    let log = BufReader::new(chosen.0.stderr.take().expect("it is a pipe"));
+    let mut log = log.lines().map_while(Result::ok);
+    assert!(log.any(|line| line.contains("this store replaces")));
+    process::signal(chosen.0.id(), Signal::STOP);
+    cluster.start("meta-2");
+    make(&cluster, "second");
+    process::signal(chosen.0.id(), Signal::CONT);
+    wait::until("the end of the choice", PAUSE_MAX, || {
+        let has_ended = !directory.join("CONTINUE").exists();
+        has_ended.then_some(()).ok_or_else(String::new)
+    });
+    drop(chosen);
+    cluster.kill("meta-2");
+    fs::remove_dir_all(data(&cluster, "meta-2")).expect("it can be removed");
+    cluster.start("meta-2");
+    assert_eq!(count(&cluster), 100);
+}
+
 /// NL7.
 #[test]
 fn files_can_be_removed_from_a_full_cluster_whose_log_has_grown() {
@@ -250,7 +296,7 @@ fn files_can_be_removed_from_a_full_cluster_whose_log_has_grown() {
     let (small, large) = (cluster.mount().join("small"), cluster.mount().join("large"));
     fs::write(&small, "").expect("a file can be made");
     let output = format!("of={}", large.display());
-    run::run(std::process::Command::new("dd").args([
+    run::run(Command::new("dd").args([
         "if=/dev/zero",
         &output,
         "bs=1M",

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use rustix::process::Signal;
+use rustix::{io::Errno, process::Signal};
 use tests::{cluster::Cluster, metrics, process, run, second_mount::SecondMount, wait};
 
 /// How many requests with these methods the metadata server has answered.
@@ -137,26 +137,44 @@ fn deferred_attributes_are_seen_everywhere_and_survive_the_process_of_the_mount(
 }
 
 #[test]
-fn deferred_attributes_of_a_suspended_mount_undo_no_later_change() {
+fn deferred_attributes_of_a_suspended_mount_undo_no_later_change_and_their_loss_is_reported() {
     let cluster = Cluster::up(&["--storage", "1"]);
-    let (own, path) = (SecondMount::new(&cluster), cluster.mount().join("file"));
-    let file = File::options()
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(own.path().join("file"))
-        .expect("it can be made");
-    file.set_permissions(Permissions::from_mode(0o644))
-        .expect("the mode can be set");
+    let own = SecondMount::new(&cluster);
+    let names = ["changed", "linked", "closed", "untouched"];
+    let files = names.map(|name| {
+        // The kernel does not look up names in a directory in which another lookup waits.
+        fs::create_dir(own.path().join(name)).expect("it can be made");
+        let mut options = File::options();
+        let options = options.write(true).create_new(true).mode(0o600);
+        options
+            .open(own.path().join(name).join("file"))
+            .expect("it can be made")
+    });
+    for file in &files {
+        file.set_permissions(Permissions::from_mode(0o644))
+            .expect("the mode can be set");
+    }
+    let paths = names.map(|name| cluster.mount().join(name).join("file"));
     process::signal(own.serving_pid(), Signal::STOP);
-    let changed = fs::set_permissions(&path, Permissions::from_mode(0o600));
+    let changed = fs::set_permissions(&paths[0], Permissions::from_mode(0o600))
+        .and_then(|()| fs::hard_link(&paths[1], paths[1].with_extension("link")))
+        .and_then(|()| fs::set_permissions(&paths[2], Permissions::from_mode(0o400)));
     process::signal(own.serving_pid(), Signal::CONT);
-    changed.expect("it waits for the end of the write lease");
-    file.sync_all().expect("it can be synced");
-    assert_eq!(
-        fs::metadata(&path).expect("it exists").mode() & 0o777,
-        0o600
-    );
+    changed.expect("they wait for the end of the write lease");
+
+    let [changed, linked, closed, untouched] = files;
+    for file in [changed, linked] {
+        let error = file.sync_all().expect_err("the mode is lost");
+        assert_eq!(error.raw_os_error(), Some(Errno::IO.raw_os_error()));
+        file.sync_all().expect("it is reported once");
+    }
+    untouched.sync_all().expect("nothing is lost");
+    // The standard library does not return the result of a close.
+    drop(closed);
+    let closed = File::open(own.path().join("closed/file")).expect("it exists");
+    closed.sync_all().expect_err("a later fsync reports it");
+    let modes = paths.map(|path| fs::metadata(path).expect("it exists").mode() & 0o777);
+    assert_eq!(modes, [0o600, 0o600, 0o400, 0o644]);
 }
 
 #[test]

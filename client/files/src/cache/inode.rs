@@ -24,7 +24,7 @@ use common::env::Instant;
 use types::{
     id::SessionId,
     inode::{Inode, InodeData, Modified, signed},
-    rpc::meta::LengthReport,
+    rpc::meta::{LengthReport, Ownership},
     user::Identity,
     version::TruncateVersion,
 };
@@ -153,6 +153,19 @@ impl Draft {
     /// Whether the metadata server has not applied the report, although it has answered with these attributes.
     pub(crate) fn is_missing_in(&self, inode: &Inode) -> bool {
         inode.truncate_version() == self.report.truncate_version && inode.length() < self.report.end
+    }
+
+    /// The same for the deferred attributes (protocol LE15).
+    pub(crate) fn lacks_attributes(&self, inode: &Inode) -> bool {
+        self.report.attributes.is_some_and(|deferred| {
+            let mut wanted = inode.clone();
+            deferred.apply(&mut wanted);
+            // Otherwise a later write has replaced the time.
+            let keeps_mtime = self.report.modified == Modified::Before;
+            Ownership::of(&wanted) != Ownership::of(inode)
+                || wanted.times.atime_ns != inode.times.atime_ns
+                || keeps_mtime && wanted.times.mtime_ns != inode.times.mtime_ns
+        })
     }
 }
 

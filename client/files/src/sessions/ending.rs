@@ -1,9 +1,11 @@
 //! The end of a session at the metadata server, with the last report of its file (protocol L1).
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use types::{
     id::{InodeId, SessionId},
+    inode::Inode,
+    lease::CUT_OFF,
     rpc::meta::{Close, CloseRequest, Open, OpenRequest},
     status::Retry,
     user::Identity,
@@ -11,7 +13,7 @@ use types::{
 
 use crate::{
     cache::inode::Draft,
-    reports::note_removed,
+    reports::{check_attributes, lose_attributes, note_removed},
     sessions::{Sessions, batches::Together},
     tables::open_file::{HeldSession, OpenFile},
 };
@@ -113,6 +115,9 @@ impl Sessions {
                         // The session had ended before, because this client was cut off, and the user may have no right to write.
                         return self.report_again(file, &draft).await;
                     }
+                    if !self.may_show_later_changes(&draft, &inode) {
+                        check_attributes(&self.ctx, &draft, &inode);
+                    }
                     file.state.apply(|it| it.closed(&draft, &inode));
                 }
                 return true;
@@ -127,8 +132,20 @@ impl Sessions {
         tracing::debug!(inode = inode.0, %status, "close");
         if let (Some(file), Some(draft)) = (file, draft) {
             note_removed(file, &draft, &status);
+            if file.has_deferred() {
+                lose_attributes(&self.ctx, inode, &status.message);
+            }
         }
         true
+    }
+
+    /// The result of a close is not stored, so the reply to a retry can show what others have changed since the first attempt. They cannot have
+    /// got ahead of that attempt unless this client was silent for a long time (protocol DU1).
+    fn may_show_later_changes(&self, draft: &Draft, inode: &Inode) -> bool {
+        draft.report.attributes.is_some_and(|deferred| {
+            let age = self.ctx.env().wall().0.saturating_sub(deferred.changed_ns);
+            Duration::from_nanos(age) < CUT_OFF / 2 && inode.times.ctime_ns > deferred.changed_ns
+        })
     }
 
     /// Reports the length of a file with another session, whatever the rights of the user are. Returns false if that fails.
@@ -162,7 +179,10 @@ impl Sessions {
             .change_inode::<Close>(&own, file.inode, &close)
             .await;
         match &closed {
-            Ok(inode) => file.state.apply(|it| it.closed(draft, inode)),
+            Ok(inode) => {
+                check_attributes(&self.ctx, draft, inode);
+                file.state.apply(|it| it.closed(draft, inode));
+            }
             Err(_) => self.end_session_later(&own, file.inode, session),
         }
         closed.is_ok()

@@ -212,7 +212,8 @@ impl Writes {
         };
         if let Some(inode) = report().await? {
             file.state.apply(|it| it.synced(&inode));
-            return Ok(());
+            // The report may have found that deferred attributes are lost.
+            return self.ctx.errors.synced(file.inode, &handle.errors);
         }
         file.check_kept()?;
         let mut inode = self
@@ -225,7 +226,7 @@ impl Writes {
             inode = reported;
         }
         file.state.apply(|it| it.synced(&inode));
-        Ok(())
+        self.ctx.errors.synced(file.inode, &handle.errors)
     }
 }
 
