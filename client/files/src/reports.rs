@@ -241,7 +241,7 @@ pub(crate) fn is_forbidden(status: &Status) -> bool {
 /// Tells programs if the reply to a report lacks the attributes that they have set (protocol LE15).
 pub(crate) fn check_attributes(ctx: &Context, draft: &Draft, inode: &Inode) {
     if draft.lacks_attributes(inode) {
-        let reason = "another client has changed the file while this one was cut off";
+        let reason = "another client has changed or removed the file while this one was cut off";
         lose_attributes(ctx, inode.id, reason);
     }
 }

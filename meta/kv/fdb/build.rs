@@ -12,7 +12,8 @@ const SOURCES: &str = "../../../tests/fdb/src";
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed={SOURCES}");
     println!("cargo::rerun-if-env-changed=FDB_CLIENT_LIB_PATH");
-    if env::var_os("FDB_CLIENT_LIB_PATH").is_some() {
+    if let Ok(directory) = env::var("FDB_CLIENT_LIB_PATH") {
+        println!("cargo::rustc-link-search=native={directory}");
         return Ok(());
     }
     let directory = PathBuf::from(env::var("OUT_DIR")?);

@@ -84,10 +84,32 @@ impl EndOfLog {
 
     /// The content of the file `CONTINUE`, without its last line break.
     pub(super) fn text(&self) -> String {
-        let line =
-            |(log, length): &(NamespaceFile, u64)| format!("Log {} has {length} bytes.", log.id);
-        self.0.iter().map(line).collect::<Vec<_>>().join("\n")
+        let lines = self.0.iter().map(|(log, length)| line(log, *length));
+        lines.collect::<Vec<_>>().join("\n")
     }
+
+    /// Whether no change was stored since `chosen` was the text. An attempt that was killed may have sealed the logs meanwhile.
+    pub(super) fn is_as_chosen(&self, chosen: &str) -> bool {
+        let is_same = |((log, length), chosen): (&(NamespaceFile, u64), &str)| {
+            (length.saturating_sub(SEALS_MAX)..=*length).any(|length| line(log, length) == chosen)
+        };
+        chosen.lines().count() == self.0.len() && self.0.iter().zip(chosen.lines()).all(is_same)
+    }
+
+    /// Whether `chosen` is about other logs.
+    pub(super) fn has_replaced(&self, chosen: &str) -> bool {
+        !self
+            .0
+            .iter()
+            .any(|(log, _)| chosen.contains(&format!("Log {} ", log.id)))
+    }
+}
+
+/// Each seal is one byte, and each frame of a log is longer than this.
+const SEALS_MAX: u64 = 7;
+
+fn line(log: &NamespaceFile, length: u64) -> String {
+    format!("Log {} has {length} bytes.", log.id)
 }
 
 /// Lets the store in the data directory of a stopped metadata server replace the namespace on the chains, at the next start of that server.

@@ -169,9 +169,16 @@ impl LogKeeper {
             self.files.fresh_map().await?,
             self.namespace.cluster.node(),
         );
-        if self.caches.choice() != Some(end.text())
-            || map.metadata_servers_for(0).iter().any(|it| it.id != own)
-        {
+        let chosen = self.caches.choice().unwrap_or_default();
+        let is_current = found
+            .applied
+            .as_ref()
+            .is_some_and(|it| it.position.cursor.file == stored.log.id);
+        if is_current && end.has_replaced(&chosen) {
+            // An earlier attempt was killed just after its record.
+            return self.caches.end_choice().map_err(Failure::Other);
+        }
+        if !end.is_as_chosen(&chosen) || map.metadata_servers_for(0).iter().any(|it| it.id != own) {
             return Err(self.refuse_choice());
         }
         tracing::warn!(
