@@ -25,7 +25,7 @@ use std::{os::unix::process::CommandExt as _, process::ExitCode};
 
 use anyhow::Context as _;
 use clap::Parser;
-use common::env::Env;
+use common::{counts::Counting, env::Env};
 
 use crate::{
     command::{Args, Command},
@@ -33,7 +33,7 @@ use crate::{
 };
 
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: Counting<mimalloc::MiMalloc> = Counting(mimalloc::MiMalloc);
 
 fn main() -> ExitCode {
     let args = match mount_helper::rewrite(std::env::args_os().collect()) {

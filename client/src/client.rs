@@ -36,10 +36,14 @@ use crate::{
     unreachable::Unreachable,
 };
 
+/// The most unused buffers that are kept for a while after a burst, such as the save of a checkpoint.
+const BURST_BYTES_MAX: usize = 512 << 20;
 /// Pause after a failed renewal, so that several attempts fit into the 60 s of a session.
 const RENEW_AGAIN: Duration = Duration::from_secs(2);
 /// How long the manager may take to end a session.
 const END_LIMIT: Duration = Duration::from_secs(2);
+/// The buffers of a burst are freed when they were not used for this time, or at most for twice as long.
+const BUFFERS_AGE: Duration = Duration::from_secs(30);
 
 /// Options of a client.
 #[derive(Clone, Debug)]
@@ -48,7 +52,7 @@ pub struct ClientOptions {
     pub description: String,
     /// How long the manager may take to send the first map.
     pub connect_limit: Duration,
-    /// Unused buffers that are kept for later reads and writes, in bytes.
+    /// Unused buffers that are kept for later reads and writes, in bytes. After a burst, 16 times as much is kept for up to a minute.
     pub free_buffer_bytes: usize,
     /// The available transports.
     pub transports: Transports,
@@ -126,6 +130,11 @@ impl Client {
                 let message = "the system refuses memory that other processes can use; is there a limit for the size of files (ulimit -f)?";
                 return Err(Status::new(StatusCode::Internal, message));
             }
+            buffers.keep_bursts(BURST_BYTES_MAX.min(16 * options.free_buffer_bytes));
+            drop(env.spawn(
+                "old-buffers",
+                free_old_buffers(env.clone(), buffers.clone(), shutdown.clone()),
+            ));
             let transports = protected(options.transports, &config)?;
             let endpoint = Endpoint::new(env, transports, buffers, options.net);
             let id = own_id(&handover, &endpoint);
@@ -191,6 +200,13 @@ impl Client {
                 tracing::info!(%status, "the session was not ended; it will expire");
             }
         })
+    }
+}
+
+async fn free_old_buffers(env: Env, buffers: BufPool, mut shutdown: ShutdownSignal) {
+    while env.timeout(BUFFERS_AGE, shutdown.wait()).await.is_err() {
+        let buffers = buffers.clone();
+        env.blocking(move || buffers.free_old()).await;
     }
 }
 

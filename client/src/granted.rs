@@ -12,7 +12,7 @@ use std::{
 
 use common::sync::Mutex;
 use types::{
-    capability::Capability,
+    capability::{Capability, Right},
     grant::Grant,
     id::{InodeId, ROOT_INODE},
     status::{Status, StatusCode},
@@ -71,6 +71,17 @@ impl Granted {
 
     pub(crate) fn set_needs_capabilities(&self, needs: bool) {
         self.needs_capabilities.store(needs, Ordering::Relaxed);
+    }
+
+    /// What a request shows that needs this right. `None` if a metadata server has to be asked for it.
+    pub(crate) fn shown_for(&self, inode: InodeId, right: Right) -> Option<Option<Capability>> {
+        match self.needs_capabilities() {
+            true => self
+                .capability(inode)
+                .filter(|known| known.rights.include(right))
+                .map(Some),
+            false => Some(None),
+        }
     }
 
     pub(crate) fn capability(&self, inode: InodeId) -> Option<Capability> {

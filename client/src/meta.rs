@@ -139,12 +139,9 @@ impl MetaClient {
         right: Right,
         deadline: Instant,
     ) -> Result<Option<Capability>, Status> {
-        if !self.granted().needs_capabilities() {
-            return Ok(None);
-        }
-        match self.granted().capability(inode) {
-            Some(known) if known.rights.include(right) => Ok(Some(known)),
-            _ => self.ask_for_capability(inode, right, deadline).await,
+        match self.granted().shown_for(inode, right) {
+            Some(known) => Ok(known),
+            None => self.ask_for_capability(inode, right, deadline).await,
         }
     }
 

@@ -14,7 +14,6 @@ mod gather;
 mod hedge;
 mod query;
 mod read;
-mod read_request;
 mod target_choice;
 #[cfg(test)]
 mod tests;
@@ -29,7 +28,10 @@ use std::{
     time::Duration,
 };
 
-use common::env::{Env, Instant};
+use common::{
+    env::{Env, Instant},
+    sync::Mutex,
+};
 use discovery::{OPERATION_LIMIT, Retries, RoutingCache};
 use handover::Handover;
 use net::Endpoint;
@@ -45,15 +47,14 @@ use types::{
 
 pub use self::{
     begun::{AppendRecord, BegunUpdate},
-    read::{RangeRead, ReadRange, Reads, join},
-    read_request::Found,
+    read::{Found, RangeRead, ReadRange, Reads, join},
     target_choice::ReplicaChoice,
     write::{RangeWritten, WriteRange, Writes},
 };
 use crate::{
     meta::MetaClient,
     storage::{
-        channel::ChannelPool, gather::Gather, hedge::Hedging, read_request::ReadEntry,
+        channel::ChannelPool, gather::Gather, hedge::Hedging, read::Reader,
         target_choice::TargetChoice, write_request::UpdateEntry,
     },
 };
@@ -118,8 +119,8 @@ struct Shared {
     channels: ChannelPool,
     choice: TargetChoice,
     hedging: Hedging,
-    reads: Gather<ReadEntry>,
-    updates: Gather<UpdateEntry>,
+    reader: Reader,
+    updates: Mutex<Gather<UpdateEntry>>,
 }
 
 impl StorageClient {
@@ -132,6 +133,7 @@ impl StorageClient {
         client: ClientId,
         options: StorageOptions,
     ) -> Self {
+        let choice = TargetChoice::new(options.replica_choice);
         let shared = Shared {
             env: env.clone(),
             endpoint,
@@ -139,10 +141,10 @@ impl StorageClient {
             client,
             next_request: AtomicU64::new(1),
             channels: ChannelPool::new(env),
-            choice: TargetChoice::new(options.replica_choice),
+            reader: Reader::new(choice.clone(), options.read_attempt),
+            choice,
             hedging: Hedging::new(options.hedge_percent, options.hedge_delay_min),
-            reads: Gather::default(),
-            updates: Gather::default(),
+            updates: Mutex::default(),
             options,
         };
         Self {
@@ -192,6 +194,12 @@ impl Shared {
             Some(meta) => meta.capability(inode, right, deadline).await,
             None => Ok(None),
         }
+    }
+
+    /// The same without asking. `None` if that is necessary.
+    fn known_capability(&self, inode: InodeId, right: Right) -> Option<Option<Capability>> {
+        let meta = self.options.capabilities.as_ref();
+        meta.map_or(Some(None), |meta| meta.granted().shown_for(inode, right))
     }
 
     /// Notes that an attempt has failed, so that the next one gets another capability if that was the reason.

@@ -94,7 +94,12 @@ impl Core {
             true => Users::All,
             false => Users::Owner,
         };
-        let rings = RingServer::start(&files, point, users);
+        let rings = RingServer::start(
+            &files,
+            point,
+            users,
+            common::env::Polling::new(files.env(), options.poll_us),
+        );
         Self {
             rings: rings
                 .inspect_err(|error| tracing::warn!(%error, "programs cannot use rings"))

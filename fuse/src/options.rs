@@ -35,6 +35,8 @@ pub struct MountOptions {
     pub readahead_kib: u32,
     /// The most memory for data that the mount reads ahead of the kernel; 0 reads nothing ahead.
     pub prefetch_mib: u32,
+    /// For how many microseconds rings look for work before they sleep; -1 chooses by the number of processors.
+    pub poll_us: i32,
 }
 
 /// What checks the permissions of programs before the metadata server does (protocol F5).
@@ -92,6 +94,7 @@ impl Default for MountOptions {
             requests_max: 512,
             readahead_kib: 4096,
             prefetch_mib: 128,
+            poll_us: -1,
         }
     }
 }
@@ -123,7 +126,7 @@ pub enum OptionError {
 }
 
 /// Every option: name, what it takes after `=`, what it does.
-const OPTIONS: [(&str, Option<&str>, &str); 25] = [
+const OPTIONS: [(&str, Option<&str>, &str); 26] = [
     ("ro", None, "read-only (default with a read-only key)"),
     ("rw", None, "files can be changed, if the key allows it"),
     (
@@ -215,6 +218,11 @@ const OPTIONS: [(&str, Option<&str>, &str); 25] = [
         "prefetch",
         Some("MiB"),
         "memory for data that the mount reads ahead of the kernel; 0: none (128)",
+    ),
+    (
+        "poll_us",
+        Some("microseconds"),
+        "how long rings look for work before they sleep (50 with 16 or more processors, else 0)",
     ),
     ("defaults", None, "accepted"),
 ];
@@ -315,6 +323,7 @@ impl MountOptions {
             "requests" => self.requests_max = usize::try_from(number).ok().filter(|n| *n > 0)?,
             "readahead" => self.readahead_kib = number,
             "prefetch" => self.prefetch_mib = number,
+            "poll_us" => self.poll_us = i32::try_from(number).ok()?,
             _ => {}
         }
         Some(())

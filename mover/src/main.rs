@@ -7,7 +7,8 @@ use mover::MoverConfig;
 use role::Role as _;
 
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: common::counts::Counting<mimalloc::MiMalloc> =
+    common::counts::Counting(mimalloc::MiMalloc);
 
 fn main() -> ExitCode {
     role::main::<MoverConfig>(MoverConfig::serve)

@@ -51,6 +51,8 @@ pub struct StorageConfig {
     pub resync_bytes_per_second: u64,
     /// Unused buffers kept for the next request.
     pub buffer_bytes: u64,
+    /// Microseconds for which a thread looks for work after a read before it sleeps; -1: 50 on hosts with 16 or more processors, else 0.
+    pub poll_us: i32,
     /// What is logged, for example "info" or "storage=debug,info".
     pub log: String,
     /// "text" or "json".
@@ -78,6 +80,7 @@ impl Default for StorageConfig {
             resync_percent: 50,
             resync_bytes_per_second: 0,
             buffer_bytes: 64 << 20,
+            poll_us: -1,
             log: "info".to_owned(),
             log_format: LogFormat::Text,
         }

@@ -11,7 +11,7 @@ use std::{
 };
 
 use common::{
-    env::{Env, Instant},
+    env::{Env, Instant, Polling},
     http::Readiness,
     sync::{Mutex, RwLock},
 };
@@ -61,6 +61,7 @@ pub(crate) struct Parts {
     pub(crate) id: NodeId,
     pub(crate) endpoint: Endpoint,
     pub(crate) routing: RoutingCache,
+    pub(crate) polling: Polling,
 }
 
 /// See the module documentation.
@@ -69,6 +70,7 @@ pub(crate) struct Node {
     pub(crate) id: NodeId,
     pub(crate) endpoint: Endpoint,
     pub(crate) routing: RoutingCache,
+    pub(crate) polling: Polling,
     pub(crate) map_file: MapFile,
     disks: RwLock<Arc<[Arc<Disk>]>>,
     pub(crate) lease: NodeLease,
@@ -116,6 +118,7 @@ impl Node {
             id: parts.id,
             endpoint: parts.endpoint,
             routing: parts.routing,
+            polling: parts.polling,
             map_file: MapFile::default(),
             disks: RwLock::default(),
             lease: NodeLease::default(),
@@ -188,12 +191,22 @@ impl Node {
         view: &View,
         check: impl FnOnce(&Standing<'_>) -> Result<T, Refusal>,
     ) -> Result<T, Status> {
+        self.check_at(self.env.now(), target, view, check)
+    }
+
+    /// The same with a time that was read after the request had arrived.
+    pub(crate) fn check_at<T>(
+        &self,
+        now: Instant,
+        target: &Target,
+        view: &View,
+        check: impl FnOnce(&Standing<'_>) -> Result<T, Refusal>,
+    ) -> Result<T, Status> {
         let standing = Standing {
             target: target.id,
             chain: &view.chain,
             local: view.local,
-            lease_valid: self.lease.is_valid(self.env.now())
-                || self.env.makes_mistake("skip-lease"),
+            lease_valid: self.lease.is_valid(now) || self.env.makes_mistake("skip-lease"),
         };
         check(&standing).map_err(|refusal| refusal.status(view.routing))
     }

@@ -201,6 +201,7 @@ impl Diskless {
             id,
             endpoint: endpoint.clone(),
             routing: routing.clone(),
+            polling: common::env::Polling::new(env, config.poll_us),
         }));
         // For requests that arrive before the background tasks have reported anything.
         let no_lease = "no lease yet: the manager has not answered";

@@ -6,14 +6,13 @@ use net::{Incoming, Router, SharedBuf};
 use types::{
     capability::Right,
     checksum::Checksum,
-    layout::CHUNK_SIZE_MAX,
+    extension::{Extensions, encode_reply_with},
     rpc::{
         BulkIndex,
         storage::{
             AdoptChannels, BATCH_LENGTH_MAX, ConfirmVersions, FinishSync, ForwardUpdate,
             ListChunks, ListFiles, MeasureFiles, QueryChunks, QueryLastChunk, ReadChunks, ReadDone,
-            ReadItem, ReadReply, ReadRequest, ReportNow, UpdateChunks, UpdateItem, UpdateReply,
-            UpdateRequest,
+            ReportNow, UpdateChunks, UpdateItem, UpdateReply, UpdateRequest,
         },
     },
     status::{Status, StatusCode},
@@ -26,16 +25,10 @@ use crate::{
         confirm, file_chunks, neighbours,
         neighbours::Sender,
         parts,
-        parts::{Manner, Results, part},
+        parts::{Manner, part},
         serve_forwarded, serve_read, serve_write,
     },
 };
-
-/// Ranges of one request that are read at a time, as long as they are small.
-const READS_PARALLEL: usize = 64;
-/// Bytes of one request that are read at a time; one range is always read. They are held until the caller has
-/// accepted them.
-const READS_BYTES: u32 = CHUNK_SIZE_MAX;
 
 /// The handlers of a node.
 pub(crate) fn router(node: &Arc<Node>) -> Router {
@@ -46,8 +39,17 @@ pub(crate) fn router(node: &Arc<Node>) -> Router {
         .on::<UpdateChunks, _, _>(move |request, incoming| {
             update_chunks(updates.clone(), request, incoming)
         })
-        .on::<ReadChunks, _, _>(move |request, incoming| {
-            read_chunks(reads.clone(), request, incoming)
+        .on_encoded::<ReadChunks, _, _>(move |request, incoming| {
+            let node = reads.clone();
+            async move {
+                check_batch(request.reads.len())?;
+                // For the disk, and then for the next request.
+                node.polling.expect_work();
+                let reply = serve_read::read_all(&node, &request, &incoming).await;
+                node.polling.expect_work();
+                let bytes = reply.results.len() * size_of::<ReadDone>();
+                Ok(encode_reply_with(&reply, &Extensions::NONE, bytes))
+            }
         })
         .on::<QueryLastChunk, _, _>(move |request, incoming| {
             let node = lasts.clone();
@@ -163,59 +165,10 @@ async fn update_chunks(
     };
     let tell = |(parts, results)| async move {
         let some = UpdateReply { results, parts };
-        note(incoming.tell::<UpdateChunks>(&some, &[]).await);
+        parts::note(incoming.tell::<UpdateChunks>(&some, &[]).await);
     };
     let (parts, results) = parts::run(node, updates.collect(), manner, tell).await;
     Ok(UpdateReply { results, parts })
-}
-
-/// Reads ranges in parallel, and sends each as soon as it is read (D4).
-async fn read_chunks(
-    node: Arc<Node>,
-    request: ReadRequest,
-    incoming: Arc<Incoming>,
-) -> Result<ReadReply, Status> {
-    check_batch(request.reads.len())?;
-    let (node, incoming, mode) = (&*node, &*incoming, request.mode);
-    let read = |item: ReadItem| async move {
-        if !node.env.makes_mistake("skip-capability") {
-            incoming.check_capability(item.capability.as_ref(), item.chunk.inode, Right::Read)?;
-        }
-        neighbours::check(
-            node,
-            incoming,
-            item.chain,
-            item.chain_version,
-            Sender::Member,
-        )
-        .await?;
-        serve_read::read(node, mode, &item, incoming).await
-    };
-    let longest = request.reads.iter().map(|item| item.length).max();
-    let parallel = (READS_BYTES / longest.unwrap_or(0).max(1)) as usize;
-    let manner = Manner {
-        parallel: parallel.clamp(1, READS_PARALLEL),
-        in_parts: incoming.is_in_parts(),
-    };
-    let destinations: Vec<_> = request.reads.iter().map(|item| item.destination).collect();
-    let destinations = &destinations;
-    let reads = request.reads.into_iter();
-    let reads = reads.map(|item| part("storage.read", read(item)));
-    let tell = |(parts, results): Results<ReadDone>| async move {
-        let filled = parts.iter().map(|part| destinations[usize::from(*part)]);
-        let filled: Vec<_> = filled.collect();
-        let some = ReadReply { results, parts };
-        note(incoming.tell::<ReadChunks>(&some, &filled).await);
-    };
-    let (parts, results) = parts::run(node, reads.collect(), manner, tell).await;
-    Ok(ReadReply { results, parts })
-}
-
-/// When results cannot be sent, the caller is gone or has named wrong buffers. The parts run on all the same.
-fn note(told: Result<(), Status>) {
-    if let Err(status) = told {
-        tracing::debug!(%status, "results were lost");
-    }
 }
 
 fn check_batch(length: usize) -> Result<(), Status> {

@@ -33,6 +33,18 @@ pub fn page(admin_address: &str) -> String {
     page
 }
 
+/// The sum of the metrics of a process whose names and labels begin with `name`.
+pub fn sum(admin_address: &str, name: &str) -> f64 {
+    let value = |line: &str| {
+        line.strip_prefix(name)?
+            .rsplit_once(' ')?
+            .1
+            .parse::<f64>()
+            .ok()
+    };
+    page(admin_address).lines().filter_map(value).sum()
+}
+
 /// The requests that a process has sent, once no request has ended for a moment.
 pub fn calls_when_quiet(admin_address: &str) -> Calls {
     let mut before = calls(admin_address);

@@ -155,10 +155,15 @@ impl Closes {
                 .end_session(identity, file.inode, session, reported);
             ended.await;
             file.state.apply(|it| it.remove_session(session));
-            if let Some(before) = file.take_returned_lease(self.ctx.leases())
-                && let Some(cache) = &self.ctx.page_cache
+            let content = file.state.get(InodeState::leased_content);
+            if let Some((before, content)) =
+                file.take_returned_lease(self.ctx.leases()).zip(content)
             {
-                cache.written_here(file.inode, before, ContentStamp::of(&file.known()));
+                let now = ContentStamp::of(&file.known());
+                self.ctx.just_written.closed(file.inode, content, now);
+                if let Some(cache) = &self.ctx.page_cache {
+                    cache.written_here(file.inode, before, now);
+                }
             }
         }
         if let Some(session) = handle.runs {

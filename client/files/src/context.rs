@@ -42,6 +42,7 @@ use crate::{
         closings::{Closing, Closings},
         data_sets::Uses,
         handles::{Access, FileHandle, FileRecord, HandleId, Handles, Writer, WriterState},
+        just_written::JustWritten,
         lock_table::LockTable,
         open_file::{HeldSession, OpenFile, OpenFiles, SessionRecord},
         read_ahead::ReadAhead,
@@ -76,6 +77,7 @@ pub(crate) struct Context {
     pub(crate) errors: WriteErrors,
     pub(crate) resuming: Resuming,
     pub(crate) read_ahead: ReadAhead,
+    pub(crate) just_written: JustWritten,
     /// What programs have read of data sets.
     pub(crate) uses: Arc<Uses>,
     /// Triggered when `disconnect` has closed all files. If `connect` has made the client, this ends its workers.
@@ -105,6 +107,7 @@ impl Context {
         let uses = Arc::<Uses>::default();
         Arc::new(Self {
             read_ahead: ReadAhead::new(&client, &uses),
+            just_written: JustWritten::default(),
             uses,
             page_cache,
             files: OpenFiles::new(&cache, &client.handover),
@@ -291,6 +294,7 @@ impl Context {
     pub(crate) async fn invalidate_pages(&self, user: u32, inode: InodeId) {
         // First, so that the page cache does not get old data again.
         self.read_ahead.forget(inode);
+        self.just_written.forget(inode);
         if let Some(cache) = &self.page_cache {
             cache.invalidate(user, inode).await;
         }

@@ -73,6 +73,7 @@ use futures::future::BoxFuture;
 use handover::Handover;
 use types::{grant::Grant, id::InodeId, status::Status, timeouts::SEND_LIMIT};
 
+pub use self::ops::batch::{BatchRead, BatchResult, Landed, ReadBatch};
 pub use self::{
     cache::{Cache, NameCache, inode::ContentStamp},
     errno::errno,

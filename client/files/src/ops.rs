@@ -2,6 +2,7 @@
 
 pub(crate) mod allocate;
 pub(crate) mod attributes;
+pub(crate) mod batch;
 pub(crate) mod create;
 pub(crate) mod directory;
 pub(crate) mod duplicate;

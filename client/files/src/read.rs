@@ -12,6 +12,7 @@ use common::buf::RegisteredBuf;
 use types::status::{Status, StatusCode};
 
 use crate::{
+    cache::inode::ContentStamp,
     context::Context,
     reports::Reports,
     tables::{
@@ -242,6 +243,23 @@ impl Reads {
     ) -> Result<(RegisteredBuf, Found), Status> {
         let file = &handle.file;
         if freshness == Freshness::Cached {
+            let (ctx, start) = (&self.ctx, bytes_between(0, offset));
+            let current = || {
+                Some(ContentStamp::of(
+                    &ctx.cached(file.inode)
+                        .filter(|_| !file.has_writers())?
+                        .value,
+                ))
+            };
+            if let Some(kept) = ctx.just_written.take(
+                file.inode,
+                start..start.saturating_add(length),
+                ctx.env().now(),
+                ctx.buffers(),
+                current,
+            ) {
+                return Ok((kept, Found::All));
+            }
             let range = offset..offset + length as u64;
             let may_fetch = !self.ctx.user_limits.is_short(handle.identity.uid);
             let fetched = self.ctx.read_ahead.read(file, &range, may_fetch);

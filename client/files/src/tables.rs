@@ -5,6 +5,7 @@ pub(crate) mod closings;
 pub(crate) mod data_sets;
 pub(crate) mod dir_stream;
 pub(crate) mod handles;
+pub(crate) mod just_written;
 pub(crate) mod lock_table;
 pub(crate) mod open_file;
 pub(crate) mod read_ahead;

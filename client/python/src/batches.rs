@@ -29,8 +29,9 @@ use rustix::{
 };
 use tokio::sync::{Semaphore, watch};
 use types::{
+    dentry::NAME_LENGTH_MAX,
     inode::Inode,
-    rpc::meta::CacheUse,
+    rpc::meta::{CacheUse, NAMES_MAX},
     status::{Status, StatusCode},
 };
 
@@ -38,7 +39,7 @@ use crate::{
     cluster::{Connection, umask},
     errors::path_error,
     file::RESOLVES_MAX,
-    memory::{Memory, MemoryMut, check_apart},
+    memory::{Memory, MemoryMut, check_apart, lending},
     namespace::{Namespace, make_directories},
 };
 
@@ -95,8 +96,17 @@ type Completion = (u64, bool, String, Vec<bool>);
 enum Work {
     Get(&'static mut [u8]),
     Set(&'static [u8]),
-    Exists,
     Delete,
+}
+
+/// For each key of a task, whether it has succeeded or was found.
+type Results = Vec<Result<bool, Status>>;
+
+/// What one task does.
+enum Job {
+    One(String, Work),
+    /// Finds out which of these keys have values.
+    Exist(Vec<String>),
 }
 
 #[pymethods]
@@ -156,7 +166,11 @@ impl Batches {
             // SAFETY: `submit` keeps the memories until the batch has ended.
             Work::Get(unsafe { memory.unbounded() })
         });
-        let work = keys.into_iter().zip(targets).collect();
+        let work = keys
+            .into_iter()
+            .zip(targets)
+            .map(|(key, work)| Job::One(key, work))
+            .collect();
         self.submit(work, Buffers::Target(memories))
     }
 
@@ -169,19 +183,29 @@ impl Batches {
             // SAFETY: `submit` keeps the memories until the batch has ended.
             Work::Set(unsafe { memory.unbounded() })
         });
-        let work = keys.into_iter().zip(sources).collect();
+        let work = keys
+            .into_iter()
+            .zip(sources)
+            .map(|(key, work)| Job::One(key, work))
+            .collect();
         self.submit(work, Buffers::Source(memories))
     }
 
     /// Finds out which keys have values.
     fn submit_batch_exists(&self, keys: Vec<String>) -> PyResult<u64> {
-        let work = keys.into_iter().map(|key| (key, Work::Exists)).collect();
+        let work = keys
+            .chunks(NAMES_MAX)
+            .map(|keys| Job::Exist(keys.to_vec()))
+            .collect();
         self.submit(work, Buffers::None)
     }
 
     /// Removes values.
     fn submit_batch_delete(&self, keys: Vec<String>) -> PyResult<u64> {
-        let work = keys.into_iter().map(|key| (key, Work::Delete)).collect();
+        let work = keys
+            .into_iter()
+            .map(|key| Job::One(key, Work::Delete))
+            .collect();
         self.submit(work, Buffers::None)
     }
 
@@ -244,7 +268,7 @@ impl Batches {
         Ok(())
     }
 
-    fn submit(&self, work: Vec<(String, Work)>, buffers: Buffers) -> PyResult<u64> {
+    fn submit(&self, work: Vec<Job>, buffers: Buffers) -> PyResult<u64> {
         self.check_usable()?;
         let batch = self.last_batch.fetch_add(1, Ordering::Relaxed) + 1;
         self.buffers.lock().insert(batch, buffers);
@@ -265,23 +289,43 @@ impl Store {
     }
 
     /// Runs all operations of a batch at the same time.
-    async fn run(self: Arc<Self>, batch: u64, work: Vec<(String, Work)>) {
+    async fn run(self: Arc<Self>, batch: u64, work: Vec<Job>) {
         let env = &self.connection.threads.env;
-        let start = |(key, work): (String, Work)| {
-            let store = self.clone();
-            env.spawn("key", async move { store.run_one(&key, work).await })
+        let start = |job: Job| {
+            let (store, keys) = (
+                self.clone(),
+                if let Job::Exist(keys) = &job {
+                    keys.len()
+                } else {
+                    1
+                },
+            );
+            let task = env.spawn("key", async move {
+                match job {
+                    Job::One(key, work) => vec![store.run_one(&key, work).await],
+                    Job::Exist(keys) => store.exist(&keys).await,
+                }
+            });
+            (task, keys)
         };
         let tasks: Vec<_> = work.into_iter().map(start).collect();
         let (mut found, mut first_error) = (Vec::with_capacity(tasks.len()), None);
-        for task in tasks {
-            let result = task.join().await.unwrap_or_else(|| {
-                let message = "an operation has panicked";
-                Err(Status::new(StatusCode::Internal, message))
-            });
-            found.push(*result.as_ref().unwrap_or(&false));
-            // A missing value must not hide a failure of the cluster.
-            let errors = first_error.into_iter().chain(result.err());
-            first_error = errors.min_by_key(|it: &Status| it.code == StatusCode::NotFound);
+        for (task, keys) in tasks {
+            let panicked = || {
+                vec![
+                    Err(Status::new(
+                        StatusCode::Internal,
+                        "an operation has panicked"
+                    ));
+                    keys
+                ]
+            };
+            for result in task.join().await.unwrap_or_else(panicked) {
+                found.push(*result.as_ref().unwrap_or(&false));
+                // A missing value must not hide a failure of the cluster.
+                let errors = first_error.into_iter().chain(result.err());
+                first_error = errors.min_by_key(|it: &Status| it.code == StatusCode::NotFound);
+            }
         }
         let error = first_error.as_ref().map(ToString::to_string);
         let completion = (batch, error.is_none(), error.unwrap_or_default(), found);
@@ -296,7 +340,7 @@ impl Store {
         let bytes = match &work {
             Work::Get(into) => into.len(),
             Work::Set(value) => value.len(),
-            Work::Exists | Work::Delete => 0,
+            Work::Delete => 0,
         };
         let units = bytes.div_ceil(UNIT_BYTES).clamp(1, VALUE_UNITS_MAX);
         let units = u32::try_from(units).expect("at most VALUE_UNITS_MAX");
@@ -306,7 +350,6 @@ impl Store {
         match work {
             Work::Get(into) => self.get(&name, into).await.map(|()| true),
             Work::Set(value) => self.set(&name, value).await.map(|()| true),
-            Work::Exists => if_found(self.find(&name).await),
             Work::Delete => if_found(files.unlink(user, self.directory.id, &name).await),
         }
     }
@@ -340,7 +383,7 @@ impl Store {
         };
         let read = tokio::select! {
             biased;
-            mut read = files.read_ranges(vec![range]) => read.pop(),
+            mut read = files.land_ranges(vec![range], lending()) => read.pop(),
             () = unreadable => Some(Err(chain_is_away())),
         };
         files.close(handle);
@@ -353,14 +396,51 @@ impl Store {
         }
     }
 
-    /// The file of a value. An engine reads what it has found a moment later, so a cache counts this as a use (protocol TR6).
+    /// Asks for all keys with one request. A key that cannot be a name fails alone.
+    async fn exist(&self, keys: &[String]) -> Results {
+        let (Connection { files, user, .. }, _permit) =
+            (&self.connection, self.units.acquire().await);
+        let names: Vec<_> = keys.iter().map(|key| file_name(key)).collect();
+        let is_name = |name: &&Vec<u8>| (1..=NAME_LENGTH_MAX).contains(&name.len());
+        let asked = files.lookup_all(
+            user,
+            self.directory.id,
+            names.iter().filter(is_name).cloned().collect(),
+        );
+        let mut found = asked.await.map(Vec::into_iter);
+        let result = |name| match &mut found {
+            _ if !is_name(&name) => Err(Status::new(
+                StatusCode::NameTooLong,
+                "the key is empty or too long",
+            )),
+            Ok(found) => if_found(
+                self.note(
+                    found
+                        .next()
+                        .flatten()
+                        .ok_or_else(|| Status::new(StatusCode::NotFound, "no such name")),
+                ),
+            ),
+            Err(status) => self.note(Err(status.clone())).map(|_| true),
+        };
+        names.iter().map(result).collect()
+    }
+
+    /// The file of a value.
     async fn find(&self, name: &[u8]) -> Result<Inode, Status> {
         let Connection { files, user, .. } = &self.connection;
-        let found = match files
-            .lookup(user, self.directory.id, name)
-            .await
-            .map(|it| it.value)
-        {
+        self.note(
+            files
+                .lookup(user, self.directory.id, name)
+                .await
+                .map(|it| it.value),
+        )
+    }
+
+    /// Takes the result of a lookup. An engine reads what it has found a moment later, so a cache counts this as a use (protocol TR6).
+    fn note(&self, found: Result<Inode, Status>) -> Result<Inode, Status> {
+        let files = &self.connection.files;
+        let found = match found {
             Ok(inode) if !files.is_readable(&inode) => Err(chain_is_away()),
             found => found,
         };

@@ -116,7 +116,10 @@ impl File {
             offset,
             into,
         };
-        let reading = open.connection.files.read_ranges(vec![range]);
+        let reading = open
+            .connection
+            .files
+            .land_ranges(vec![range], crate::memory::lending());
         let read = open.connection.threads.wait(py, reading)?.pop();
         read.expect("one range has one result")
             .map_err(|status| os_error(&status))

@@ -6,6 +6,7 @@
 
 use std::slice;
 
+use common::buf::Lending;
 use pyo3::{
     buffer::PyUntypedBuffer,
     exceptions::{PyBufferError, PyValueError},
@@ -176,4 +177,10 @@ fn prefer_huge_pages(memory: &mut [u8]) {
         // A kernel without huge pages refuses it.
         let _is_refused = advised.is_err();
     }
+}
+
+/// Lets transports write to the memory of Python's objects.
+pub(crate) fn lending() -> Lending {
+    // SAFETY: this crate drops each future of a read, or leaks it together with its buffers (`Batches::close`).
+    unsafe { Lending::new() }
 }

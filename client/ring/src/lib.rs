@@ -37,7 +37,7 @@
 //!
 //! # Errors
 //! All errors are [`Errno`]. If the daemon ends, unfinished I/Os complete with `-ENOTCONN`, and later calls return
-//! [`Errno::NOTCONN`]. Nothing waits for a dead daemon.
+//! [`Errno::NOTCONN`]. Nothing waits longer than until its process has ended.
 //!
 //! # Processes
 //! All objects belong to the process that made them. After `fork`, the child opens a session of its own with the same

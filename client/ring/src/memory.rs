@@ -4,7 +4,7 @@ use std::{
     os::fd::{AsFd as _, OwnedFd},
     ptr::NonNull,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -31,8 +31,10 @@ pub struct Memory {
     id: MemoryId,
     base: NonNull<u8>,
     size: usize,
-    /// `None` for memory that the program has mapped by itself.
-    mapping: Option<Mapping>,
+    /// If the program has mapped the memory by itself, this is a second mapping, which is made at the first use. Reads keep it until they are
+    /// verified.
+    mapping: OnceLock<Arc<Mapping>>,
+    is_wrapped: bool,
     /// The connection that has used the memory last, and the number of the memory there: `key << 32 | number`.
     last: AtomicU64,
     /// The number of the memory for each connection.
@@ -56,7 +58,7 @@ impl Memory {
         let bytes = size as u64;
         let (answer, [file, _]) = connection.ask(&Command::MakeMemory { id, size: bytes })?;
         let memory = Self::map(connection, id, answer.number, file, size)?;
-        if let Some(mapping) = &memory.mapping {
+        if let Some(mapping) = memory.mapping.get() {
             if let Some(node) = node {
                 mapping.prefer_node(node);
             }
@@ -83,9 +85,7 @@ impl Memory {
         file: Option<OwnedFd>,
         size: usize,
     ) -> Result<Self, Errno> {
-        let file = file.ok_or(Errno::PROTO);
-        let mapping = file.and_then(|file| Mapping::new(file.as_fd(), size));
-        let mapping = mapping.inspect_err(|_| drop_in(connection, number))?;
+        let mapping = map_file(connection, number, file, size)?;
         let memory = Self::new(id, mapping.base(), size, Some(mapping));
         memory
             .registrations
@@ -104,7 +104,11 @@ impl Memory {
             id,
             base,
             size,
-            mapping,
+            is_wrapped: mapping.is_none(),
+            mapping: mapping
+                .map(Arc::new)
+                .map(OnceLock::from)
+                .unwrap_or_default(),
             last: AtomicU64::new(0),
             registrations: PerProcess::new(),
         }
@@ -155,9 +159,15 @@ impl Memory {
             .checked_add(length)
             .is_some_and(|end| end <= self.size);
         self.mapping
-            .as_ref()
-            .filter(|_| is_inside)
+            .get()
+            .filter(|_| is_inside && !self.is_wrapped)
+            .map(Arc::as_ref)
             .ok_or(Errno::INVAL)
+    }
+
+    /// A mapping of the memory. There is one after `number_in`.
+    pub(crate) fn mapping(&self) -> Option<Arc<Mapping>> {
+        self.mapping.get().cloned()
     }
 
     /// Makes the id unknown, so that no other process can open the memory with it. Processes that have opened it keep
@@ -186,7 +196,12 @@ impl Memory {
         let number = match known {
             Some((_, number)) => *number,
             None => {
-                let (number, _) = open_in(connection, self.id, self.size)?;
+                let (number, file) = open_in(connection, self.id, self.size)?;
+                if self.mapping.get().is_none() {
+                    let mapping = map_file(connection, number, file, self.size)?;
+                    mapping.leave_out_of_core_dumps();
+                    self.mapping.get_or_init(|| Arc::new(mapping));
+                }
                 registrations.push((connection.clone(), number));
                 number
             }
@@ -195,6 +210,19 @@ impl Memory {
         self.last.store(last, Ordering::Relaxed);
         Ok(number)
     }
+}
+
+/// Maps memory that has this number in a session. Ends its use there if that fails.
+fn map_file(
+    connection: &Connection,
+    number: u32,
+    file: Option<OwnedFd>,
+    size: usize,
+) -> Result<Mapping, Errno> {
+    let mapping = file
+        .ok_or(Errno::PROTO)
+        .and_then(|file| Mapping::new(file.as_fd(), size));
+    mapping.inspect_err(|_| drop_in(connection, number))
 }
 
 /// Opens memory in a session. Returns its number there, and its file.

@@ -4,7 +4,6 @@
 //! Only the daemon needs this module. Programs use the types at the top of the crate.
 
 pub mod control;
-pub mod data;
 pub mod layout;
 pub mod message;
 pub mod socket;

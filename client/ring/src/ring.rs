@@ -1,5 +1,7 @@
 //! The application's side of a ring.
 
+mod verifier;
+
 use std::{
     os::fd::{AsFd as _, OwnedFd},
     sync::{
@@ -9,20 +11,23 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use mapping::Mapping;
 use rustix::{
     event::{PollFd, PollFlags, Timespec, poll},
     io::Errno,
     net::{Shutdown, shutdown},
 };
 
+use self::verifier::{Verifier, failure};
 use crate::{
     connection::Connection,
     file::File,
     free_ids::FreeIds,
+    lock::Lock,
     memory::Memory,
     options::{Direction, RingOptions},
     protocol::{
-        layout::{Completion, Request, RingMemory},
+        layout::{COPIED_MAX, Completion, Request, RingMemory, VERIFIES},
         message::Command,
         socket::{Waiting, take_wake_ups, wake},
     },
@@ -63,7 +68,16 @@ pub struct Ring {
     returned: AtomicU32,
     /// The daemon has ended, or has ended the ring.
     has_ended: AtomicBool,
+    verifier: Option<Verifier>,
+    /// A pidfd of the process that serves a ring for reads.
+    daemon: Lock<Option<OwnedFd>>,
 }
+
+/// How long a process may take to end after its sockets were closed.
+const END_LIMIT: Timespec = Timespec {
+    tv_sec: 10,
+    tv_nsec: 0,
+};
 
 /// Why a wait for the daemon has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,7 +97,17 @@ fn time_until(deadline: SystemTime) -> Duration {
 
 impl Ring {
     pub(crate) fn new(connection: &Arc<Connection>, options: &RingOptions) -> Result<Self, Errno> {
-        let command = Command::MakeRing(options.clone());
+        let verifier = (options.direction == Direction::Read).then(|| Verifier::new(options));
+        Self::open(connection, options, verifier)
+    }
+
+    fn open(
+        connection: &Arc<Connection>,
+        options: &RingOptions,
+        verifier: Option<Verifier>,
+    ) -> Result<Self, Errno> {
+        let flags = options.flags & !VERIFIES | verifier.as_ref().map_or(0, |_| VERIFIES);
+        let command = Command::MakeRing(RingOptions { flags, ..*options });
         let (_, [Some(memory), Some(socket)]) = connection.ask(&command)? else {
             return Err(Errno::PROTO);
         };
@@ -99,6 +123,8 @@ impl Ring {
             submitted: AtomicU32::new(0),
             returned: AtomicU32::new(0),
             has_ended: AtomicBool::new(false),
+            verifier,
+            daemon: Lock::default(),
         })
     }
 
@@ -141,19 +167,28 @@ impl Ring {
         if self.has_ended() {
             return Err(Errno::NOTCONN);
         }
-        let memory = io.memory.number_in(&self.connection)?;
-        let id = self.free.take().ok_or(Errno::AGAIN)?;
-        // Before the daemon can complete it.
-        self.pending[id as usize].store(true, Ordering::Release);
-        let submitted = self.submitted.load(Ordering::Relaxed);
         let request = Request {
-            id,
-            memory,
+            id: 0,
+            memory: io.memory.number_in(&self.connection)?,
             file,
             memory_offset: io.memory_offset,
             file_offset: io.file_offset,
             length: io.length,
         };
+        let mapping = (io.length > COPIED_MAX).then(|| io.memory.mapping());
+        self.add(request, mapping.flatten())
+    }
+
+    /// Gives a request its id, and shows it to the daemon. A large read needs the `mapping` of its memory.
+    fn add(&self, request: Request, mapping: Option<Arc<Mapping>>) -> Result<u32, Errno> {
+        let id = self.free.take().ok_or(Errno::AGAIN)?;
+        let request = Request { id, ..request };
+        // Both before the daemon can complete it.
+        if let Some((verifier, mapping)) = self.verifier.as_ref().zip(mapping) {
+            verifier.expect(&request, mapping);
+        }
+        self.pending[id as usize].store(true, Ordering::Release);
+        let submitted = self.submitted.load(Ordering::Relaxed);
         self.memory.write_request(submitted, &request);
         let submitted = submitted.wrapping_add(1);
         self.submitted.store(submitted, Ordering::Relaxed);
@@ -182,6 +217,9 @@ impl Ring {
     /// Waits until there are `min` results or the deadline has passed, and adds at most `max` results to `done`. With
     /// `min` 0, or a deadline in the past, this adds the results that are there and does not wait. If fewer than `min`
     /// I/Os are prepared, it waits until another thread has prepared more.
+    ///
+    /// This also verifies the checksums of large reads into memory that the program has registered by itself. If one is wrong, it waits until the
+    /// bytes were read again, also beyond the deadline.
     ///
     /// # Errors
     /// Results that were there are in `done`, also after an error.
@@ -240,8 +278,13 @@ impl Ring {
             return self.end();
         }
         while returned != completed && done.len() < full {
-            let completion = self.memory.read_completion(returned);
+            let (mut completion, checksum) = self.memory.read_completion(returned);
             returned = returned.wrapping_add(1);
+            // Before the id is free for another I/O.
+            completion.result = match &self.verifier {
+                Some(verifier) => verifier.finish(&self.connection, completion, checksum),
+                None => checksum.map_or(completion.result, |_| failure(Errno::PROTO)),
+            };
             if self.release(completion.id) {
                 done.push(completion);
             } else {
@@ -263,9 +306,10 @@ impl Ring {
 
     /// After the end of the daemon: adds a failure for each I/O without a result.
     fn fail_pending(&self, done: &mut Vec<Completion>, full: usize) {
+        self.wait_for_last_writes();
         for id in 0..self.entries {
             if done.len() < full && self.release(id) {
-                let result = -i64::from(Errno::NOTCONN.raw_os_error());
+                let result = failure(Errno::NOTCONN);
                 done.push(Completion { id, result });
             }
         }
@@ -279,7 +323,8 @@ impl Ring {
             return self.take_wake_up(Waiting::Forbidden);
         }
         let until = self.returned().wrapping_add(count);
-        if !self.memory.application_sleeps(until) {
+        let poll_time = self.memory.poll_time().min(left.unwrap_or(Duration::MAX));
+        if self.polls(count, poll_time) || !self.memory.application_sleeps(until) {
             return Ok(Woken::ByDaemon);
         }
         let woken = match left {
@@ -288,6 +333,19 @@ impl Ring {
         };
         self.memory.application_is_awake();
         woken
+    }
+
+    /// Looks for `count` more results for a moment. Returns whether they are there.
+    #[allow(clippy::disallowed_methods, reason = "this crate cannot use `common`")]
+    fn polls(&self, count: u32, time: Duration) -> bool {
+        let began = (!time.is_zero()).then(std::time::Instant::now);
+        while began.is_some_and(|began| began.elapsed() < time) {
+            if self.memory.completed().wrapping_sub(self.returned()) >= count {
+                return true;
+            }
+            std::hint::spin_loop();
+        }
+        false
     }
 
     fn sleep_for(&self, limit: Duration) -> Result<Woken, Errno> {
@@ -303,9 +361,40 @@ impl Ring {
         Ok(Woken::ByDaemon)
     }
 
+    fn take_wake_ups(&self, waiting: Waiting) -> Result<bool, Errno> {
+        take_wake_ups(&self.socket, waiting, |process| {
+            *self.daemon.lock() = Some(process)
+        })
+    }
+
+    /// Waits for the end of a process that has died with reads under way. Until then, its network card may write to their memory (protocol ZC5).
+    fn wait_for_last_writes(&self) {
+        if !self.connection.is_ours() || self.memory.taken() == self.memory.completed() {
+            return;
+        }
+        let mut taken = Ok(true);
+        while taken == Ok(true) {
+            taken = self.take_wake_ups(Waiting::Forbidden);
+        }
+        if let Some(process) = self
+            .daemon
+            .lock()
+            .take()
+            .filter(|_| taken != Err(Errno::AGAIN))
+        {
+            let wait = || {
+                poll(
+                    &mut [PollFd::new(&process, PollFlags::IN)],
+                    Some(&END_LIMIT),
+                )
+            };
+            let _has_ended = rustix::io::retry_on_intr(wait).is_ok();
+        }
+    }
+
     /// Reads the wake-ups that are there, or waits for one. Notes if the daemon has ended.
     fn take_wake_up(&self, waiting: Waiting) -> Result<Woken, Errno> {
-        match take_wake_ups(&self.socket, waiting) {
+        match self.take_wake_ups(waiting) {
             Ok(true) => {}
             Err(Errno::AGAIN) => return Ok(Woken::ByDeadline),
             Err(Errno::INTR) => return Err(Errno::INTR),

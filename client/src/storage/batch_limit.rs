@@ -9,14 +9,23 @@ use crate::storage::{
     gather::{BYTES_MAX, ENTRIES_MAX},
 };
 
-/// Permits for as many entries as `PARTS_MAX` requests hold: many small ones, or a few large ones. Clones share their
-/// permits.
+/// As many entries as `PARTS_MAX` requests hold: many small ones, or a few large ones.
+pub(super) const LOAD_MAX: usize = PARTS_MAX * ENTRIES_MAX;
+
+/// How much of `LOAD_MAX` an entry with so many bytes takes.
+pub(super) fn load_of(bytes: usize) -> usize {
+    (bytes.min(BYTES_MAX) * ENTRIES_MAX)
+        .div_ceil(BYTES_MAX)
+        .max(1)
+}
+
+/// Permits for `LOAD_MAX`. Clones share their permits.
 #[derive(Clone, Debug)]
 pub(super) struct BatchLimit(Arc<Semaphore>);
 
 impl Default for BatchLimit {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new(PARTS_MAX * ENTRIES_MAX)))
+        Self(Arc::new(Semaphore::new(LOAD_MAX)))
     }
 }
 
@@ -25,8 +34,7 @@ impl BatchLimit {
     /// single entry needs no permit.
     pub(super) async fn pass(limit: Option<&Self>, bytes: usize) -> Option<OwnedSemaphorePermit> {
         let Self(permits) = limit?;
-        let share = (bytes.min(BYTES_MAX) * ENTRIES_MAX).div_ceil(BYTES_MAX);
-        let weight = u32::try_from(share.max(1)).unwrap_or(u32::MAX);
+        let weight = u32::try_from(load_of(bytes)).unwrap_or(u32::MAX);
         if let Ok(permit) = permits.clone().try_acquire_many_owned(weight) {
             return Some(permit);
         }

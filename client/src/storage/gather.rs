@@ -105,7 +105,13 @@ pub(super) trait Entry {
     /// The deadline of the entry.
     fn until(&self) -> Instant;
     /// Whether an operation still waits for the result.
-    fn is_wanted(&self) -> bool;
+    fn is_wanted(&self) -> bool {
+        true
+    }
+    /// Whether it needs a request of its own.
+    fn is_alone(&self) -> bool {
+        false
+    }
     /// The request that it is part of.
     fn trace(&self) -> Option<TraceId>;
 }
@@ -116,7 +122,7 @@ pub(super) trait Request: Entry + Send + Sized + 'static {
     const TASK: &'static str;
 
     /// The queues of such entries.
-    fn lanes(shared: &Shared) -> &Gather<Self>;
+    fn lanes(shared: &Shared) -> &Mutex<Gather<Self>>;
 
     /// Sends one request and hands its results to the operations that wait for them.
     fn send(shared: &Shared, node: NodeId, entries: Vec<Self>) -> impl Future<Output = ()> + Send;
@@ -125,7 +131,7 @@ pub(super) trait Request: Entry + Send + Sized + 'static {
 impl Shared {
     /// Sends an entry to a node, in a request with others.
     pub(super) fn gather<P: Request>(self: &Arc<Self>, node: NodeId, entry: P) {
-        if P::lanes(self).add(node, entry) {
+        if P::lanes(self).lock().add(node, entry) {
             self.start_request::<P>(node);
         }
     }
@@ -137,25 +143,25 @@ impl Shared {
 
     async fn request<P: Request>(self: Arc<Self>, node: NodeId) {
         let lanes = P::lanes(&self);
-        if lanes.is_busy(node) {
+        if lanes.lock().is_busy(node) {
             yield_to_ready_tasks().await;
         }
-        let (entries, more) = lanes.take(node);
+        let (entries, more) = lanes.lock().take(node);
         if more {
             self.start_request::<P>(node);
         }
         if !entries.is_empty() {
-            let ids = entries.iter().filter_map(Entry::trace).collect();
+            let mut ids: Vec<_> = entries.iter().filter_map(Entry::trace).collect();
             let sent = P::send(&self, node, entries);
-            trace::carry_all(&self.env, P::TASK, ids, pin!(sent)).await;
+            trace::carry_all(&self.env, P::TASK, &mut ids, pin!(sent)).await;
         }
-        lanes.end(node);
+        lanes.lock().end(node);
     }
 }
 
 /// Entries that wait to be sent, by node.
 #[derive(Debug)]
-pub(super) struct Gather<P>(Mutex<BTreeMap<NodeId, Lane<P>>>);
+pub(super) struct Gather<P>(BTreeMap<NodeId, Lane<P>>);
 
 #[derive(Debug)]
 struct Lane<P> {
@@ -167,7 +173,7 @@ struct Lane<P> {
 
 impl<P> Default for Gather<P> {
     fn default() -> Self {
-        Self(Mutex::default())
+        Self(BTreeMap::new())
     }
 }
 
@@ -183,33 +189,27 @@ impl<P> Default for Lane<P> {
 
 impl<P: Entry> Gather<P> {
     /// Adds an entry. Returns true when the caller has to start a request for the node.
-    fn add(&self, node: NodeId, entry: P) -> bool {
-        let mut lanes = self.0.lock();
-        let lane = lanes.entry(node).or_default();
+    pub(super) fn add(&mut self, node: NodeId, entry: P) -> bool {
+        let lane = self.0.entry(node).or_default();
         lane.waiting.push_back(entry);
         !std::mem::replace(&mut lane.is_taken_care_of, true)
     }
 
     /// Whether a request of small entries is about to be sent to the node.
     pub(super) fn is_leaving(&self, node: NodeId) -> bool {
-        let lanes = self.0.lock();
-        let last = lanes.get(&node).and_then(|lane| lane.waiting.back());
+        let last = self.0.get(&node).and_then(|lane| lane.waiting.back());
         last.is_some_and(|last| last.bytes() <= SMALL_MAX)
     }
 
     /// Whether requests to the node are under way.
-    fn is_busy(&self, node: NodeId) -> bool {
-        self.0
-            .lock()
-            .get(&node)
-            .is_some_and(|lane| lane.under_way > 0)
+    pub(super) fn is_busy(&self, node: NodeId) -> bool {
+        self.0.get(&node).is_some_and(|lane| lane.under_way > 0)
     }
 
     /// Takes the entries of the next request, which is under way until `end`. Also returns whether entries are left,
     /// for which the caller starts another request.
-    fn take(&self, node: NodeId) -> (Vec<P>, bool) {
-        let mut lanes = self.0.lock();
-        let lane = lanes.entry(node).or_default();
+    pub(super) fn take(&mut self, node: NodeId) -> (Vec<P>, bool) {
+        let lane = self.0.entry(node).or_default();
         lane.under_way += 1;
         let taken = lane.take();
         lane.is_taken_care_of = !lane.waiting.is_empty();
@@ -217,8 +217,8 @@ impl<P: Entry> Gather<P> {
     }
 
     /// A request has ended.
-    fn end(&self, node: NodeId) {
-        if let Some(lane) = self.0.lock().get_mut(&node) {
+    pub(super) fn end(&mut self, node: NodeId) {
+        if let Some(lane) = self.0.get_mut(&node) {
             lane.under_way -= 1;
         }
     }
@@ -226,13 +226,15 @@ impl<P: Entry> Gather<P> {
 
 impl<P: Entry> Lane<P> {
     fn take(&mut self) -> Vec<P> {
-        let (mut taken, mut bytes) = (Vec::new(), 0);
+        let (mut taken, mut bytes) = (Vec::with_capacity(self.waiting.len().min(ENTRIES_MAX)), 0);
         while let Some(next) = self.waiting.front() {
             if next.is_wanted() {
                 let fits = taken.first().is_none_or(|first: &P| {
                     let (one, other) = (first.until(), next.until());
                     let apart = one.max(other) - one.min(other);
                     taken.len() < ENTRIES_MAX
+                        && !first.is_alone()
+                        && !next.is_alone()
                         && bytes + next.bytes() <= P::TOGETHER_MAX
                         && apart <= DEADLINE_SLACK
                 });
@@ -283,7 +285,7 @@ mod tests {
 
     /// The bytes of each entry, request by request.
     fn requests(entries: impl IntoIterator<Item = Sized>) -> Vec<Vec<usize>> {
-        let gather = Gather::default();
+        let mut gather = Gather::default();
         let started: Vec<bool> = entries
             .into_iter()
             .map(|entry| gather.add(NODE, entry))
@@ -323,7 +325,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_request_of_small_entries_can_be_joined() {
-        let gather = Gather::default();
+        let mut gather = Gather::default();
         assert!(!gather.is_leaving(NODE));
         for (bytes, is_leaving) in [(SMALL_MAX, true), (SMALL_MAX + 1, false)] {
             gather.add(NODE, sized(&[bytes]).remove(0));

@@ -62,7 +62,9 @@ impl Recent {
         self.unseen += 1;
         if self.unseen >= RENEW_EVERY && self.took.len() >= RECENT_MIN {
             self.unseen = 0;
-            let mut sorted = self.took.clone();
+            let mut space = [Duration::ZERO; RECENT];
+            let sorted = &mut space[..self.took.len()];
+            sorted.copy_from_slice(&self.took);
             let place = sorted.len() * 95 / 100;
             let (_, p95, _) = sorted.select_nth_unstable(place);
             self.p95 = Some(*p95);

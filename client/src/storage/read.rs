@@ -1,31 +1,29 @@
 //! Reads ranges of files. Each part of a range is read from a serving replica of its chain, directly into its part of
-//! the caller's buffer.
-//!
-//! A part that failed is read again, either from another replica or after a pause that depends on the error. The other
-//! parts do not wait for it. A range ends with its last part.
+//! the caller's buffer. `machine` decides what happens to each part, and `requests` sends them. A single read is a batch of one.
 //!
 //! Missing chunks, and bytes behind the end of a short chunk, read as zeros. The caller limits the range to the
 //! length of the file, and learns when bytes were missing, which need not be a hole (`Found`). A transport
 //! may still hold the buffer of a part after a timeout, and so may a replica that was abandoned for a faster one. The
 //! part then continues with a new buffer, and the range is put together at the end.
 
-use std::{collections::VecDeque, fmt, sync::Arc};
+mod machine;
+mod requests;
+
+use std::{collections::VecDeque, future::poll_fn, sync::Arc, task::Poll};
 
 use common::{
-    buf::{BufPool, RegisteredBuf},
-    env::Instant,
+    buf::{BufPool, Destination, ProgramBuf, RegisteredBuf},
+    trace::{self, Subject},
 };
-use discovery::is_for_another_replica;
-use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
-use types::{capability::Right, id::InodeId, layout::Layout, status::Status};
+use smallvec::SmallVec;
+use types::{id::InodeId, layout::Layout, status::Status};
 
+pub use self::machine::Found;
+use self::machine::{CallId, Ended, WaitsFor, Wanted};
+pub(super) use self::requests::Reader;
 use crate::{
     metrics,
-    storage::{
-        Shared, StorageClient,
-        batch_limit::BatchLimit,
-        read_request::{Attempted, Found, Part, has_untried},
-    },
+    storage::{Shared, StorageClient, gather::NODE_AND_CHUNK},
     stripe,
 };
 
@@ -54,36 +52,36 @@ pub struct RangeRead {
 }
 
 /// Many reads under way. Dropping this abandons those that are not done.
-pub struct Reads<'a> {
-    shared: &'a Arc<Shared>,
-    deadline: Instant,
-    ranges: Vec<Unfinished>,
-    ended: VecDeque<RangeRead>,
-    limit: BatchLimit,
-    running: FuturesUnordered<BoxFuture<'a, Ended>>,
-}
-
-impl fmt::Debug for Reads<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let missing = self.ranges.iter().filter(|range| range.missing > 0);
-        write!(f, "Reads({} under way)", missing.count())
-    }
+#[derive(Debug)]
+pub struct Reads {
+    call: Call,
+    /// The ranges that have several parts, in their order.
+    long: Vec<LongRange>,
+    /// The ranges that have no part.
+    empty: Vec<RangeRead>,
 }
 
 /// A range whose parts have not all been read.
-struct Unfinished {
+#[derive(Debug)]
+struct LongRange {
+    index: usize,
     length: usize,
     parts_read: Vec<Option<RegisteredBuf>>,
     missing: usize,
     result: Result<Found, Status>,
 }
 
-/// The result of one part of a range.
-struct Ended {
-    range: usize,
-    part_index: usize,
-    attempted: Attempted,
+/// Parts in the machine. Dropping this abandons them.
+#[derive(Debug)]
+struct Call {
+    shared: Arc<Shared>,
+    id: CallId,
+    /// The parts that were not taken out of the machine yet.
+    missing: usize,
+    ended: VecDeque<Ended<Destination>>,
 }
+
+type Parts = SmallVec<[(Wanted, Destination); 1]>;
 
 impl StorageClient {
     /// Fills `buf` with the bytes of a file from `offset` on. Returns the buffer even after a failure, when its
@@ -95,138 +93,225 @@ impl StorageClient {
         offset: u64,
         buf: RegisteredBuf,
     ) -> (Result<Found, Status>, RegisteredBuf) {
-        if let Some(chunk) = stripe::only_chunk(inode, layout, offset, buf.len()) {
-            // Most reads need one chunk only, and no parts.
-            let part = Part {
-                layout,
-                chunk,
-                tried: Vec::new(),
-                capability: None,
-            };
-            let length = buf.len();
-            let done = self
-                .shared
-                .read_part(part, buf, None, self.deadline())
-                .await;
-            if done.0.is_ok() {
-                metrics::bytes_read(length);
-            }
-            return done;
-        }
         let range = ReadRange {
             inode,
             layout,
             offset,
             buf,
         };
-        let done = self.read_many(vec![range]).next().await;
+        let done = self.read_many([range]).next().await;
         let done = done.expect("one range has one end");
         (done.result, done.buf)
     }
 
-    /// Reads many ranges of many files, each as `read` does. They end in any order, each as soon as possible.
-    pub fn read_many<'a>(&'a self, ranges: Vec<ReadRange<'a>>) -> Reads<'a> {
-        let mut reads = Reads {
-            shared: &self.shared,
-            deadline: self.deadline(),
-            ranges: Vec::with_capacity(ranges.len()),
-            ended: VecDeque::new(),
-            limit: BatchLimit::default(),
-            running: FuturesUnordered::new(),
+    /// Reads a range of one chunk into the memory of a program (protocol ZC2). Returns a buffer if the bytes are there instead: the
+    /// transport cannot write to such memory, or another replica was asked. Without one, only `Found::All` means that the range is filled.
+    ///
+    /// **A late replica may write to the range until the caller has ended its loan.**
+    ///
+    /// # Errors
+    /// As `read`, and `InvalidArgument` if the range is not inside of one chunk.
+    pub async fn read_into(
+        &self,
+        inode: InodeId,
+        layout: &Layout,
+        offset: u64,
+        into: ProgramBuf,
+    ) -> Result<(Found, Option<RegisteredBuf>), Status> {
+        let Some(chunk) = stripe::only_chunk(inode, layout, offset, into.len()) else {
+            let message = format!(
+                "{} bytes at {offset} are not a part of one chunk",
+                into.len()
+            );
+            return Err(Status::new(
+                types::status::StatusCode::InvalidArgument,
+                message,
+            ));
         };
-        for (index, range) in ranges.into_iter().enumerate() {
-            let parts = reads.take_apart(range);
-            reads.begin(index, parts);
+        let part = Wanted {
+            layout: layout.clone(),
+            chunk,
+            position: (0, None),
+        };
+        let mut call = self.begin(SmallVec::from([(part, Destination::Program(into))]));
+        let ended = call.next().await.expect("one part has one end");
+        let found = ended.result?;
+        metrics::bytes_read(ended.length);
+        Ok((found, buffer_of(ended.into)))
+    }
+
+    /// Reads many ranges of many files, each as `read` does. They begin at once, and end in any order, each as soon as possible.
+    pub fn read_many<'a>(&self, ranges: impl IntoIterator<Item = ReadRange<'a>>) -> Reads {
+        let ranges = ranges.into_iter();
+        let (mut parts, mut long, mut empty) = (Parts::new(), Vec::new(), Vec::new());
+        parts.reserve(ranges.size_hint().1.unwrap_or(0));
+        for (
+            index,
+            ReadRange {
+                inode,
+                layout,
+                offset,
+                mut buf,
+            },
+        ) in ranges.enumerate()
+        {
+            let length = buf.len();
+            let checked = stripe::check_layout(layout)
+                .and_then(|()| stripe::check_end(layout, offset, length));
+            if checked.is_err() || length == 0 {
+                let result = checked.map(|()| Found::All);
+                empty.push(RangeRead { index, result, buf });
+                continue;
+            }
+            let mut count = 0;
+            for chunk in layout.split(inode, offset, length as u64) {
+                let position = (
+                    index,
+                    Some(count).filter(|_| chunk.length as usize != length),
+                );
+                let into = Destination::Buffer(buf.split_to(chunk.length as usize));
+                parts.push((
+                    Wanted {
+                        layout: layout.clone(),
+                        chunk,
+                        position,
+                    },
+                    into,
+                ));
+                count += 1;
+            }
+            if count > 1 {
+                let parts_read = (0..count).map(|_| None).collect();
+                long.push(LongRange {
+                    index,
+                    length,
+                    parts_read,
+                    missing: count,
+                    result: Ok(Found::All),
+                });
+            }
         }
-        reads
+        Reads {
+            call: self.begin(parts),
+            long,
+            empty,
+        }
+    }
+
+    fn begin(&self, parts: Parts) -> Call {
+        let (shared, missing) = (self.shared.clone(), parts.len());
+        let (deadline, trace) = (self.deadline(), trace::current_id());
+        let id = shared.step(shared.env.now(), |machine, world| {
+            machine.begin(world, parts, deadline, trace)
+        });
+        Call {
+            shared,
+            id,
+            missing,
+            ended: VecDeque::new(),
+        }
     }
 }
 
-impl<'a> Reads<'a> {
-    /// The range that ends next; `None` when all have ended. Reads make progress only while the caller waits here.
-    /// Nothing is lost when the returned future is dropped.
+fn buffer_of(into: Option<Destination>) -> Option<RegisteredBuf> {
+    match into? {
+        Destination::Buffer(buf) => Some(buf),
+        Destination::Program(_) => None,
+    }
+}
+
+impl Call {
+    async fn next(&mut self) -> Option<Ended<Destination>> {
+        let mut step = None;
+        poll_fn(|context| {
+            if self.ended.is_empty() && self.missing > 0 {
+                let mut machine = self.shared.reader.machine.lock();
+                let waits_for = machine.take_ended(self.id, &mut self.ended, context.waker());
+                drop(machine);
+                self.missing -= self.ended.len();
+                if let Some(waits_for) = waits_for {
+                    if step.as_ref().is_none_or(|(before, _)| *before != waits_for) {
+                        step = None;
+                        step = Some((waits_for, begin_step(waits_for)));
+                    }
+                    return Poll::Pending;
+                }
+            }
+            Poll::Ready(self.ended.pop_front())
+        })
+        .await
+    }
+}
+
+fn begin_step(waits_for: WaitsFor) -> trace::StepGuard {
+    match waits_for {
+        WaitsFor::Node(node, chunk) => {
+            let numbers = [node.0.into(), chunk.inode.0, chunk.index.into()];
+            trace::step("storage.read", Subject::Numbers(NODE_AND_CHUNK, numbers))
+        }
+        WaitsFor::Retry => trace::step("pause before a retry", Subject::None),
+    }
+}
+
+impl Drop for Call {
+    fn drop(&mut self) {
+        self.shared.reader.machine.lock().end_call(self.id);
+        if self.missing > 0 {
+            self.shared.reader.abandoned.notify_waiters();
+        }
+    }
+}
+
+impl Reads {
+    /// The range that ends next; `None` when all have ended. Nothing is lost when the returned future is dropped.
     pub async fn next(&mut self) -> Option<RangeRead> {
         loop {
-            if let Some(ended) = self.ended.pop_front() {
-                return Some(ended);
+            if let Some(read) = self.ready() {
+                return Some(read);
             }
-            let ended = self.running.next().await?;
-            self.end(ended);
+            let ended = self.call.next().await?;
+            self.call.ended.push_front(ended);
         }
     }
 
-    /// Splits a range into parts, each with its part of the buffer. A range that is empty or invalid has none and
-    /// ends here.
-    fn take_apart(&mut self, range: ReadRange<'a>) -> Vec<(Part<'a>, RegisteredBuf)> {
-        let ReadRange {
-            inode,
-            layout,
-            offset,
-            mut buf,
-        } = range;
-        let length = buf.len();
-        let checked =
-            stripe::check_layout(layout).and_then(|()| stripe::check_end(layout, offset, length));
-        let mut parts = Vec::new();
-        if checked.is_ok() {
-            for chunk in layout.split(inode, offset, length as u64) {
-                let part = Part {
-                    layout,
-                    chunk,
-                    tried: Vec::new(),
-                    capability: None,
-                };
-                parts.push((part, buf.split_to(chunk.length as usize)));
+    /// Another range that had ended when `next` returned.
+    pub fn ready(&mut self) -> Option<RangeRead> {
+        while let Some(ended) = self.call.ended.pop_front() {
+            if let Some(read) = self.end(ended) {
+                return Some(read);
             }
         }
-        if parts.is_empty() {
-            self.ended.push_back(RangeRead {
-                index: self.ranges.len(),
-                result: checked.map(|()| Found::All),
-                buf,
-            });
-        }
-        self.ranges.push(Unfinished {
+        self.empty.pop()
+    }
+
+    /// Returns the range if this was its last part.
+    fn end(&mut self, ended: Ended<Destination>) -> Option<RangeRead> {
+        let Ended {
+            position: (index, number),
             length,
-            parts_read: parts.iter().map(|_| None).collect(),
-            missing: parts.len(),
-            result: Ok(Found::All),
-        });
-        parts
-    }
-
-    fn begin(&mut self, range: usize, parts: Vec<(Part<'a>, RegisteredBuf)>) {
-        for (part_index, (part, buf)) in parts.into_iter().enumerate() {
-            let (shared, limit, deadline) = (self.shared, self.limit.clone(), self.deadline);
-            let ended = async move {
-                Ended {
-                    range,
-                    part_index,
-                    attempted: shared.read_part(part, buf, Some(&limit), deadline).await,
-                }
-            };
-            self.running.push(ended.boxed());
+            mut result,
+            into,
+        } = ended;
+        let pool = self.call.shared.endpoint.buffers();
+        let mut buf = buffer_of(into).unwrap_or_else(|| pool.allocate(length));
+        if let Some(number) = number {
+            let found = self.long.binary_search_by_key(&index, |range| range.index);
+            let range = &mut self.long[found.expect("a part with a number has a long range")];
+            range.parts_read[number] = Some(buf);
+            range.missing -= 1;
+            if let Ok(before) = range.result {
+                range.result = result.map(|found| found.max(before));
+            }
+            if range.missing > 0 {
+                return None;
+            }
+            result = std::mem::replace(&mut range.result, Ok(Found::All));
+            buf = join(range.parts_read.drain(..).flatten(), range.length, pool);
         }
-    }
-
-    fn end(&mut self, ended: Ended) {
-        let (index, (result, buf)) = (ended.range, ended.attempted);
-        let range = &mut self.ranges[index];
-        range.parts_read[ended.part_index] = Some(buf);
-        range.missing -= 1;
-        if let Ok(before) = range.result {
-            range.result = result.map(|found| found.max(before));
-        }
-        if range.missing > 0 {
-            return;
-        }
-        let result = std::mem::replace(&mut range.result, Ok(Found::All));
         if result.is_ok() {
-            metrics::bytes_read(range.length);
+            metrics::bytes_read(buf.len());
         }
-        let parts_read = std::mem::take(&mut range.parts_read).into_iter().flatten();
-        let buf = join(parts_read, range.length, self.shared.endpoint.buffers());
-        self.ended.push_back(RangeRead { index, result, buf });
+        Some(RangeRead { index, result, buf })
     }
 }
 
@@ -256,46 +341,6 @@ pub fn join(
         at += part.len();
     }
     whole
-}
-
-impl Shared {
-    /// Reads a part. Repeats that until it succeeds or cannot succeed any more.
-    async fn read_part(
-        self: &Arc<Self>,
-        mut part: Part<'_>,
-        mut buf: RegisteredBuf,
-        limit: Option<&BatchLimit>,
-        deadline: Instant,
-    ) -> Attempted {
-        let mut retries = None;
-        let inode = part.chunk.chunk.inode;
-        loop {
-            part.capability = match self.capability(inode, Right::Read, deadline).await {
-                Ok(capability) => capability,
-                Err(status) => return (Err(status), buf),
-            };
-            let place = BatchLimit::pass(limit, buf.len()).await;
-            let map = self.routing.current();
-            let attempted = self.read_once(&map, &mut part, buf, deadline).await;
-            drop(place);
-            let Err(status) = attempted.0 else {
-                return attempted;
-            };
-            buf = attempted.1;
-            self.failed_with(part.capability, inode, &status);
-            // Another replica may answer at once, so there is a pause only after each of them has failed.
-            if has_untried(&map, &part) && is_for_another_replica(status.code) {
-                discovery::retried("storage.read", status.code);
-                tracing::debug!(chunk = %part.chunk.chunk, %status, "reading from another replica");
-                continue;
-            }
-            part.tried.clear();
-            let retries = retries.get_or_insert_with(|| self.retries("storage.read", deadline));
-            if let Err(status) = retries.wait(status, map.version).await {
-                return (Err(status), buf);
-            }
-        }
-    }
 }
 
 #[cfg(test)]

@@ -11,9 +11,10 @@
 //! network then handle one message instead of two. The number of reads under way may differ only by a limited amount
 //! because of this.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use common::{env::Instant, sync::Mutex};
+use smallvec::SmallVec;
 use types::{
     chain::Chain,
     id::{DiskIndex, NodeId, TargetId},
@@ -51,10 +52,10 @@ pub enum ReplicaChoice {
 }
 
 /// See the module documentation. Holds an entry for each node and disk that was ever read from.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct TargetChoice {
     policy: ReplicaChoice,
-    state: Mutex<NodeLoads>,
+    state: Arc<Mutex<NodeLoads>>,
 }
 
 #[derive(Debug, Default)]
@@ -90,13 +91,38 @@ struct Candidate {
     target: TargetId,
     node: NodeId,
     disk: DiskIndex,
+    load: Load,
+    measured: Disk,
+}
+
+impl Candidate {
+    fn is_avoided(&self, now: Instant) -> bool {
+        self.load.avoid_until.is_some_and(|until| now < until)
+    }
+
+    /// Its latency as it counts now. An unknown disk counts as fast, so that it is measured.
+    fn expected(&self, best: u64, now: Instant) -> u64 {
+        let is_equal = |micros| micros <= best.saturating_mul(2).saturating_add(SLACK_MICROS);
+        let slow = self.measured.latency.filter(|it| !is_equal(it.micros));
+        let expected = slow.map_or(best, |latency| {
+            let more = latency.micros.saturating_sub(best);
+            best + more.checked_shr(latency.halvings(now)).unwrap_or(0)
+        });
+        if is_equal(expected) { best } else { expected }
+    }
+
+    /// The estimated duration of a read.
+    fn cost(&self, best: u64, now: Instant) -> u64 {
+        let expected = self.expected(best, now).max(1);
+        expected.saturating_mul(self.load.outstanding + 1)
+    }
 }
 
 impl TargetChoice {
     pub(crate) fn new(policy: ReplicaChoice) -> Self {
         Self {
             policy,
-            state: Mutex::default(),
+            state: Arc::default(),
         }
     }
 
@@ -110,54 +136,57 @@ impl TargetChoice {
         tried: &[TargetId],
         now: Instant,
         is_leaving: impl Fn(NodeId) -> bool,
-    ) -> Option<ReadTicket<'_>> {
-        let candidates: Vec<Candidate> = chain
-            .serving()
-            .filter_map(|target| {
-                let entry = map.targets.get(&target)?;
-                Some(Candidate {
-                    target,
-                    node: entry.node,
-                    disk: entry.disk,
-                })
-            })
-            .collect();
+    ) -> Option<ReadTicket> {
         let mut state = self.state.lock();
-        let best = state.best(&candidates);
-        let busy = |candidate: &Candidate| state.under_way(candidate.node);
-        let is_equal = |candidate: &Candidate| {
-            !tried.contains(&candidate.target)
-                && !state.is_avoided(candidate.node, now)
-                && state.expected(*candidate, best, now) == best
+        let candidate = |target| {
+            let entry = map.targets.get(&target)?;
+            let (node, disk) = (entry.node, entry.disk);
+            let load = state.nodes.get(&node).copied().unwrap_or_default();
+            let measured = state.disks.get(&(node, disk)).copied().unwrap_or_default();
+            Some(Candidate {
+                target,
+                node,
+                disk,
+                load,
+                measured,
+            })
+        };
+        let candidates: SmallVec<[Candidate; 4]> = chain.serving().filter_map(candidate).collect();
+        let latencies = candidates.iter().filter_map(|it| it.measured.latency);
+        let best = latencies.map(|latency| latency.micros).min().unwrap_or(0);
+        let is_equal = |it: &Candidate| {
+            !tried.contains(&it.target) && !it.is_avoided(now) && it.expected(best, now) == best
         };
         let equals = candidates.iter().filter(|candidate| is_equal(candidate));
-        let fewest = equals.map(busy).min().unwrap_or(0);
+        let fewest = equals.map(|it| it.load.outstanding).min().unwrap_or(0);
         let chosen = (0..candidates.len()).min_by_key(|&place| {
-            let candidate = candidates[place];
-            let avoided = state.is_avoided(candidate.node, now);
+            let candidate = &candidates[place];
             // Among equals, the one that was asked longest ago.
-            let asked = state.disk(candidate).asked;
-            let is_joined = || {
-                busy(&candidate) < fewest + JOINED_MAX
-                    && is_equal(&candidate)
-                    && is_leaving(candidate.node)
-            };
+            let (asked, busy) = (candidate.measured.asked, candidate.load.outstanding);
+            let is_joined =
+                || busy < fewest + JOINED_MAX && is_equal(candidate) && is_leaving(candidate.node);
             let cost = match self.policy {
-                ReplicaChoice::Adaptive if is_joined() => (0, busy(&candidate)),
-                ReplicaChoice::Adaptive => (state.cost(candidate, best, now), asked),
+                ReplicaChoice::Adaptive if is_joined() => (0, busy),
+                ReplicaChoice::Adaptive => (candidate.cost(best, now), asked),
                 ReplicaChoice::RoundRobin => (0, asked),
                 ReplicaChoice::Head => (0, place as u64),
                 ReplicaChoice::Tail => (0, (candidates.len() - place) as u64),
             };
-            (tried.contains(&candidate.target), avoided, cost)
+            (
+                tried.contains(&candidate.target),
+                candidate.is_avoided(now),
+                cost,
+            )
         })?;
-        let Candidate { target, node, disk } = candidates[chosen];
+        let Candidate {
+            target, node, disk, ..
+        } = candidates[chosen];
         state.choices += 1;
         let choices = state.choices;
         state.disks.entry((node, disk)).or_default().asked = choices;
         state.nodes.entry(node).or_default().outstanding += 1;
         Some(ReadTicket {
-            choice: self,
+            loads: self.state.clone(),
             target,
             node,
             disk,
@@ -171,7 +200,7 @@ impl TargetChoice {
     }
 
     /// The read with this ticket took this long, or at least this long if it was abandoned.
-    pub(crate) fn took(&self, ticket: &ReadTicket<'_>, took: Duration, now: Instant) {
+    pub(crate) fn took(&self, ticket: &ReadTicket, took: Duration, now: Instant) {
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         let mut state = self.state.lock();
         let disk = state.disks.entry((ticket.node, ticket.disk)).or_default();
@@ -193,7 +222,7 @@ impl Latency {
         u32::try_from(idle.as_millis() / FORGIVE.as_millis()).unwrap_or(u32::MAX)
     }
 
-    /// The average after a newer latency. Old latencies count as little here as in `NodeLoads::cost`.
+    /// The average after a newer latency. Old latencies count as little here as in `Candidate::cost`.
     fn mean_with(self, newer: u64, now: Instant) -> u64 {
         let difference = self.micros.abs_diff(newer);
         let kept = difference - (difference >> WEIGHT_SHIFT);
@@ -206,59 +235,18 @@ impl Latency {
     }
 }
 
-impl NodeLoads {
-    fn is_avoided(&self, node: NodeId, now: Instant) -> bool {
-        let until = self.nodes.get(&node).and_then(|load| load.avoid_until);
-        until.is_some_and(|until| now < until)
-    }
-
-    fn disk(&self, candidate: Candidate) -> Disk {
-        let disk = self.disks.get(&(candidate.node, candidate.disk));
-        disk.copied().unwrap_or_default()
-    }
-
-    /// The lowest known latency.
-    fn best(&self, candidates: &[Candidate]) -> u64 {
-        let known = candidates
-            .iter()
-            .filter_map(|candidate| self.disk(*candidate).latency);
-        known.map(|latency| latency.micros).min().unwrap_or(0)
-    }
-
-    fn under_way(&self, node: NodeId) -> u64 {
-        self.nodes.get(&node).map_or(0, |load| load.outstanding)
-    }
-
-    /// The latency of a candidate as it counts now. An unknown disk counts as fast, so that it is measured.
-    fn expected(&self, candidate: Candidate, best: u64, now: Instant) -> u64 {
-        let expected = self.disk(candidate).latency.map_or(best, |latency| {
-            let more = latency.micros.saturating_sub(best);
-            best + more.checked_shr(latency.halvings(now)).unwrap_or(0)
-        });
-        let equal = expected <= best.saturating_mul(2).saturating_add(SLACK_MICROS);
-        if equal { best } else { expected }
-    }
-
-    /// The estimated duration of a read.
-    fn cost(&self, candidate: Candidate, best: u64, now: Instant) -> u64 {
-        let expected = self.expected(candidate, best, now).max(1);
-        expected.saturating_mul(self.under_way(candidate.node) + 1)
-    }
-}
-
 /// A read under way at a target. It is counted until this is dropped.
 #[derive(Debug)]
-pub(crate) struct ReadTicket<'a> {
-    choice: &'a TargetChoice,
+pub(crate) struct ReadTicket {
+    loads: Arc<Mutex<NodeLoads>>,
     pub(crate) target: TargetId,
     pub(crate) node: NodeId,
-    disk: DiskIndex,
+    pub(crate) disk: DiskIndex,
 }
 
-impl Drop for ReadTicket<'_> {
+impl Drop for ReadTicket {
     fn drop(&mut self) {
-        let mut state = self.choice.state.lock();
-        if let Some(load) = state.nodes.get_mut(&self.node) {
+        if let Some(load) = self.loads.lock().nodes.get_mut(&self.node) {
             load.outstanding -= 1;
         }
     }

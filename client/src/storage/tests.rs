@@ -27,7 +27,7 @@ use types::{
 use super::{StorageClient, StorageOptions};
 
 const CHUNK: u32 = 64 << 10;
-const INODE: InodeId = InodeId(77);
+pub(super) const INODE: InodeId = InodeId(77);
 const NODES: u32 = 3;
 
 struct Fixture {
@@ -68,22 +68,13 @@ impl Fixture {
             ClientId(3),
             options,
         );
-        let layout = Layout {
-            table: ChainTableId(1),
-            table_version: ChainTableVersion(1),
-            chunk_size: CHUNK,
-            stripe_size: 2,
-            base: 0,
-            seed: 1,
-            extensions: Extensions::NONE,
-        };
         Self {
             env,
             disk,
             routing,
             client,
             pool,
-            layout,
+            layout: layout(),
             endpoint,
             shutdown,
         }
@@ -111,8 +102,20 @@ impl Fixture {
     }
 }
 
+pub(super) fn layout() -> Layout {
+    Layout {
+        table: ChainTableId(1),
+        table_version: ChainTableVersion(1),
+        chunk_size: CHUNK,
+        stripe_size: 2,
+        base: 0,
+        seed: 1,
+        extensions: Extensions::NONE,
+    }
+}
+
 /// Two chains over the nodes; `head` is the first node of both.
-fn map(version: u64, head: u32) -> RoutingInfo {
+pub(super) fn map(version: u64, head: u32) -> RoutingInfo {
     let mut map = RoutingInfo {
         version: RoutingVersion(version),
         ..Default::default()

@@ -147,7 +147,7 @@ impl Entry for UpdateEntry {
 impl Request for UpdateEntry {
     const TASK: &'static str = "update";
 
-    fn lanes(shared: &Shared) -> &Gather<Self> {
+    fn lanes(shared: &Shared) -> &common::sync::Mutex<Gather<Self>> {
         &shared.updates
     }
 

@@ -9,6 +9,7 @@
 //! Reused extents contain old data. Code that fills only a part of a buffer must `truncate` it.
 
 mod foreign;
+mod program;
 mod shared;
 mod slab;
 
@@ -20,12 +21,21 @@ use std::{
     slice,
     sync::{
         Arc, Weak,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicU64, AtomicUsize, Ordering},
     },
 };
 
-use self::slab::{Extent, FreeExtents, Slab};
-pub use self::{foreign::ForeignBuf, shared::SharedMemory};
+use mapping::Mapping;
+
+use self::slab::{Extent, FreeExtents, RegionState, Slab};
+pub use self::{
+    foreign::{ForeignBuf, Lender},
+    program::{
+        BorrowedLoan, Destination, Lending, Loan, ProgramBuf, ProgramMemory, ShutOut, Unwatched,
+        Watch,
+    },
+    shared::SharedMemory,
+};
 use crate::sync::Mutex;
 
 /// The alignment of every buffer. Sizes are rounded up to a multiple of it.
@@ -63,10 +73,30 @@ pub struct RegionHandle<'a> {
     pub length: usize,
     /// Stays alive while the memory is unused in its pool.
     pub life: &'a Arc<RegionLife>,
-    slab: &'a Slab,
+    state: &'a RegionState,
+    owner: Owner<'a>,
 }
 
-impl RegionHandle<'_> {
+/// What keeps the memory of a region.
+#[derive(Clone, Copy)]
+enum Owner<'a> {
+    Slab(&'a Slab),
+    Program(&'a Arc<Mapping>),
+}
+
+impl<'a> RegionHandle<'a> {
+    fn new(state: &'a RegionState, start: NonNull<u8>, length: usize, owner: Owner<'a>) -> Self {
+        let (id, life) = (state.id, &state.life);
+        Self {
+            id,
+            start,
+            length,
+            life,
+            state,
+            owner,
+        }
+    }
+
     /// The registration of the region with a device, which `register` makes at the first call with this number. The
     /// region holds it as long as it lives.
     ///
@@ -80,14 +110,25 @@ impl RegionHandle<'_> {
         device: u64,
         register: impl FnOnce(Arc<dyn Any + Send + Sync>) -> Result<Arc<T>, E>,
     ) -> Result<Arc<T>, E> {
-        self.slab.registration(device, register)
+        self.state.registration(device, || {
+            register(match self.owner {
+                Owner::Slab(slab) => slab.owner(),
+                Owner::Program(mapping) => mapping.clone(),
+            })
+        })
+    }
+
+    /// The same if it exists. This does not wait while a registration is made.
+    pub fn known_registration<T: Any + Send + Sync>(&self, device: u64) -> Option<Arc<T>> {
+        self.state.known_registration(device)
     }
 
     /// The position of the region in `memory`; `None` when it lies elsewhere.
     pub fn position_in(&self, memory: &SharedMemory) -> Option<u64> {
-        self.slab
-            .position_in(memory)
-            .map(|position| position as u64)
+        match self.owner {
+            Owner::Slab(slab) => slab.position_in(memory).map(|position| position as u64),
+            Owner::Program(_) => None,
+        }
     }
 }
 
@@ -142,7 +183,8 @@ impl Drop for Region {
                     vec![extent.slab]
                 } else {
                     free.give_back(extent);
-                    free.take_surplus(pool.idle_bytes_max)
+                    let burst = pool.burst_bytes.load(Ordering::Relaxed);
+                    free.take_surplus(pool.idle_bytes_max.max(burst), u64::MAX)
                 }
             };
             drop(unused);
@@ -153,6 +195,8 @@ impl Drop for Region {
 struct PoolShared {
     free: Mutex<FreeExtents>,
     idle_bytes_max: usize,
+    /// See `BufPool::keep_bursts`.
+    burst_bytes: AtomicUsize,
     /// The memory of its slabs, if other processes can access it.
     memory: Option<Arc<SharedMemory>>,
 }
@@ -192,8 +236,21 @@ impl BufPool {
         Self(Arc::new(PoolShared {
             free: Mutex::default(),
             idle_bytes_max,
+            burst_bytes: AtomicUsize::new(0),
             memory,
         }))
+    }
+
+    /// Keeps up to `bytes` of unused memory for a while, because making it again costs more than filling it. The caller has to call
+    /// `free_old` regularly.
+    pub fn keep_bursts(&self, bytes: usize) {
+        self.0.burst_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Frees the memory beyond the usual limit that was not used since the last call.
+    pub fn free_old(&self) {
+        let old = self.0.free.lock().take_old(self.0.idle_bytes_max);
+        drop(old);
     }
 
     /// The memory of the buffers, if other processes can be given access to it.
@@ -473,6 +530,28 @@ mod tests {
             assert!(pool.0.free.lock().idle_bytes <= 1 << 20, "{length}");
             assert!(length == 4096 || regions_freed() > freed, "{length}");
         }
+    }
+
+    #[test]
+    fn the_memory_of_a_burst_is_freed_when_it_is_old() {
+        let pool = BufPool::new(2 << 20);
+        pool.keep_bursts(8 << 20);
+        let burst = |count| {
+            drop(
+                (0..count)
+                    .map(|_| pool.allocate(2 << 20))
+                    .collect::<Vec<_>>(),
+            )
+        };
+        let idle = || pool.0.free.lock().idle_bytes >> 20;
+        burst(6);
+        pool.free_old();
+        assert_eq!(idle(), 8);
+        burst(2);
+        pool.free_old();
+        assert_eq!(idle(), 4);
+        pool.free_old();
+        assert_eq!(idle(), 2);
     }
 
     /// Neither unused memory of another size nor partly used slabs prevent the reuse of memory of this size.

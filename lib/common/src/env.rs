@@ -12,6 +12,7 @@
 )]
 
 mod first_poll;
+mod polling;
 
 use std::{
     fmt,
@@ -32,7 +33,8 @@ use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 pub use tokio::time::Instant;
 
-use crate::{line_limit::LineLimit, sync::Mutex};
+pub use self::polling::Polling;
+use crate::{counts::Count, line_limit::LineLimit, sync::Mutex};
 
 /// Nanoseconds since 1970-01-01 UTC. For display, never for decisions between processes.
 #[derive(
@@ -248,6 +250,7 @@ impl Env {
 
     /// Monotonic time.
     pub fn now(&self) -> Instant {
+        Count::ClockReadings.add();
         let now = Instant::now();
         self.drift.map_or(now, |drift| drift.local(now))
     }
@@ -264,6 +267,7 @@ impl Env {
 
     /// Wall-clock time, for display.
     pub fn wall(&self) -> WallTime {
+        Count::ClockReadings.add();
         let since_epoch = match self.shared.wall {
             WallClock::System => std::time::SystemTime::now()
                 .duration_since(std::time::UNIX_EPOCH)
@@ -278,6 +282,7 @@ impl Env {
         let duration = self
             .drift
             .map_or(duration, |drift| drift.world_time(duration));
+        Count::ClockReadings.add();
         tokio::time::sleep(duration).await;
     }
 
@@ -296,6 +301,7 @@ impl Env {
         future: F,
     ) -> Result<F::Output, Elapsed> {
         let limit = self.drift.map_or(limit, |drift| drift.world_time(limit));
+        Count::ClockReadings.add();
         tokio::time::timeout(limit, future)
             .await
             .map_err(|_| Elapsed)

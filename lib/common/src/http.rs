@@ -142,6 +142,7 @@ pub async fn serve(
     let more = more.map(|position| pages.remove(position));
     pages.push(Page::new("/metrics", move || {
         let more = more.as_ref().map(|page| (page.make)().text);
+        metrics::collect();
         Answer::text(recorder.render() + &more.unwrap_or_default())
     }));
     pages.push(Page::new("/healthz", move || health(&readiness)));

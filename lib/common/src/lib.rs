@@ -5,6 +5,7 @@
 pub mod backoff;
 pub mod buf;
 pub mod config;
+pub mod counts;
 pub mod data_dir;
 pub mod descriptors;
 pub mod env;

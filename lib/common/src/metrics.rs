@@ -3,7 +3,12 @@
 
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 
-use crate::sync::Mutex;
+use crate::{counts::Count, sync::Mutex};
+
+/// Calls of the allocator that have returned memory.
+const ALLOCATIONS: &str = "process_allocations_total";
+/// Readings of the clock, without those of the runtime.
+const CLOCK_READINGS: &str = "process_clock_readings_total";
 
 static INSTALLED: Mutex<Option<PrometheusHandle>> = Mutex::new(None);
 
@@ -20,4 +25,10 @@ pub fn install() -> PrometheusHandle {
                 .expect("nothing else in this process installs a recorder")
         })
         .clone()
+}
+
+/// Updates the metrics that are counted elsewhere.
+pub(crate) fn collect() {
+    ::metrics::counter!(ALLOCATIONS).absolute(Count::Allocations.total());
+    ::metrics::counter!(CLOCK_READINGS).absolute(Count::ClockReadings.total());
 }

@@ -1,5 +1,14 @@
 //! What the tests of all crates read from the environment (docs/internals/testing). Only tests use this.
 
+use std::{
+    os::fd::{AsFd as _, OwnedFd},
+    sync::Arc,
+};
+
+use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, ftruncate, memfd_create};
+
+use crate::buf::ProgramMemory;
+
 use std::{env, io::Write as _};
 
 /// The value for the present effort, which `PENSTOCK_EFFORT` names: `quick` (the default), `ci` or `long`.
@@ -34,4 +43,18 @@ pub fn skip(reason: &str) {
     assert!(env::var_os("CI").is_none(), "CI skips no test: {reason}");
     // Directly to standard error, because the test harness hides the output of successful tests.
     let _closed = writeln!(std::io::stderr().lock(), "    SKIPPED: {reason}").is_err();
+}
+
+/// Memory of a program that is sealed against shrinking, and its file.
+///
+/// # Panics
+/// When the system refuses it.
+pub fn sealed_memory(size: usize) -> (Arc<ProgramMemory>, OwnedFd) {
+    let make = || {
+        let file = memfd_create("test", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
+        ftruncate(&file, size as u64)?;
+        fcntl_add_seals(&file, SealFlags::SHRINK)?;
+        ProgramMemory::new(file.as_fd(), size).map(|memory| (Arc::new(memory), file))
+    };
+    make().expect("the system has memory")
 }

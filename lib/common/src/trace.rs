@@ -209,16 +209,15 @@ pub async fn untraced<T>(work: Work<'_, T>) -> T {
 pub async fn carry_all<T>(
     env: &Env,
     operation: &'static str,
-    mut ids: Vec<TraceId>,
+    ids: &mut [TraceId],
     work: Work<'_, T>,
 ) -> T {
     ids.sort_unstable();
-    ids.dedup();
-    if let [only] = ids[..] {
-        return carry(only, work).await;
+    if let Some(only) = ids.first().filter(|first| ids.last() == Some(first)) {
+        return carry(*only, work).await;
     }
     let work = async move {
-        also_for(ids.into_iter());
+        also_for(ids.chunk_by(TraceId::eq).map(|same| same[0]));
         work.await
     };
     watch(env, Request::new(env, operation), pin!(work)).await

@@ -22,7 +22,7 @@ pub use crate::{
     metrics::retried,
     mgmtd::{MgmtdClient, is_for_another_member},
     principals::follow_principals,
-    retry::{Retries, is_for_another_replica, is_silence},
+    retry::{Retries, RetryState, is_for_another_replica, is_silence},
     routing_cache::RoutingCache,
     session_clock::SessionClock,
 };

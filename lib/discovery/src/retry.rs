@@ -133,6 +133,12 @@ fn cause(code: StatusCode) -> Cause {
 pub struct Retries<'a> {
     env: &'a Env,
     routing: &'a RoutingCache,
+    state: RetryState,
+}
+
+/// What `Retries` remembers, for an operation that is not one future.
+#[derive(Debug)]
+pub struct RetryState {
     operation: &'static str,
     started: Instant,
     deadline: Instant,
@@ -150,21 +156,34 @@ impl<'a> Retries<'a> {
         operation: &'static str,
         deadline: Instant,
     ) -> Self {
-        Self {
-            env,
-            routing,
+        let state = RetryState {
             operation,
             started: env.now(),
             deadline,
             backoff: Backoff::new(PAUSE_MIN, PAUSE_MAX),
             cause: None,
             warned: false,
+        };
+        Self::resume(env, routing, state)
+    }
+
+    /// Continues after `suspend`.
+    pub fn resume(env: &'a Env, routing: &'a RoutingCache, state: RetryState) -> Self {
+        Self {
+            env,
+            routing,
+            state,
         }
+    }
+
+    /// What the next retry of the operation needs.
+    pub fn suspend(self) -> RetryState {
+        self.state
     }
 
     /// When the next attempt ends at the latest, so that another server is tried when this one hangs.
     pub fn attempt_deadline(&self, limit: Duration) -> Instant {
-        (self.env.now() + limit).min(self.deadline)
+        (self.env.now() + limit).min(self.state.deadline)
     }
 
     /// Waits before the request is repeated. `used` is the map of the failed attempt.
@@ -198,19 +217,19 @@ impl<'a> Retries<'a> {
             return Err(status);
         }
         let limit = match status.code {
-            StatusCode::NotListed => self.deadline.min(self.started + LISTED_LIMIT),
-            _ => self.deadline,
+            StatusCode::NotListed => self.state.deadline.min(self.state.started + LISTED_LIMIT),
+            _ => self.state.deadline,
         };
         if self.env.now() >= limit {
             return Err(self.expired(status));
         }
-        metrics::retried(self.operation, status.code);
+        metrics::retried(self.state.operation, status.code);
         self.log(&status);
         if status.code != StatusCode::DeadlineExceeded {
-            self.cause = Some(status.clone());
+            self.state.cause = Some(status.clone());
         }
         let _step = trace::step("pause before a retry", Subject::None);
-        let pause = self.backoff.next_delay(self.env);
+        let pause = self.state.backoff.next_delay(self.env);
         let earliest = self.env.now() + pause;
         match next {
             Next::Refresh if is_cured_by_newer_map(&status, used) => {
@@ -219,16 +238,20 @@ impl<'a> Retries<'a> {
                     StatusCode::Unreachable => pause,
                     _ => REFRESH_WAIT,
                 };
-                let until = (self.env.now() + longest).min(self.deadline);
+                let until = (self.env.now() + longest).min(self.state.deadline);
                 self.routing.refresh(used, until).await;
-                self.env.sleep_until(earliest.min(self.deadline)).await;
+                self.env
+                    .sleep_until(earliest.min(self.state.deadline))
+                    .await;
             }
             Next::Pause(least) => {
-                let until = (self.env.now() + least.max(pause)).min(self.deadline);
+                let until = (self.env.now() + least.max(pause)).min(self.state.deadline);
                 self.env.sleep_until(until).await;
             }
             Next::Refresh | Next::GiveUp => {
-                self.env.sleep_until(earliest.min(self.deadline)).await;
+                self.env
+                    .sleep_until(earliest.min(self.state.deadline))
+                    .await;
             }
         }
         Ok(())
@@ -236,14 +259,14 @@ impl<'a> Retries<'a> {
 
     /// The final status of an operation whose deadline has passed.
     fn expired(&mut self, last: Status) -> Status {
-        let waited = self.env.now().saturating_duration_since(self.started);
-        let last = match self.cause.take() {
+        let waited = self.env.now().saturating_duration_since(self.state.started);
+        let last = match self.state.cause.take() {
             Some(cause) if last.code == StatusCode::DeadlineExceeded => cause,
             _ => last,
         };
         let message = format!(
             "{} gave up after {:.1} s: {}",
-            self.operation,
+            self.state.operation,
             waited.as_secs_f64(),
             last.message
         );
@@ -251,12 +274,12 @@ impl<'a> Retries<'a> {
     }
 
     fn log(&mut self, status: &Status) {
-        let waited = self.env.now().saturating_duration_since(self.started);
-        if waited >= WARN_AFTER && !self.warned {
-            self.warned = true;
-            tracing::warn!(operation = self.operation, waited_ms = waited.as_millis(), %status, "still trying");
+        let waited = self.env.now().saturating_duration_since(self.state.started);
+        if waited >= WARN_AFTER && !self.state.warned {
+            self.state.warned = true;
+            tracing::warn!(operation = self.state.operation, waited_ms = waited.as_millis(), %status, "still trying");
         } else {
-            tracing::debug!(operation = self.operation, %status, "trying again");
+            tracing::debug!(operation = self.state.operation, %status, "trying again");
         }
     }
 }

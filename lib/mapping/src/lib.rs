@@ -51,6 +51,8 @@ pub fn thread_sleeps() -> u64 {
 pub struct Mapping {
     base: NonNull<u8>,
     size: usize,
+    /// False for memory that belongs to the caller of `around`.
+    is_mapped: bool,
 }
 
 // SAFETY: any thread may access the memory through atomics, and any thread may unmap it.
@@ -65,7 +67,23 @@ impl Mapping {
         // SAFETY: the kernel chooses an address range that is not in use.
         let base = unsafe { mmap(null_mut(), size, access, MapFlags::SHARED, file, 0) }?;
         let base = NonNull::new(base.cast()).ok_or(Errno::NOMEM)?;
-        Ok(Self { base, size })
+        Ok(Self {
+            base,
+            size,
+            is_mapped: true,
+        })
+    }
+
+    /// Describes memory of this process, which stays as it is when this is dropped.
+    ///
+    /// # Safety
+    /// The result must not be used to access the memory after the borrow has ended.
+    pub unsafe fn around(bytes: &mut [u8]) -> Self {
+        Self {
+            size: bytes.len(),
+            base: NonNull::from(bytes).cast(),
+            is_mapped: false,
+        }
     }
 
     pub fn base(&self) -> NonNull<u8> {
@@ -85,6 +103,9 @@ impl Mapping {
 
     /// Unmaps the pages of a range inside of the memory until they are used again.
     pub fn unmap_pages(&self, offset: usize, length: usize) {
+        if !self.is_mapped {
+            return;
+        }
         let into_page = offset % PAGE_BYTES_MAX;
         let start = self.base.as_ptr().wrapping_add(offset - into_page).cast();
         // SAFETY: the memory is shared, so its content stays in the file.
@@ -125,7 +146,11 @@ impl Mapping {
         if end.is_none_or(|end| end > self.size) {
             return Err(Errno::FAULT);
         }
-        let thread = gettid().as_raw_nonzero().get();
+        thread_local! {
+            /// A forked child would have the wrong one. Only daemons copy, and their children start another program at once.
+            static THREAD: libc::pid_t = gettid().as_raw_nonzero().get();
+        }
+        let thread = THREAD.with(|thread| *thread);
         let mut done = 0;
         while done < length {
             let rest = |start: *mut u8| libc::iovec {
@@ -209,7 +234,10 @@ impl Mapping {
 
 impl Drop for Mapping {
     fn drop(&mut self) {
-        for start in (0..self.size).step_by(UNMAPPED_MAX) {
+        for start in (0..self.size)
+            .step_by(UNMAPPED_MAX)
+            .filter(|_| self.is_mapped)
+        {
             let length = UNMAPPED_MAX.min(self.size - start);
             let part = self.base.as_ptr().wrapping_add(start).cast();
             // SAFETY: the range was mapped by `new`, and there are no references to it any more.

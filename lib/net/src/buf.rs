@@ -2,6 +2,7 @@
 //! peer.
 
 use common::buf::{RegisteredBuf, SharedBuf};
+use types::rpc::BulkIndex;
 
 /// The buffers of a call. Messages refer to them by their position (`types::rpc::BulkIndex`).
 #[derive(Debug, Default)]
@@ -35,6 +36,17 @@ impl Bulk {
         let destinations = self.destinations.iter().map(|buf| buf.len());
         sources.chain(destinations).max().unwrap_or(0)
     }
+}
+
+/// Bytes that a server puts into a destination of a call.
+#[derive(Debug)]
+pub struct Push {
+    /// Which destination.
+    pub destination: BulkIndex,
+    /// The position of the first byte in it.
+    pub offset: usize,
+    /// The bytes.
+    pub data: SharedBuf,
 }
 
 /// The name of a registered buffer for the peer: an entry in the bulk table of a frame, never part of a body.

@@ -13,7 +13,7 @@ use std::{io, sync::Arc};
 use async_trait::async_trait;
 use bytes::Bytes;
 use common::{
-    buf::{BufPool, ForeignBuf, RegisteredBuf, SharedBuf},
+    buf::{BufPool, ForeignBuf, ProgramBuf, RegisteredBuf, SharedBuf, ShutOut},
     env::{Instant, Task},
     shutdown::Shutdown,
     trace::TraceId,
@@ -23,9 +23,10 @@ use types::status::{Status, StatusCode};
 
 use self::mem::MemNetwork;
 use crate::{
-    buf::Bulk,
+    buf::{Bulk, Push},
     cluster_mark::ClusterMark,
     config::NetConfig,
+    frame::Position,
     protection::{Identified, Protection},
     transport::{PushPermit, rdma::Rdma},
 };
@@ -190,8 +191,18 @@ pub(crate) struct Outgoing {
     /// The caller, then the request.
     pub(crate) body: Vec<u8>,
     pub(crate) bulk: Bulk,
+    /// The only destination, if it is in the memory of a program. `bulk` has none then.
+    pub(crate) program: Option<(ProgramBuf, Landing)>,
     /// Takes the results that come before the reply. Its capacity is the number of parts of the request.
     pub(crate) results: Option<mpsc::Sender<RawResults>>,
+}
+
+/// How bytes get into the memory of a program (protocol ZC2).
+pub(crate) enum Landing {
+    /// They are received there.
+    Pushed,
+    /// The server writes them to this position, until it is shut out.
+    Written(Position, ShutOut),
 }
 
 /// Results of some parts of a request whose other parts still run.
@@ -230,6 +241,8 @@ impl RawReply {
 pub(crate) trait Connection: Send + Sync {
     /// Sends a request and waits for its reply. The module documentation has the contract.
     async fn call(&self, request: Outgoing) -> RawReply;
+    /// How a call can put its bytes into the memory of a program. `None` if it needs a buffer.
+    async fn landing(&self, into: &ProgramBuf) -> Option<Landing>;
     /// Whether another connection may use a better transport. Calls use this one until there is another.
     fn is_replaceable(&self) -> bool {
         false
@@ -249,14 +262,8 @@ pub(crate) trait BulkAccess: Send + Sync {
     async fn pull(&self, index: usize) -> Result<SharedBuf, Status>;
     /// Waits until this many bytes may be sent to the client, at most until the request's deadline.
     async fn permit_push(&self, bytes: usize) -> Result<PushPermit, Status>;
-    /// The caller has checked index and range.
-    async fn push(
-        &self,
-        index: usize,
-        offset: usize,
-        data: SharedBuf,
-        push_permit: PushPermit,
-    ) -> Result<(), Status>;
+    /// The caller has checked indices and ranges, and that there is at least one push.
+    async fn push(&self, pushes: Vec<Push>, push_permit: PushPermit) -> Result<(), Status>;
     /// A part of a destination into which a device can write directly; `None` when the transport cannot do that. The
     /// caller has checked index and range.
     fn lend(&self, _index: usize, _offset: usize, _length: usize) -> Option<ForeignBuf> {

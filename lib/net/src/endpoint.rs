@@ -10,7 +10,7 @@ use std::{collections::BTreeSet, fmt, pin::pin, sync::Arc};
 
 use bytes::Bytes;
 use common::{
-    buf::{BufPool, RegisteredBuf},
+    buf::{BufPool, ProgramBuf, RegisteredBuf},
     env::{Env, Instant},
     shutdown::ShutdownSignal,
     sync::Mutex,
@@ -31,7 +31,7 @@ use crate::{
     buf::Bulk,
     config::NetConfig,
     connection::{
-        Outgoing, RawReply, RawResults, ServeError, Server, Transports,
+        Landing, Outgoing, RawReply, RawResults, ServeError, Server, Transports,
         framed::{self, Context},
     },
     metrics,
@@ -186,8 +186,29 @@ impl Endpoint {
         bulk: Bulk,
         deadline: Instant,
     ) -> Reply<M::Response> {
+        self.call_with::<M>(address, outgoing_of::<M>(caller, request, bulk, deadline))
+            .await
+    }
+
+    /// Like `call`, with one destination in the memory of a program (protocol ZC2). If the transport cannot put the bytes there, the reply has a
+    /// buffer with them instead.
+    pub async fn call_into<M: Rpc>(
+        &self,
+        address: &str,
+        caller: &Caller,
+        request: &M::Request,
+        into: ProgramBuf,
+        deadline: Instant,
+    ) -> Reply<M::Response> {
+        let outgoing = Outgoing {
+            program: Some((into, Landing::Pushed)),
+            ..outgoing_of::<M>(caller, request, Bulk::default(), deadline)
+        };
+        self.call_with::<M>(address, outgoing).await
+    }
+
+    async fn call_with<M: Rpc>(&self, address: &str, outgoing: Outgoing) -> Reply<M::Response> {
         let started = self.0.env.now();
-        let outgoing = outgoing(caller, &EncodedRequest::of::<M>(request), bulk, deadline);
         let (result, destinations) = self.exchange(address, outgoing).await.whole();
         let result = result.and_then(|body| decode::<M>(&body));
         self.note(M::NAME, started, result.as_ref().err());
@@ -230,32 +251,36 @@ impl Endpoint {
         mut hand_on: impl FnMut(M::Response, Vec<(usize, RegisteredBuf)>) + Send,
     ) -> Result<(), (Status, Vec<(usize, RegisteredBuf)>)> {
         let started = self.0.env.now();
-        let request = EncodedRequest::of::<M>(parts.request);
-        let (sender, mut results) = mpsc::channel(parts.count.max(1));
+        // A single part has nothing to wait for.
+        let (sender, mut results) = (parts.count > 1)
+            .then(|| mpsc::channel(parts.count))
+            .unzip();
         let outgoing = Outgoing {
-            results: Some(sender),
-            ..outgoing(caller, &request, parts.bulk, deadline)
+            results: sender,
+            ..outgoing_of::<M>(caller, parts.request, parts.bulk, deadline)
         };
-        let mut exchange = pin!(self.exchange(address, outgoing));
+        let mut exchange = self.exchange(address, outgoing);
         let mut malformed = None;
         let mut take = |RawResults { body, destinations }| match decode::<M>(&body) {
             Ok(results) => hand_on(results, destinations),
             Err(status) => malformed = Some(status),
         };
         let reply = loop {
+            let Some(results) = &mut results else {
+                break exchange.await;
+            };
             tokio::select! {
                 biased;
                 Some(some) = results.recv() => take(some),
                 reply = &mut exchange => break reply,
             }
         };
-        while let Ok(some) = results.try_recv() {
+        while let Some(some) = results.as_mut().and_then(|results| results.try_recv().ok()) {
             take(some);
         }
+        let mut left = Vec::with_capacity(reply.destinations.len());
         let destinations = (0..).zip(reply.destinations);
-        let left: Vec<_> = destinations
-            .filter_map(|(place, buf)| Some((place, buf?)))
-            .collect();
+        left.extend(destinations.filter_map(|(place, buf)| Some((place, buf?))));
         let last = match malformed {
             Some(status) => Err(status),
             None => reply.result.and_then(|body| decode::<M>(&body)),
@@ -311,10 +336,28 @@ impl Endpoint {
         outgoing.trace = trace::current_id();
         let peer = self.0.pool.peer(address);
         let _step = trace::step(outgoing.name, Subject::Peer(peer.name.clone()));
-        let longest = outgoing.bulk.longest();
+        let program = outgoing.program.take().map(|(into, _)| into);
+        let longest = program
+            .as_ref()
+            .map_or(outgoing.bulk.longest(), ProgramBuf::len);
         let connection = self.0.pool.get(&peer, longest, outgoing.deadline).await;
         let reply = match connection {
-            Ok(connection) => connection.call(outgoing).await,
+            Ok(connection) => {
+                if let Some(into) = program {
+                    // The first registration with a card can take long.
+                    let landing = self
+                        .0
+                        .env
+                        .timeout_at(outgoing.deadline, connection.landing(&into));
+                    match landing.await.ok().flatten() {
+                        Some(landing) => outgoing.program = Some((into, landing)),
+                        None => {
+                            outgoing.bulk = Bulk::destination(self.0.buffers.allocate(into.len()))
+                        }
+                    }
+                }
+                connection.call(outgoing).await
+            }
             Err(status) => RawReply::unsent(status, outgoing.bulk.destinations),
         };
         match &reply.result {
@@ -394,19 +437,54 @@ impl Endpoint {
     }
 }
 
+/// About the bytes that a request needs for each of its buffers: the part that names it, and its entry in the bulk table.
+const BYTES_PER_BUFFER: usize = 64;
+
+fn outgoing_of<M: Rpc>(
+    caller: &Caller,
+    request: &M::Request,
+    bulk: Bulk,
+    deadline: Instant,
+) -> Outgoing {
+    let buffers = bulk.sources.len() + bulk.destinations.len();
+    let body = codec::encode_body_with(&(caller, request), buffers * BYTES_PER_BUFFER);
+    Outgoing::new(M::NAME, M::SERVICE as u16, M::METHOD, body, bulk, deadline)
+}
+
 fn outgoing(caller: &Caller, request: &EncodedRequest, bulk: Bulk, deadline: Instant) -> Outgoing {
-    let mut body = codec::encode_body(caller);
+    let mut body = codec::encode_body_with(caller, request.body.len());
     body.extend_from_slice(&request.body);
-    Outgoing {
-        name: request.name,
-        service: request.service,
-        method: request.method,
-        method_version: METHOD_VERSION,
-        deadline,
-        trace: None,
+    Outgoing::new(
+        request.name,
+        request.service,
+        request.method,
         body,
         bulk,
-        results: None,
+        deadline,
+    )
+}
+
+impl Outgoing {
+    fn new(
+        name: &'static str,
+        service: u16,
+        method: u16,
+        body: Vec<u8>,
+        bulk: Bulk,
+        deadline: Instant,
+    ) -> Self {
+        Self {
+            name,
+            service,
+            method,
+            method_version: METHOD_VERSION,
+            deadline,
+            trace: None,
+            body,
+            bulk,
+            program: None,
+            results: None,
+        }
     }
 }
 

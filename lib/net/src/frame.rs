@@ -271,8 +271,7 @@ impl BulkTable {
                 what: "body and bulk table are not as long as announced",
             });
         }
-        let table = bytes.split_off(header.body_length as usize);
-        let mut entries = table
+        let mut entries = bytes[header.body_length as usize..]
             .chunks_exact(RemoteBuf::ENCODED_LENGTH)
             .map(|entry| RemoteBuf::decode(take(entry, 0)));
         let sources: Vec<_> = entries
@@ -280,6 +279,7 @@ impl BulkTable {
             .take(usize::from(header.source_count))
             .collect();
         let destinations: Vec<_> = entries.collect();
+        bytes.truncate(header.body_length as usize);
         let total: u64 = sources
             .iter()
             .map(|source| u64::from(source.length()))

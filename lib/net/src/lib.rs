@@ -29,7 +29,7 @@ pub use async_trait::async_trait;
 pub use common::buf::{BufPool, RegisteredBuf, SharedBuf};
 
 pub use crate::{
-    buf::{Bulk, RemoteBuf},
+    buf::{Bulk, Push, RemoteBuf},
     config::NetConfig,
     connection::{
         ServeError, Server, Transports,

@@ -52,7 +52,17 @@ pub(crate) fn call(method: &'static str, code: Option<types::status::StatusCode>
     if let Some(code) = code {
         failed_call(method, code);
     }
-    histogram!(CALL_SECONDS, "method" => method).record(took.as_secs_f64());
+    thread_local! {
+        /// As in `request`.
+        static KNOWN: RefCell<BTreeMap<&'static str, Histogram>> = RefCell::default();
+    }
+    KNOWN.with_borrow_mut(|known| {
+        let look_up = || histogram!(CALL_SECONDS, "method" => method);
+        known
+            .entry(method)
+            .or_insert_with(look_up)
+            .record(took.as_secs_f64());
+    });
 }
 
 pub(crate) fn failed_call(method: &'static str, code: types::status::StatusCode) {

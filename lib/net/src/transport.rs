@@ -14,7 +14,10 @@ use std::{
 };
 
 use async_trait::async_trait;
-use common::buf::{BufPool, ForeignBuf, RegionHandle, SharedBuf};
+use common::{
+    buf::{BufPool, ForeignBuf, ProgramBuf, RegionHandle, SharedBuf, ShutOut},
+    env::Env,
+};
 use futures::future::BoxFuture;
 
 use crate::{buf::RemoteBuf, frame::Position};
@@ -31,6 +34,16 @@ use self::rdma::RdmaError;
 pub(crate) trait ReadHalf: Send {
     /// Receives bytes. Returns 0 when the peer has closed the connection.
     async fn read(&mut self, into: &mut [u8]) -> io::Result<usize>;
+
+    /// Whether `land` works.
+    fn can_land(&self) -> bool {
+        false
+    }
+
+    /// Like `read`, into a part of the memory of a program. `None` if that is refused: the bytes are still in the stream then.
+    async fn land(&mut self, _into: &ProgramBuf, _part: Range<usize>) -> io::Result<Option<usize>> {
+        Ok(None)
+    }
 }
 
 /// The sending half of a stream. The peer sees the end of the connection when it is dropped.
@@ -58,12 +71,18 @@ pub(crate) async fn write_all(socket: &dyn WriteHalf, mut bytes: &[u8]) -> io::R
 }
 
 /// At a client: how the server accesses its buffers.
+#[async_trait]
 pub(crate) trait OwnMemory: Send + Sync {
     /// The name of the transport: shm or rdma.
     fn transport(&self) -> &'static str;
 
     /// What the server needs to access a buffer, which begins at `offset` of a region. `None` when it cannot.
     fn position(&self, region: &RegionHandle<'_>, offset: usize) -> Option<Position>;
+
+    /// What the server needs to write to the memory of a program, and what makes it stop. `None` when it cannot.
+    async fn lend(&self, _env: &Env, _into: &ProgramBuf) -> Option<(Position, ShutOut)> {
+        None
+    }
 
     /// Whether other connections would be faster, because the server cannot access new buffers.
     fn is_full(&self) -> bool {
@@ -95,23 +114,22 @@ pub(crate) trait ClientMemory: Send + Sync {
         moved: &(dyn Fn(usize) + Send + Sync),
     ) -> Result<Sources, MemoryError>;
 
-    /// A buffer of the client, to write to.
-    fn buffer(&self, buffer: RemoteBuf) -> Result<Box<dyn ClientBuf>, MemoryError>;
-}
+    /// Checks a buffer that the client has named as a destination.
+    fn check(&self, _buffer: RemoteBuf) -> Result<(), MemoryError> {
+        Ok(())
+    }
 
-/// A buffer of a client, to which its server writes.
-#[async_trait]
-pub(crate) trait ClientBuf: Send + Sync {
-    /// Writes to the buffer from `offset` on. What is sent to the client afterwards arrives after the data.
+    /// Writes to a destination from `offset` on. What is sent to the client afterwards arrives after the data.
     async fn write(
         &self,
+        to: RemoteBuf,
         offset: usize,
         data: SharedBuf,
         push_permit: PushPermit,
     ) -> Result<(), MemoryError>;
 
-    /// A part of the buffer, for a device of this host that writes to it directly. `None` if no device can.
-    fn part(&self, _range: Range<usize>) -> Option<ForeignBuf> {
+    /// A part of a destination, for a device of this host that writes to it directly. `None` if no device can.
+    fn part(&self, _buffer: RemoteBuf, _range: Range<usize>) -> Option<ForeignBuf> {
         None
     }
 }

@@ -38,7 +38,8 @@ mod failures;
 
 pub(crate) use bulk::{
     a_late_push_of_a_cancelled_call_changes_no_buffer, a_push_outside_is_refused_and_nothing_else,
-    a_reply_follows_the_pushes_before_it, pushes_land_at_their_offsets,
+    a_reply_follows_the_pushes_before_it,
+    bytes_land_in_the_memory_of_a_program_only_during_its_loan, pushes_land_at_their_offsets,
     results_come_while_other_parts_go_on, sources_arrive_equal_and_aligned,
 };
 pub(crate) use calls::{
@@ -350,6 +351,7 @@ fn marked(endpoint: &Endpoint, length: usize) -> RegisteredBuf {
 fn router(fixture: &Fixture, endpoint: &Endpoint) -> Router {
     let (env, finished) = (&fixture.env, &fixture.finished);
     let (begun, released) = (fixture.begun.clone(), fixture.released.clone());
+    let arrived = begun.clone();
     let gathered = Arc::new(Barrier::new(GATHERED));
     let [sleep_timer, clock] = [env.clone(), env.clone()];
     let pool = || endpoint.buffers().clone();
@@ -404,6 +406,7 @@ fn router(fixture: &Fixture, endpoint: &Endpoint) -> Router {
             async move { fill_in_parts(&pool, &heard, &ranges, &incoming).await }
         })
         .on::<FillLate, _, _>(move |range, incoming| {
+            arrived.add_permits(1);
             let (released, pool, filled) = (released.clone(), late_pool.clone(), filled.clone());
             async move {
                 released.acquire().await.expect("never closed").forget();

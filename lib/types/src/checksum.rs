@@ -36,8 +36,27 @@ impl Checksum {
     /// The checksum of what `self` covers followed by the `length` bytes that `next` covers.
     #[must_use]
     pub fn combine(self, next: Checksum, length: usize) -> Self {
-        Self(crc32c::crc32c_combine(self.0, next.0, length))
+        // Appending n bytes multiplies the checksum by x^(8n). The libraries build matrices for this.
+        let (mut product, mut power, mut rest) = (self.0, 1 << (31 - 8), length);
+        while rest > 0 {
+            if rest & 1 == 1 {
+                product = multiply(product, power);
+            }
+            (power, rest) = (multiply(power, power), rest >> 1);
+        }
+        Self(product ^ next.0)
     }
+}
+
+/// The product of two polynomials modulo that of CRC32C. The highest bit is the coefficient of x^0.
+fn multiply(one: u32, mut other: u32) -> u32 {
+    const POLYNOMIAL: u32 = 0x82f6_3b78;
+    let mut product = 0;
+    for bit in (0..32).rev() {
+        product ^= other * (one >> bit & 1);
+        other = (other >> 1) ^ (POLYNOMIAL * (other & 1));
+    }
+    product
 }
 
 impl fmt::Debug for Checksum {
@@ -59,6 +78,10 @@ mod tests {
     #[test]
     fn the_check_value_of_the_standard() {
         assert_eq!(Checksum::of(b"123456789"), Checksum(0xe306_9283));
+        for length in [0, 1, 255, 4096, (1 << 20) + 3, 1 << 32] {
+            let combined = Checksum(0xdead_beef).combine(Checksum(0), length);
+            assert_eq!(combined.0, crc32c::crc32c_combine(0xdead_beef, 0, length));
+        }
         let combined = Checksum::of(b"12345").combine(Checksum::of(b"6789"), 4);
         assert_eq!(combined, Checksum(0xe306_9283));
         assert_eq!(Checksum::of(b"12345").append(b"6789"), combined);

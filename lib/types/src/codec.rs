@@ -80,7 +80,12 @@ pub fn decode<T: Versioned>(bytes: &[u8]) -> Result<T, DecodeError> {
 /// # Panics
 /// Like `encode`.
 pub fn encode_body<T: Serialize>(value: &T) -> Vec<u8> {
-    postcard::to_extend(value, Vec::with_capacity(USUAL_BYTES))
+    encode_body_with(value, 0)
+}
+
+/// The same with memory for `more` bytes than most encodings have.
+pub fn encode_body_with<T: Serialize>(value: &T, more: usize) -> Vec<u8> {
+    postcard::to_extend(value, Vec::with_capacity(USUAL_BYTES + more))
         .expect("types of this crate have known lengths")
 }
 

@@ -50,14 +50,18 @@ impl Tag {
     pub const TERM: Self = Self::optional(4);
     /// In a reply with `CACHEABLE`: a `Vec<Fact>` about directories that the client must not cache all the same (protocol UN4).
     pub const EXCEPT: Self = Self::optional(5);
+    /// In a read of chunks: the client compares the bytes with their checksum, and reads them again without this tag if they differ. So the
+    /// storage node need not look at them (protocol ZC4). It has no value.
+    pub const CLIENT_VERIFIES: Self = Self::optional(6);
 
     /// All tags that this release knows, with their names in `docs/internals/format/extensions.md`.
-    pub const ALL: [(Self, &str); 5] = [
+    pub const ALL: [(Self, &str); 6] = [
         (Self::CACHEABLE, "CACHEABLE"),
         (Self::WRITE_LEASE, "WRITE_LEASE"),
         (Self::CAPABILITIES, "CAPABILITIES"),
         (Self::TERM, "TERM"),
         (Self::EXCEPT, "EXCEPT"),
+        (Self::CLIENT_VERIFIES, "CLIENT_VERIFIES"),
     ];
 
     /// A tag that older releases may ignore.
@@ -186,7 +190,12 @@ impl Extensions {
 
 /// Encodes the body of a reply: a response or a `Status`, and the extensions of its envelope.
 pub fn encode_reply<T: Serialize>(value: &T, extensions: &Extensions) -> Vec<u8> {
-    codec::encode_body(&(value, extensions))
+    encode_reply_with(value, extensions, 0)
+}
+
+/// The same with memory for `more` bytes than most replies have.
+pub fn encode_reply_with<T: Serialize>(value: &T, extensions: &Extensions, more: usize) -> Vec<u8> {
+    codec::encode_body_with(&(value, extensions), more)
 }
 
 impl Serialize for Extensions {

@@ -9,7 +9,8 @@ use kv_fdb::Fdb;
 use meta::{MetaConfig, Running, ServeError};
 
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: common::counts::Counting<mimalloc::MiMalloc> =
+    common::counts::Counting(mimalloc::MiMalloc);
 
 fn main() -> ExitCode {
     role::main::<MetaConfig>(|config, env, shutdown| Box::pin(serve(config, env, shutdown)))

@@ -71,6 +71,7 @@ fn when(condition: bool, used: Use) -> Use {
 
 uses! {
     Lookup(it): true, [it.parent => Use::Search];
+    LookupAll(it): false, [it.parent => Use::Search];
     GetAttr(it): true, [it.inode => Use::Look];
     GetWriters(it): true, [it.inode => Use::Look];
     // With a session, the operation checks no permission.

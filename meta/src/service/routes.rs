@@ -8,10 +8,10 @@ use types::{
         AcceptLoss, AddDataSet, Answer, BeginBackup, BindUpload, ChangeDataSet, Close, CloseAll,
         CountUse, Create, CreateTree, CreateUnnamed, EndBackup, GetAttr, GetLock, GetQuota,
         GetWriters, GetXattr, ImportObjects, LastBackup, Link, ListDataSets, ListLacking,
-        ListLimits, ListObjects, ListUploaded, ListUploads, ListXattrs, Lookup, MakeNode, Mkdir,
-        NoteBackup, NoteUpload, NoteUses, Open, PruneDataSet, Publish, ReadBackup, ReadDir,
-        Recount, RemoveSmallTree, RemoveTree, RemoveXattr, Rename, Reserve, Rmdir, Run, SetAttr,
-        SetCache, SetLayout, SetQuota, SetXattr, StatFs, Symlink, Sync, Unlink, Unreserve,
+        ListLimits, ListObjects, ListUploaded, ListUploads, ListXattrs, Lookup, LookupAll,
+        MakeNode, Mkdir, NoteBackup, NoteUpload, NoteUses, Open, PruneDataSet, Publish, ReadBackup,
+        ReadDir, Recount, RemoveSmallTree, RemoveTree, RemoveXattr, Rename, Reserve, Rmdir, Run,
+        SetAttr, SetCache, SetLayout, SetQuota, SetXattr, StatFs, Symlink, Sync, Unlink, Unreserve,
     },
     status::Status,
 };
@@ -23,6 +23,7 @@ use crate::{leases::Opened, ops::Operation};
 pub fn router(namespace: &Arc<Namespace>) -> Router {
     let router = Router::new();
     let router = on::<Lookup>(router, namespace);
+    let router = on::<LookupAll>(router, namespace);
     let router = on::<GetAttr>(router, namespace);
     let router = on::<Create>(router, namespace);
     let router = on::<Open>(router, namespace);

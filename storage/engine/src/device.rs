@@ -24,6 +24,7 @@ use common::{
     buf::{ForeignBuf, RegisteredBuf, SharedBuf},
     env::Env,
 };
+use futures::future::join_all;
 use rustix::{
     fs::{FlockOperation, flock},
     io::Errno,
@@ -62,6 +63,39 @@ impl fmt::Display for FileId {
     }
 }
 
+/// One of the reads of `Device::read_all`.
+#[derive(Debug)]
+pub struct DeviceRead {
+    /// What is read.
+    pub file: FileId,
+    /// The first byte.
+    pub offset: u64,
+    /// It is filled completely.
+    pub into: ReadTarget,
+}
+
+/// Where a device puts bytes.
+#[derive(Debug)]
+pub enum ReadTarget {
+    /// Into memory of this process.
+    Own(RegisteredBuf),
+    /// Into memory of a client.
+    Foreign(ForeignBuf),
+}
+
+impl ReadTarget {
+    /// Its address, for the kernel, and its length.
+    fn memory(&mut self) -> (*mut u8, usize) {
+        match self {
+            Self::Own(buf) => (buf.as_mut_ptr(), buf.len()),
+            Self::Foreign(buf) => (buf.address().as_ptr(), buf.len()),
+        }
+    }
+}
+
+/// See `Device::read_all`.
+pub type ReadResult = io::Result<Option<RegisteredBuf>>;
+
 /// The files of one disk.
 #[async_trait]
 pub trait Device: Debug + Send + Sync + 'static {
@@ -81,9 +115,18 @@ pub trait Device: Debug + Send + Sync + 'static {
     /// Reads from `offset` until `buf` is full.
     async fn read(&self, id: FileId, offset: u64, buf: RegisteredBuf) -> io::Result<RegisteredBuf>;
 
-    /// Reads from `offset` until `into` is full, without a copy. Not every device can do this (`Unsupported`).
-    async fn read_into(&self, _id: FileId, _offset: u64, _into: ForeignBuf) -> io::Result<()> {
-        Err(io::ErrorKind::Unsupported.into())
+    /// Performs reads at the same time. Returns for each its own buffer, if it had one. Not every device can read into memory of another
+    /// process (`Unsupported`).
+    ///
+    /// # Errors
+    /// When the result of none of them is known.
+    async fn read_all(&self, reads: Vec<DeviceRead>) -> io::Result<Vec<ReadResult>> {
+        let read = async |read: DeviceRead| match read.into {
+            ReadTarget::Own(buf) => self.read(read.file, read.offset, buf).await.map(Some),
+            ReadTarget::Foreign(_) => Err(io::ErrorKind::Unsupported.into()),
+        };
+        let reads: Vec<_> = reads.into_iter().map(read).collect();
+        Ok(join_all(reads).await)
     }
 
     /// Writes all of `data` at `offset`. This range must have been reserved.

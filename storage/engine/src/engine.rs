@@ -41,6 +41,7 @@ use types::{
     version::{ChainVersion, ChunkVersion},
 };
 
+pub use self::read::{BatchRead, PlannedRead, Verify};
 pub use self::scrub::{ScrubBudget, ScrubDamage, Scrubbed};
 use self::{compact::Compaction, maintain::Maintenance};
 use crate::{
@@ -126,19 +127,6 @@ pub struct ReadOut {
     /// The verified bytes. There are fewer than requested when the chunk ends earlier.
     pub data: SharedBuf,
     /// The checksum of these bytes.
-    pub checksum: Checksum,
-    /// The length of the whole chunk in this version.
-    pub chunk_length: u32,
-    /// The version.
-    pub version: ChunkVersion,
-}
-
-/// A part of one version of a chunk that was read into memory of another process.
-#[derive(Clone, Copy, Debug)]
-pub struct ReadInto {
-    /// The number of requested bytes that the chunk has. The content of the buffer behind them is undefined.
-    pub length: u32,
-    /// The checksum that these bytes should have. They were not compared with it.
     pub checksum: Checksum,
     /// The length of the whole chunk in this version.
     pub chunk_length: u32,

@@ -39,8 +39,9 @@ mod sums_cache;
 pub use common::buf::{BufPool, RegisteredBuf, SharedBuf};
 pub use config::{DeviceKind, EngineConfig};
 pub use engine::{
-    Change, CheckReport, ChunkKey, Engine, Held, ReadInto, ReadOut, ReadVersion, ScrubBudget,
-    ScrubDamage, Scrubbed, Space, UpdateRequest, Updated, disk_dir, existing_disk_dir,
+    BatchRead, Change, CheckReport, ChunkKey, Engine, Held, PlannedRead, ReadOut, ReadVersion,
+    ScrubBudget, ScrubDamage, Scrubbed, Space, UpdateRequest, Updated, Verify, disk_dir,
+    existing_disk_dir,
 };
 pub use error::{EngineError, OpenError};
 pub use group::{BLOCK_BYTES, GroupId, Position, SizeClass, SlotIndex};

@@ -2,7 +2,12 @@
 //! node reaches only the chains whose chunks it has anyway.
 
 use net::Incoming;
-use types::{access::Role, id::ChainId, status::Status, version::ChainVersion};
+use types::{
+    access::{Principal, Role},
+    id::ChainId,
+    status::Status,
+    version::ChainVersion,
+};
 
 use crate::{node::Node, replica::role::Refusal};
 
@@ -13,6 +18,12 @@ pub(crate) enum Sender {
     Predecessor,
     /// That of any target of the chain.
     Member,
+}
+
+/// The sender of a request, if it is known to be a storage node.
+pub(crate) fn storage_node(incoming: &Incoming) -> Option<&Principal> {
+    let principal = incoming.identified.as_ref().map(|peer| &peer.principal);
+    principal.filter(|principal| principal.role == Role::Storage)
 }
 
 /// Checks a request if a storage node has sent it to a protected node. The role of all others decides what they may do.
@@ -26,8 +37,7 @@ pub(crate) async fn check(
     version: ChainVersion,
     wanted: Sender,
 ) -> Result<(), Status> {
-    let principal = incoming.identified.as_ref().map(|peer| &peer.principal);
-    let Some(sender) = principal.filter(|principal| principal.role == Role::Storage) else {
+    let Some(sender) = storage_node(incoming) else {
         return Ok(());
     };
     let target = node.target_of(chain)?;

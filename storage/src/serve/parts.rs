@@ -73,10 +73,21 @@ async fn run_all<T, F: Future<Output = ()>>(
     manner: Manner,
     tell: impl Fn(Results<T>) -> F,
 ) -> Results<T> {
-    let mut left = parts.len();
     let numbered = (0_u16..).zip(parts);
-    let running = numbered.map(|(number, part)| part.map(move |result| (number, result)));
-    let running: Vec<_> = running.collect();
+    let running = numbered.map(|(number, part)| part.map(move |result| [(number, result)]));
+    run_groups(running.collect(), manner, tell).await
+}
+
+/// Runs groups of parts. Each returns the numbers and results of its parts.
+pub(crate) async fn run_groups<T, G, F: Future<Output = ()>>(
+    running: Vec<impl Future<Output = G>>,
+    manner: Manner,
+    tell: impl Fn(Results<T>) -> F,
+) -> Results<T>
+where
+    G: IntoIterator<Item = (u16, Result<T, Status>)>,
+{
+    let mut left = running.len();
     let mut ended = stream::iter(running)
         .buffer_unordered(manner.parallel)
         .ready_chunks(left.max(1));
@@ -89,7 +100,7 @@ async fn run_all<T, F: Future<Output = ()>>(
             some = ended.next() => {
                 let some = some.unwrap_or_default();
                 left -= some.len();
-                untold.extend(some);
+                untold.extend(some.into_iter().flatten());
             }
         }
         let worth_telling = manner.in_parts && left > 0 && !untold.is_empty();
@@ -107,6 +118,13 @@ async fn run_all<T, F: Future<Output = ()>>(
     untold.sort_unstable_by_key(|(number, _)| *number);
     let results = untold.into_iter().map(|(_, result)| result);
     (Vec::new(), results.collect())
+}
+
+/// When results cannot be sent, the caller is gone or has named wrong buffers. The parts run on all the same.
+pub(crate) fn note(told: Result<(), Status>) {
+    if let Err(status) = told {
+        tracing::debug!(%status, "results were lost");
+    }
 }
 
 #[cfg(test)]

@@ -1,11 +1,14 @@
 //! Reads chunks, and finds the last chunk of a file (protocol D1, D2, D4, D6).
 
+mod batch;
+
 use std::time::Duration;
 
-use common::{buf::ForeignBuf, env::Instant};
-use engine::{BLOCK_BYTES, EngineError, ReadVersion};
-use net::Incoming;
+use common::env::Instant;
+use engine::{EngineError, ReadVersion};
+use net::{Incoming, Push, SharedBuf};
 use types::{
+    capability::Right,
     checksum::Checksum,
     chunk::ChunkId,
     id::TargetId,
@@ -14,7 +17,8 @@ use types::{
     version::ChunkVersion,
 };
 
-use super::confirm;
+pub(crate) use self::batch::read_all;
+use super::{confirm, neighbours, neighbours::Sender};
 use crate::{
     metrics,
     node::Node,
@@ -30,17 +34,36 @@ const LOOKS_MAX: u32 = 16;
 /// The pause before the second attempt. It grows with each attempt.
 const LOOK_PAUSE: Duration = Duration::from_millis(1);
 
-/// Reads one range and sends it to the caller.
+/// Reads one range and sends it to the caller, whatever that needs.
 ///
 /// # Errors
 /// The caller asks another replica, or this one again.
-pub(crate) async fn read(
+async fn read(
     node: &Node,
     mode: ReadMode,
     item: &ReadItem,
     incoming: &Incoming,
 ) -> Result<ReadDone, Status> {
-    let result = read_range(node, mode, item, incoming).await;
+    check_capability(node, item, incoming)?;
+    neighbours::check(
+        node,
+        incoming,
+        item.chain,
+        item.chain_version,
+        Sender::Member,
+    )
+    .await?;
+    counted(read_range(node, mode, item, incoming).await)
+}
+
+fn check_capability(node: &Node, item: &ReadItem, incoming: &Incoming) -> Result<(), Status> {
+    match node.env.makes_mistake("skip-capability") {
+        true => Ok(()),
+        false => incoming.check_capability(item.capability.as_ref(), item.chunk.inode, Right::Read),
+    }
+}
+
+fn counted(result: Result<ReadDone, Status>) -> Result<ReadDone, Status> {
     let bytes = result.as_ref().map_or(0, |done| u64::from(done.length));
     metrics::read(result.as_ref().err().map(|status| status.code), bytes);
     result
@@ -108,12 +131,14 @@ async fn read_range(
 fn choose_version(target: &Target, mode: ReadMode, chunk: ChunkId) -> Result<Choice, Status> {
     let meta = target.disk.engine()?.get(target.key(chunk))?;
     // The order of these two looks matters: see `choose`.
-    let confirmed = if target.unconfirmed.contains(chunk) && target.is_follower() {
-        Confirmed::Perhaps
-    } else {
-        Confirmed::Yes
-    };
-    Ok(choose(mode, meta.as_ref(), confirmed))
+    Ok(choose(mode, meta.as_ref(), confirmed(target, chunk)))
+}
+
+fn confirmed(target: &Target, chunk: ChunkId) -> Confirmed {
+    match target.unconfirmed.contains(chunk) && target.is_follower() {
+        true => Confirmed::Perhaps,
+        false => Confirmed::Yes,
+    }
 }
 
 /// Reads the chosen version and sends it to the caller; `None` when that version is gone.
@@ -141,21 +166,6 @@ async fn take(
         Side::Committed => ReadVersion::Committed,
         Side::Pending => ReadVersion::Pending,
     };
-    if let Some(into) = lend(item, incoming)? {
-        match engine.read_into(key, read_version, item.offset, into).await {
-            Ok(Some(out)) if out.version == version => {
-                return Ok(Some(ReadDone {
-                    length: out.length,
-                    chunk_length: out.chunk_length,
-                    commit_version: out.version,
-                    checksum: out.checksum,
-                }));
-            }
-            Ok(Some(_)) => return Ok(None),
-            Ok(None) => {}
-            Err(error) => return failed(node, target, item.chunk, error),
-        }
-    }
     // Reserved before reading, so that a caller that accepts no replies cannot fill the memory with them.
     let wanted = item.length.min(length - item.offset);
     let push_permit = incoming.permit_push(wanted as usize).await?;
@@ -171,20 +181,18 @@ async fn take(
         commit_version: out.version,
         checksum: out.checksum,
     };
-    let offset = item.destination_offset as usize;
-    let pushed = incoming.push_within(push_permit, item.destination, offset, out.data);
-    pushed.await?;
+    incoming
+        .push_all(push_permit, vec![push_of(item, out.data)])
+        .await?;
     Ok(Some(done))
 }
 
-/// The memory of the caller, if the disk can write the bytes there itself. The caller compares them with their checksum, and
-/// reads again without shared memory if they differ. Then this node finds out which side is wrong.
-fn lend(item: &ReadItem, incoming: &Incoming) -> Result<Option<ForeignBuf>, Status> {
-    if !item.offset.is_multiple_of(BLOCK_BYTES) || !item.length.is_multiple_of(BLOCK_BYTES) {
-        return Ok(None);
+fn push_of(item: &ReadItem, data: SharedBuf) -> Push {
+    Push {
+        destination: item.destination,
+        offset: item.destination_offset as usize,
+        data,
     }
-    let offset = item.destination_offset as usize;
-    incoming.lend(item.destination, offset, item.length as usize)
 }
 
 /// What follows from an error of the engine: `None` when the version is gone. Reports a damaged disk.

@@ -210,6 +210,7 @@ impl Cluster {
             id: NodeId(id as u32),
             endpoint: endpoint.clone(),
             routing,
+            polling: common::env::Polling::default(),
         }));
         node.set_disks(vec![Arc::new(Disk::new(opened, self.limits))]);
         node.lease.renew(self.env.now(), Duration::from_secs(3600));

@@ -32,6 +32,15 @@ def read(store, key, length):
     return buffer if store.get([key], [buffer]) == [True] else None
 
 
+def test_tr8_one_request_finds_256_keys(store, requests):
+    keys = [str(number) for number in range(600)]
+    assert all(store.set(keys[::7], [b"value"] * len(keys[::7])))
+    before = requests()
+    assert store.exists(keys) == [number % 7 == 0 for number in range(600)]
+    sent = requests() - before
+    assert (sent["lookup_all"], sent["lookup"]) == (3, 0)
+
+
 def test_tr8_each_key_has_a_result(store):
     large = os.urandom(3_000_000)
     assert store.set(["large", "empty"], [large, b""]) == [True, True]

@@ -7,6 +7,7 @@ use std::{
     path::PathBuf,
 };
 
+use rustix::fs::{Advice, fadvise};
 use tests::{
     cluster::Cluster,
     metrics::{self, Calls},
@@ -109,7 +110,25 @@ impl TestDirectory<'_> {
             _ => fs::write(&path, DATA)?,
         }
         match operation {
-            "open, read, close" => self.count(read),
+            "open, read, close" => {
+                // The mount keeps what it has written for one read (protocol BA8).
+                metrics::calls_when_quiet(self.admin_address);
+                read()?;
+                fadvise(File::open(&path)?, 0, None, Advice::DontNeed)?;
+                self.count(read)
+            }
+            "open, read, close; just written" => self.count(read),
+            "open, read, close; just written, then changed" => {
+                metrics::calls_when_quiet(self.admin_address);
+                File::options()
+                    .write(true)
+                    .open(&path)?
+                    .write_all_at(b"new", 5)?;
+                let mut bytes = [0; DATA.len()];
+                let sent = self.count(|| File::open(&path)?.read_exact(&mut bytes));
+                assert_eq!(bytes[4..9], *b"\x07new\x07");
+                sent
+            }
             "open, read, close; again" => {
                 read()?;
                 self.count(read)

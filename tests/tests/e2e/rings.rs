@@ -1,9 +1,11 @@
 //! Rings: reads and writes past the kernel, through the memory that a program shares with the mount.
 
+mod budgets;
 mod death;
 mod hostile;
 mod random_deaths;
 mod survival;
+mod zero_copy;
 
 use std::{
     fs::{self, File},

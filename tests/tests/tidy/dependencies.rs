@@ -72,6 +72,7 @@ const ALLOWED: [(&str, &[&str]); 33] = [
     (
         "ring-server",
         &[
+            "mapping",
             "types",
             "common",
             "client",

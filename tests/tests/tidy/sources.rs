@@ -3,9 +3,10 @@
 use super::files::{self, TextFile};
 
 /// The files that may contain `unsafe`. Clippy checks that each block has a SAFETY comment.
-const UNSAFE_ALLOWED: [&str; 17] = [
+const UNSAFE_ALLOWED: [&str; 18] = [
     "lib/common/src/buf.rs",
     "lib/common/src/buf/",
+    "lib/common/src/counts.rs",
     "storage/engine/src/device/",
     // Cards that access memory by themselves.
     "lib/net/rdma/",

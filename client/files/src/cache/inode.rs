@@ -66,6 +66,22 @@ impl ContentStamp {
             ctime_ns: inode.times.ctime_ns,
         }
     }
+
+    pub(crate) fn length(self) -> u64 {
+        self.length
+    }
+}
+
+/// Identifies the content of a file during one write lease. Only writes and truncates of this client change it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct LeasedContent(SessionId, Instant, TruncateVersion, u64);
+
+impl LeasedContent {
+    /// The content after one more write.
+    pub(crate) fn next(mut self) -> Self {
+        self.3 += 1;
+        self
+    }
 }
 
 /// Changes with the content of a file: after each write that the chains have acknowledged to this client, and when the metadata server
@@ -511,6 +527,18 @@ impl InodeState {
     /// A write reads this before it begins, and passes it to `wrote`.
     pub(crate) fn truncate_version(&self) -> TruncateVersion {
         self.truncate_version
+    }
+
+    /// `None` without a write lease. This does not say whether it is still valid.
+    pub(crate) fn leased_content(&self) -> Option<LeasedContent> {
+        let mut lease = self.lease;
+        let lease = lease.get()?;
+        Some(LeasedContent(
+            lease.session,
+            lease.since.asked,
+            self.truncate_version,
+            self.written,
+        ))
     }
 
     pub(crate) fn content_version(&self) -> ContentVersion {

@@ -11,9 +11,9 @@ use types::{
     rpc::{
         Rpc,
         meta::{
-            ChangedNames, GetAttr, Hold, InodeRequest, Link, LinkRequest, Lookup, NameRequest,
-            NewName, Rename, RenameMode, RenameRequest, Symlink, SymlinkRequest, Unlink,
-            UnlinkRequest,
+            ChangedNames, GetAttr, Hold, InodeRequest, Link, LinkRequest, Lookup, LookupAll,
+            NameRequest, NamesRequest, NewName, Rename, RenameMode, RenameRequest, Symlink,
+            SymlinkRequest, Unlink, UnlinkRequest,
         },
     },
     status::{Retry, Status, StatusCode},
@@ -150,6 +150,28 @@ impl FileSystem {
                 }
             }
         })
+    }
+
+    /// The inodes of up to [`NAMES_MAX`](types::rpc::meta::NAMES_MAX) names in a directory, with one request. Their attributes lack what this client
+    /// has not reported yet.
+    ///
+    /// # Errors
+    /// As `lookup`, except that a missing name is `None`.
+    pub async fn lookup_all(
+        &self,
+        identity: &Identity,
+        parent: InodeId,
+        names: Vec<Vec<u8>>,
+    ) -> Result<Vec<Option<Inode>>, Status> {
+        let request = NamesRequest { parent, names };
+        let found = self.ctx.ask::<LookupAll>(identity, &request).await?;
+        match found.len() == request.names.len() {
+            true => Ok(found),
+            false => Err(Status::new(
+                StatusCode::Malformed,
+                "the reply does not have a result for each name",
+            )),
+        }
     }
 
     /// Sends a request that adds a name to a directory, and stores what the reply says.

@@ -1,9 +1,10 @@
 //! Reading many ranges of open files with one call.
 //!
-//! Each byte is copied once, from the buffer that the network has filled to the memory of the caller. Long ranges are
-//! read in segments. So the buffers of one call are bounded however much it reads, and bytes are copied while others
-//! are still under way.
+//! With `land_ranges`, TCP puts the bytes of large reads into the memory of the caller (protocol ZC2). Otherwise each byte is copied once, from
+//! the buffer that the network has filled. Long ranges are read in segments. So the buffers of one call are bounded however much it reads, and
+//! bytes are copied while others are still under way.
 
+use common::buf::Lending;
 use discovery::is_silence;
 use futures::{
     future::BoxFuture,
@@ -11,10 +12,12 @@ use futures::{
 };
 use types::status::Status;
 
-use crate::{FileSystem, tables::handles::HandleId};
+use crate::{FileSystem, Landed, tables::handles::HandleId};
 
 /// Long ranges are cut at multiples of this, which is also a multiple of most chunk sizes.
 const SEGMENT_BYTES: usize = 4 << 20;
+/// Shorter reads share their requests, which saves more than a copy costs.
+const LANDED_MIN: usize = 128 << 10;
 /// The bytes of the segments that are read at the same time. Large reads are fastest if `ClientOptions::free_buffer_bytes` is at least this.
 const BYTES_MAX: usize = 64 << 20;
 /// How many segments are read at the same time. This many small ones fill several requests to each storage node.
@@ -40,6 +43,7 @@ struct Segment<'a> {
     handle: HandleId,
     offset: u64,
     into: &'a mut [u8],
+    lending: Option<Lending>,
 }
 
 /// The result of a segment.
@@ -64,12 +68,40 @@ impl FileSystem {
         &'a self,
         ranges: Vec<FileRange<'a>>,
     ) -> BoxFuture<'a, Vec<Result<usize, Status>>> {
+        self.read_all(ranges, None)
+    }
+
+    /// Does the same as [`read_ranges`](Self::read_ranges), without a copy where the transport allows that.
+    ///
+    /// # Errors
+    /// As `read_ranges`.
+    pub fn land_ranges<'a>(
+        &'a self,
+        ranges: Vec<FileRange<'a>>,
+        lending: Lending,
+    ) -> BoxFuture<'a, Vec<Result<usize, Status>>> {
+        self.read_all(ranges, Some(lending))
+    }
+
+    fn read_all<'a>(
+        &'a self,
+        ranges: Vec<FileRange<'a>>,
+        lending: Option<Lending>,
+    ) -> BoxFuture<'a, Vec<Result<usize, Status>>> {
         Box::pin(async move {
             // What is known of each range: it has at most this many bytes.
             let mut results: Vec<_> = ranges.iter().map(|range| Ok(range.into.len())).collect();
             let mut segments = Vec::new();
             for (index, range) in ranges.into_iter().enumerate() {
-                cut(index, range, &mut segments);
+                // Only a part of one chunk can land.
+                let chunk = self
+                    .ctx
+                    .handles
+                    .file(range.handle)
+                    .map_or(0, |open| open.file.layout.chunk_size as usize);
+                let lending = lending.filter(|_| chunk >= LANDED_MIN);
+                let step = lending.map_or(SEGMENT_BYTES, |_| chunk.min(SEGMENT_BYTES));
+                cut(index, range, step, lending, &mut segments);
             }
             let (mut waiting, mut running) =
                 (segments.into_iter().peekable(), FuturesUnordered::new());
@@ -105,30 +137,55 @@ impl FileSystem {
     }
 
     async fn read_segment(&self, segment: Segment<'_>) -> Ended {
-        let length = segment.into.len();
-        let wanted = u32::try_from(length).expect("a segment has at most SEGMENT_BYTES");
-        let read = self.read_up_to_end(segment.handle, segment.offset, wanted);
-        let read = read.await.map(|(buf, _)| {
-            let bytes = buf.as_deref().unwrap_or_default();
-            segment.into[..bytes.len()].copy_from_slice(bytes);
-            bytes.len()
-        });
+        let (range, start, length) = (segment.range, segment.start, segment.into.len());
         Ended {
-            range: segment.range,
-            start: segment.start,
+            range,
+            start,
             length,
-            read,
+            read: self.fill(segment).await,
         }
+    }
+
+    async fn fill(&self, segment: Segment<'_>) -> Result<usize, Status> {
+        let Segment {
+            handle,
+            offset,
+            into,
+            ..
+        } = segment;
+        let mut landed = Landed::Nowhere;
+        if let Some(lending) = segment.lending.filter(|_| into.len() >= LANDED_MIN) {
+            let loan = lending.lend(into);
+            landed = self.read_into(handle, offset, loan.buf()).await?;
+        }
+        let buf = match landed {
+            Landed::There => return Ok(into.len()),
+            Landed::InBuffer(buf) => Some(buf),
+            Landed::Nowhere => {
+                let wanted =
+                    u32::try_from(into.len()).expect("a segment has at most SEGMENT_BYTES");
+                self.read_up_to_end(handle, offset, wanted).await?.0
+            }
+        };
+        let bytes = buf.as_deref().unwrap_or_default();
+        into[..bytes.len()].copy_from_slice(bytes);
+        Ok(bytes.len())
     }
 }
 
 /// Appends the segments of a range. An empty range has none.
-fn cut<'a>(index: usize, range: FileRange<'a>, segments: &mut Vec<Segment<'a>>) {
+fn cut<'a>(
+    index: usize,
+    range: FileRange<'a>,
+    step: usize,
+    lending: Option<Lending>,
+    segments: &mut Vec<Segment<'a>>,
+) {
     let (mut start, mut offset, mut rest) = (0, range.offset, range.into);
     while !rest.is_empty() {
-        let behind = usize::try_from(offset % SEGMENT_BYTES as u64);
+        let behind = usize::try_from(offset % step as u64);
         let behind = behind.expect("less than SEGMENT_BYTES");
-        let length = rest.len().min(SEGMENT_BYTES - behind);
+        let length = rest.len().min(step - behind);
         let (into, after) = rest.split_at_mut(length);
         segments.push(Segment {
             range: index,
@@ -136,6 +193,7 @@ fn cut<'a>(index: usize, range: FileRange<'a>, segments: &mut Vec<Segment<'a>>) 
             handle: range.handle,
             offset,
             into,
+            lending,
         });
         rest = after;
         start += length;

@@ -17,10 +17,11 @@ use types::{
 };
 
 use crate::{
-    cache::inode::InodeState,
+    cache::inode::{InodeState, LeasedContent},
     operation,
     reports::is_forbidden,
     tables::{
+        just_written::FILE_BYTES_MAX,
         open_file::OpenFile,
         write_buffer::{Batch, Reason, SegmentId},
     },
@@ -115,6 +116,7 @@ impl Writes {
     /// Sends a batch. Returns when it is on the chains, or when it is given up.
     async fn send_batch(self: &Arc<Self>, file: &Arc<OpenFile>, batch: Batch) {
         let (segment_id, reason) = (batch.segment_id, batch.reason);
+        let before = file.state.get(InodeState::leased_content);
         let sent = match segment_id {
             SegmentId::Segment(_) => {
                 // Pinned here, because each wrapper would hold the future twice.
@@ -130,7 +132,7 @@ impl Writes {
         };
         let is_lost = sent.is_err();
         match sent {
-            Ok(()) => {}
+            Ok(()) => self.keep_content(file, &batch, before),
             Err(status) => self.lose(file, &batch, status),
         }
         // The memory is free from here on.
@@ -151,6 +153,23 @@ impl Writes {
         if reason == Reason::Age {
             file.wants_report.store(true, Ordering::SeqCst);
             self.report_aged(file).await;
+        }
+    }
+
+    /// Keeps a batch for the page cache if it is the whole file, and nothing else has changed the file while it was sent.
+    fn keep_content(&self, file: &OpenFile, batch: &Batch, before: Option<LeasedContent>) {
+        if let (SegmentId::Segment(_), [(0, bytes)], Some(content)) = (
+            batch.segment_id,
+            &batch.runs[..],
+            before.map(LeasedContent::next),
+        ) && self.ctx.page_cache.is_some()
+            && bytes.len() <= FILE_BYTES_MAX
+            && bytes.len() as u64 == file.length()
+            && file.state.get(InodeState::leased_content) == Some(content)
+        {
+            self.ctx
+                .just_written
+                .sent(file.inode, content, bytes, self.ctx.env().now());
         }
     }
 

@@ -106,6 +106,15 @@ impl Budget {
     }
 }
 
+impl Grant {
+    /// Gives back up to so many bytes early.
+    pub(crate) fn give_back(&mut self, bytes: usize) {
+        let bytes = bytes.min(self.bytes);
+        self.bytes -= bytes;
+        drop(self.budget.grant(self.user, bytes));
+    }
+}
+
 impl Drop for Grant {
     fn drop(&mut self) {
         let mut state = self.budget.0.lock();

@@ -1,25 +1,41 @@
-//! Performs one I/O of a ring.
+//! Performs one I/O of a ring that is not part of a `batch`.
 //!
 //! Small I/Os run in the task of their ring, so that many of them share its wake-ups. Each large one has a task of its
 //! own, because computing checksums and copying bytes takes long, and is cut into pieces that run in parallel.
 
-use std::{ops::Range, pin::pin, sync::Arc};
+pub(crate) mod batch;
+
+use std::{
+    collections::BTreeMap,
+    ops::Range,
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
 
 use client::Found;
-use common::trace;
+use common::{sync::Mutex, trace};
 use discovery::OPERATION_LIMIT;
-use files::{Needs, WriteOptions};
+use files::{Landed, Needs, WriteOptions};
 use futures::{StreamExt as _, stream::FuturesUnordered};
-use ring::Direction;
+use handover::HandoverRecord;
+use ring::{Completion, Direction, protocol::layout::COPIED_MAX};
 use rustix::io::Errno;
+use types::checksum::Checksum;
 
 use crate::{
-    failure::Failure, memory::Memory, metrics, open_file::OpenFile, shared::RingSessions,
+    failure::Failure,
+    memory::Memory,
+    metrics::{self, Copied},
+    open_file::OpenFile,
+    shared::RingSessions,
     stalls::UserStalls,
 };
 
 /// The longest small I/O. For these, a wake-up costs more than the rest.
-const SMALL_BYTES: u64 = 64 << 10;
+const SMALL_BYTES: u64 = COPIED_MAX;
 /// The size of a piece is that of a chunk, within these bounds. Writing a part of a chunk costs the storage node more
 /// than writing all of it.
 const PIECE_MIN: u64 = 1 << 20;
@@ -36,13 +52,52 @@ pub(crate) struct Kind {
     pub(crate) priority: i32,
     /// Whether a read fails if a part of the range was never written.
     pub(crate) forbids_holes: bool,
+    /// Whether the program verifies bytes for which a result has a checksum.
+    pub(crate) verifies: bool,
+    /// Whether the program can find out when this process has ended (`Queue::introduce`).
+    pub(crate) is_introduced: AtomicBool,
+}
+
+/// The results of a ring that its program does not have yet.
+#[derive(Debug, Default)]
+pub(crate) struct Results(pub(crate) Mutex<Vec<Finished>>);
+
+/// The result of an I/O, the checksum that the program has to verify, and the record of the I/O.
+pub(crate) type Finished = (Completion, Option<u32>, HandoverRecord);
+
+impl Results {
+    pub(crate) fn add(&self, id: u32, result: Result<Done, Errno>, kept: HandoverRecord) {
+        let checksum = result.ok().and_then(|done| done.unverified).map(|it| it.0);
+        let result = result.map_or_else(
+            |errno| -i64::from(errno.raw_os_error()),
+            |done| done.length.cast_signed(),
+        );
+        self.0
+            .lock()
+            .push((Completion { id, result }, checksum, kept));
+    }
+}
+
+/// An I/O or a piece of it that has succeeded.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Done {
+    length: u64,
+    /// The checksum that its bytes should have, if some of them are not verified.
+    unverified: Option<Checksum>,
+}
+
+impl Done {
+    pub(crate) fn verified(length: usize) -> Self {
+        Self {
+            length: length as u64,
+            unverified: None,
+        }
+    }
 }
 
 /// An I/O whose ranges and rights were checked.
 #[derive(Debug)]
 pub(crate) struct Io {
-    pub(crate) shared: Arc<RingSessions>,
-    pub(crate) kind: Arc<Kind>,
     pub(crate) file: Arc<OpenFile>,
     pub(crate) memory: Arc<Memory>,
     pub(crate) memory_offset: u64,
@@ -51,21 +106,43 @@ pub(crate) struct Io {
 }
 
 impl Io {
+    pub(crate) fn bytes(&self) -> usize {
+        usize::try_from(self.length).unwrap_or(usize::MAX)
+    }
+
+    /// Whether it is a small read that has to wait for nothing before it begins.
+    pub(crate) fn fits_batch(&self, shared: &RingSessions, kind: &Kind) -> bool {
+        kind.direction == Direction::Read
+            && !kind.forbids_holes
+            && (1..=SMALL_BYTES).contains(&self.length)
+            && shared.files.until_resumed(self.file.open.inode).is_none()
+    }
+}
+
+/// See the module documentation.
+#[derive(Debug)]
+pub(crate) struct SingleIo {
+    pub(crate) shared: Arc<RingSessions>,
+    pub(crate) kind: Arc<Kind>,
+    pub(crate) io: Io,
+}
+
+impl SingleIo {
     /// Returns how many bytes were read or written. Writes are on all replicas then, and programs on this machine see
     /// them.
     ///
     /// # Errors
     /// The errno for the program.
-    pub(crate) async fn perform(self) -> Result<u64, Errno> {
+    pub(crate) async fn perform(self) -> Result<Done, Errno> {
         let env = self.shared.files.env().clone();
         let (started, direction, name) = (env.now(), self.kind.direction, self.name());
-        if let Some(resumed) = self.shared.files.until_resumed(self.file.open.inode)
+        if let Some(resumed) = self.shared.files.until_resumed(self.io.file.open.inode)
             && env.timeout(OPERATION_LIMIT, resumed).await.is_err()
         {
             return Err(Errno::IO);
         }
-        let performed = match self.length {
-            0 => Ok(0),
+        let performed = match self.io.length {
+            0 => Ok(Done::verified(0)),
             1..=SMALL_BYTES => self.perform_small().await,
             _ => {
                 let task = env.spawn("ring-io", self.perform_large());
@@ -73,7 +150,7 @@ impl Io {
                 joined.unwrap_or(Err(Failure::Refused(Errno::IO)))
             }
         };
-        metrics::io(direction, env.now().saturating_duration_since(started));
+        metrics::ios(direction, env.now().saturating_duration_since(started), 1);
         performed.map_err(|failure| failure.errno(name))
     }
 
@@ -84,16 +161,16 @@ impl Io {
         }
     }
 
-    async fn perform_small(self) -> Result<u64, Failure> {
-        let done = Box::pin(self.run_in_budget(0..self.length)).await;
+    async fn perform_small(self) -> Result<Done, Failure> {
+        let done = Box::pin(self.run_in_budget(0..self.io.length)).await;
         self.refresh_page_cache().await;
         done
     }
 
-    async fn perform_large(self) -> Result<u64, Failure> {
-        let (mut next, mut end) = (0, self.length);
+    async fn perform_large(self) -> Result<Done, Failure> {
+        let (mut next, mut end) = (0, self.io.length);
         let mut failure: Option<(u64, Failure)> = None;
-        let mut running = FuturesUnordered::new();
+        let (mut running, mut unverified) = (FuturesUnordered::new(), BTreeMap::new());
         loop {
             while next < end && failure.is_none() && running.len() < PIECES_MAX {
                 let piece = next..self.end_of_piece(next);
@@ -106,8 +183,12 @@ impl Io {
             };
             match done {
                 // The file ends here.
-                Ok(done) if done < piece.end - piece.start => end = end.min(piece.start + done),
-                Ok(_) => {}
+                Ok(done) if done.length < piece.end - piece.start => {
+                    end = end.min(piece.start + done.length)
+                }
+                Ok(done) => {
+                    unverified.extend(done.unverified.map(|checksum| (piece.start, checksum)))
+                }
                 Err(error) => {
                     let first = failure.as_ref().map_or(u64::MAX, |(start, _)| *start);
                     if piece.start < first {
@@ -120,18 +201,59 @@ impl Io {
         self.refresh_page_cache().await;
         match failure {
             Some((start, failure)) if start < end => Err(failure),
-            _ => Ok(end),
+            _ if unverified.range(..end).next().is_none() => Ok(Done {
+                length: end,
+                unverified: None,
+            }),
+            _ => Ok(Done {
+                length: end,
+                unverified: Some(self.checksum(end, &unverified).await?),
+            }),
         }
+    }
+
+    /// The checksum that the first `length` bytes should have, given those of the `unverified` pieces.
+    async fn checksum(
+        &self,
+        length: u64,
+        unverified: &BTreeMap<u64, Checksum>,
+    ) -> Result<Checksum, Errno> {
+        let (mut whole, mut start, stalls) = (Checksum::default(), 0, &self.kind.stalls);
+        while start < length {
+            let end = self.end_of_piece(start).min(length);
+            let bytes = usize::try_from(end - start).map_err(|_| Errno::INVAL)?;
+            whole = match unverified.get(&start) {
+                Some(checksum) => whole.combine(*checksum, bytes),
+                // It is rare that only some pieces are copied, so their checksums are not computed in advance.
+                None => {
+                    let mut copy = self.shared.files.buffers().allocate(bytes);
+                    stalls.until_allowed().await;
+                    stalls.watch(|| {
+                        self.io
+                            .memory
+                            .read(self.io.memory_offset + start, &mut copy)
+                    })?;
+                    metrics::copied(Copied::Unsealed, bytes);
+                    whole.append(&copy)
+                }
+            };
+            start = end;
+        }
+        Ok(whole)
     }
 
     /// Where the piece ends that begins at `start`. Pieces end at multiples of their size in the file.
     fn end_of_piece(&self, start: u64) -> u64 {
-        let size = u64::from(self.file.open.chunk_size).clamp(PIECE_MIN, PIECE_MAX);
-        let left = size - (self.file_offset + start) % size;
-        self.length.min(start + left)
+        let size = match (u64::from(self.io.file.open.chunk_size), self.kind.direction) {
+            // Only a part of one chunk can land in the memory of the program.
+            (chunk, Direction::Read) if chunk > SMALL_BYTES => chunk.min(PIECE_MAX),
+            (chunk, _) => chunk.clamp(PIECE_MIN, PIECE_MAX),
+        };
+        let left = size - (self.io.file_offset + start) % size;
+        self.io.length.min(start + left)
     }
 
-    async fn run_in_budget(&self, piece: Range<u64>) -> Result<u64, Failure> {
+    async fn run_in_budget(&self, piece: Range<u64>) -> Result<Done, Failure> {
         let bytes = usize::try_from(piece.end - piece.start).map_err(|_| Errno::INVAL)?;
         let (user, priority) = (self.kind.user, self.kind.priority);
         let _memory = self.shared.budget.take(user, priority, bytes).await;
@@ -140,7 +262,7 @@ impl Io {
 
     /// Reads or writes a part of the range, as one operation of the user. The future is large, so callers allocate it only
     /// when it starts.
-    async fn run(&self, part: Range<u64>) -> Result<u64, Failure> {
+    async fn run(&self, part: Range<u64>) -> Result<Done, Failure> {
         let files = &self.shared.files;
         // The time limit begins after this. Otherwise I/Os would fail only because there are many.
         let _permit = files.admit(self.kind.user, Needs::Storage).await?;
@@ -157,45 +279,93 @@ impl Io {
         trace::watch(files.env(), request, pin!(limited)).await
     }
 
-    async fn read(&self, part: Range<u64>) -> Result<u64, Failure> {
-        let (files, handle) = (&self.shared.files, self.file.open.handle);
+    async fn read(&self, part: Range<u64>) -> Result<Done, Failure> {
+        let (files, handle) = (&self.shared.files, self.io.file.open.handle);
         if self.kind.forbids_holes {
             // What was written a moment ago may not be on the chains yet.
             Box::pin(files.settle(handle)).await?;
         }
         let length = u32::try_from(part.end - part.start).map_err(|_| Errno::INVAL)?;
-        let read = files.read_up_to_end(handle, self.file_offset + part.start, length);
-        let (bytes, found) = read.await?;
-        if self.kind.forbids_holes && found == Found::NotAll {
-            return Err(Errno::NODATA.into());
-        }
+        let (offset, stalls) = (self.io.memory_offset + part.start, &self.kind.stalls);
+        let (bytes, reason) = match self.land(part.start, length as usize).await? {
+            Ok((Landed::There, unverified)) => {
+                return Ok(Done {
+                    length: length.into(),
+                    unverified,
+                });
+            }
+            Ok((Landed::InBuffer(bytes), _)) => (Some(bytes), Copied::Transport),
+            refused => {
+                let read = files.read_up_to_end(handle, self.io.file_offset + part.start, length);
+                let (bytes, found) = read.await?;
+                if self.kind.forbids_holes && found == Found::NotAll {
+                    return Err(Errno::NODATA.into());
+                }
+                (bytes, refused.err().unwrap_or(Copied::File))
+            }
+        };
         let bytes = bytes.as_deref().unwrap_or_default();
-        let (offset, stalls) = (self.memory_offset + part.start, &self.kind.stalls);
         stalls.until_allowed().await;
-        stalls.watch(|| self.memory.write(offset, bytes))?;
-        Ok(bytes.len() as u64)
+        stalls.watch(|| self.io.memory.write(offset, bytes))?;
+        metrics::copied(reason, bytes.len());
+        Ok(Done::verified(bytes.len()))
     }
 
-    async fn write(&self, part: Range<u64>) -> Result<u64, Failure> {
-        let (files, handle) = (&self.shared.files, self.file.open.handle);
+    /// Lets the transport put a piece into the memory of the program, or says why not. Nothing writes to it after this has returned (protocol ZC5).
+    async fn land(
+        &self,
+        start: u64,
+        length: usize,
+    ) -> Result<Result<(Landed, Option<Checksum>), Copied>, Failure> {
+        let (Io { file, memory, .. }, stalls) = (&self.io, &self.kind.stalls);
+        let offset = self.io.memory_offset + start;
+        if length as u64 <= SMALL_BYTES {
+            return Ok(Err(Copied::Small));
+        } else if u64::from(file.open.chunk_size) <= SMALL_BYTES {
+            return Ok(Err(Copied::File));
+        } else if stalls.is_copied() || !self.kind.is_introduced.load(Ordering::Relaxed) {
+            return Ok(Err(Copied::User));
+        } else if !memory.is_sealed() && !self.kind.verifies {
+            return Ok(Err(Copied::Unsealed));
+        }
+        let loan = memory.lend(offset, length, stalls.clone())?;
+        let landed =
+            self.shared
+                .files
+                .read_into(file.open.handle, self.io.file_offset + start, loan.buf());
+        let landed = landed.await;
+        if loan.was_damaged() {
+            stalls.note_damaged();
+        }
+        let unverified = loan.unverified();
+        drop(loan);
+        if !matches!(landed, Ok(Landed::InBuffer(_))) {
+            stalls.watch(|| memory.unmap(offset, length));
+        }
+        Ok(Ok((landed?, unverified)))
+    }
+
+    async fn write(&self, part: Range<u64>) -> Result<Done, Failure> {
+        let (files, handle) = (&self.shared.files, self.io.file.open.handle);
         let length = usize::try_from(part.end - part.start).map_err(|_| Errno::INVAL)?;
         let mut bytes = files.buffers().allocate(length);
-        let (offset, stalls) = (self.memory_offset + part.start, &self.kind.stalls);
+        let (offset, stalls) = (self.io.memory_offset + part.start, &self.kind.stalls);
         stalls.until_allowed().await;
-        stalls.watch(|| self.memory.read(offset, &mut bytes))?;
+        stalls.watch(|| self.io.memory.read(offset, &mut bytes))?;
+        metrics::copied(Copied::Write, length);
         let options = WriteOptions {
             appends: false,
-            is_durable: self.file.is_synchronous,
+            is_durable: self.io.file.is_synchronous,
         };
-        let offset = self.file_offset + part.start;
+        let offset = self.io.file_offset + part.start;
         let written = files.write(handle, offset, bytes.freeze(), options).await?;
-        Ok(written as u64)
+        Ok(Done::verified(written))
     }
 
     /// After a write, programs that read the file without a ring must not get older data from the page cache.
     async fn refresh_page_cache(&self) {
         if self.kind.direction == Direction::Write {
-            let handle = self.file.open.handle;
+            let handle = self.io.file.open.handle;
             self.shared.files.refresh_page_cache(handle).await;
         }
     }

@@ -7,7 +7,7 @@
 //!
 //! Invariants: programs are not trusted. Whatever a program writes to its memory and sockets, it reaches only files
 //! that it has registered with open descriptors and memory of its user. The daemon pauses a user whose memory blocks its threads
-//! (`stalls`), lets only the kernel touch memory for data (`ring::protocol::data`),
+//! (`stalls`), touches memory for data only if it is sealed (`common::buf::ProgramMemory`),
 //! and bounds what each user can make it keep (`quota`) and do at
 //! a time (`budget`, `FileSystem::admit`).
 //!

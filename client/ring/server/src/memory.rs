@@ -1,7 +1,7 @@
 //! Shared memory of programs.
 //!
-//! Bytes are copied once between the memory and a buffer of the daemon. A program that changes them during an I/O
-//! damages only its own data, because checksums are computed over the buffer.
+//! Large reads land in it directly if they can (protocol ZC2). Other bytes are copied once between the memory and a buffer of the daemon. A
+//! program that changes them during an I/O damages only its own data.
 
 pub(crate) mod ids;
 
@@ -13,8 +13,10 @@ use std::{
     },
 };
 
-use common::env::Env;
-use ring::protocol::data::DataMemory;
+use common::{
+    buf::{Loan, ProgramMemory, Watch},
+    env::Env,
+};
 use rustix::{
     fs::{MemfdFlags, SealFlags, fcntl_add_seals, fstat, ftruncate, memfd_create},
     io::Errno,
@@ -46,7 +48,7 @@ pub(crate) struct Memory {
 struct Pages {
     file: Arc<OwnedFd>,
     size: u64,
-    data: DataMemory,
+    data: Arc<ProgramMemory>,
     /// The part of the quota for the pages that stay mapped. `None` if the user has no more.
     mapped: Option<Share>,
     /// The bytes that small I/Os have mapped since the pages were unmapped.
@@ -81,7 +83,7 @@ impl Pages {
     }
 
     /// Unmaps pages that are not to stay mapped, after an I/O on this range. Returns true if all pages are to be unmapped.
-    fn after_io(&self, offset: u64, length: usize) -> bool {
+    fn after_io(&self, offset: usize, length: usize) -> bool {
         if self.mapped.is_some() {
             return false;
         }
@@ -97,7 +99,7 @@ impl Pages {
 
     fn unmap_all(&self) {
         self.touched.store(0, Ordering::Relaxed);
-        self.data.unmap_all();
+        self.data.unmap(0, position(self.size));
     }
 }
 
@@ -137,7 +139,7 @@ impl Memory {
         Ok(Self {
             pages: Some(Arc::new(Pages {
                 _share: bytes.map_err(|_| Errno::NOMEM)?,
-                data: DataMemory::new(file.as_fd(), length)?,
+                data: Arc::new(ProgramMemory::new(file.as_fd(), length)?),
                 file: Arc::new(file),
                 size,
                 mapped: quotas.take(user, Resource::MappedBytes, size).ok(),
@@ -184,7 +186,7 @@ impl Memory {
     /// and errors of the system.
     pub(crate) fn read(&self, offset: u64, bytes: &mut [u8]) -> Result<(), Errno> {
         self.pages().check_unused()?;
-        self.pages().data.read(offset, bytes)?;
+        self.pages().data.read(position(offset), bytes)?;
         self.unmap(offset, bytes.len());
         Ok(())
     }
@@ -195,18 +197,52 @@ impl Memory {
     /// As `read`.
     pub(crate) fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), Errno> {
         self.pages().check_unused()?;
-        self.pages().data.write(offset, bytes)?;
+        self.pages().data.write(position(offset), bytes)?;
         self.unmap(offset, bytes.len());
         Ok(())
     }
 
-    fn unmap(&self, offset: u64, length: usize) {
-        if self.pages().after_io(offset, length) {
+    /// Lends a range to a transport. The caller calls `unmap` afterwards.
+    ///
+    /// # Errors
+    /// As `read`.
+    pub(crate) fn lend(
+        &self,
+        offset: u64,
+        length: usize,
+        watch: Arc<dyn Watch>,
+    ) -> Result<Loan, Errno> {
+        let (pages, start) = (self.pages(), position(offset));
+        pages.check_unused()?;
+        // Pinned pages stay in memory like mapped ones, so they have the same limit (protocol ZC7).
+        pages
+            .data
+            .lend(
+                start..start.saturating_add(length),
+                pages.mapped.is_some(),
+                watch,
+            )
+            .ok_or(Errno::FAULT)
+    }
+
+    /// Whether the program cannot make it shorter.
+    pub(crate) fn is_sealed(&self) -> bool {
+        self.pages().data.is_sealed()
+    }
+
+    /// Unmaps pages that are not to stay mapped, after an I/O on this range.
+    pub(crate) fn unmap(&self, offset: u64, length: usize) {
+        if self.pages().after_io(position(offset), length) {
             let (pages, env) = (self.pages().clone(), self.env.clone());
             let unmap = async move { env.blocking(move || pages.unmap_all()).await };
             self.env.spawn_detached("ring-memory", unmap);
         }
     }
+}
+
+/// An offset that does not fit lies behind the end of each memory.
+fn position(offset: u64) -> usize {
+    usize::try_from(offset).unwrap_or(usize::MAX)
 }
 
 impl Drop for Memory {

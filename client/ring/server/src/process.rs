@@ -1,8 +1,11 @@
 //! The end of a program. A child process can keep copies of its descriptors, so their end does not show it.
 
-use std::{future::pending, os::fd::OwnedFd};
+use std::{
+    future::pending,
+    os::fd::{AsFd as _, BorrowedFd, OwnedFd},
+};
 
-use rustix::process::{Pid, PidfdFlags, pidfd_open};
+use rustix::process::{Pid, PidfdFlags, getppid, pidfd_open};
 use tokio::net::unix::pipe::Receiver;
 
 /// A process that can be watched.
@@ -22,9 +25,22 @@ impl Process {
 
     /// The process of a thread.
     pub(crate) fn of_thread(thread: u32) -> Option<Self> {
-        let status = std::fs::read_to_string(format!("/proc/{thread}/status")).ok()?;
-        let id = status.lines().find_map(|line| line.strip_prefix("Tgid:"))?;
-        Self::find(id.trim().parse().ok()?)
+        Self::find(status_of(thread, "Tgid:")?)
+    }
+
+    /// Another child of the parent of this process. `None` when it has ended, also if its id is in use again.
+    pub(crate) fn predecessor(id: u32) -> Option<Self> {
+        let process = Self::find(
+            i32::try_from(id)
+                .ok()
+                .filter(|_| id != std::process::id())?,
+        )?;
+        (status_of(id, "PPid:").and_then(Pid::from_raw) == getppid()).then_some(process)
+    }
+
+    /// Its pidfd.
+    pub(crate) fn descriptor(&self) -> BorrowedFd<'_> {
+        self.descriptor.as_fd()
     }
 
     /// Returns when the process has ended.
@@ -40,6 +56,17 @@ impl Process {
             pending().await
         }
     }
+}
+
+/// A number in proc_pid_status(5).
+fn status_of(thread: u32, name: &str) -> Option<i32> {
+    let status = std::fs::read_to_string(format!("/proc/{thread}/status")).ok()?;
+    status
+        .lines()
+        .find_map(|line| line.strip_prefix(name))?
+        .trim()
+        .parse()
+        .ok()
 }
 
 #[cfg(test)]

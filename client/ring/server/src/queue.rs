@@ -7,19 +7,16 @@ use std::{
 };
 
 use handover::HandoverRecord;
-use ring::{
-    Completion,
-    protocol::{
-        layout::{Request, RingMemory},
-        socket::wake,
-    },
+use ring::protocol::{
+    layout::{Request, RingMemory},
+    socket::{Waiting, send_message, wake},
 };
 use tokio::{
     io::{AsyncRead as _, ReadBuf},
     net::UnixStream,
 };
 
-use crate::{records::IoRecord, stalls::UserStalls};
+use crate::{io::Finished, process::Process, records::IoRecord, stalls::UserStalls};
 
 /// See the module documentation.
 #[derive(Debug)]
@@ -76,6 +73,11 @@ impl Queue {
         self.stalls.watch(|| access(&self.memory))
     }
 
+    /// Tells the program for how long it should look for results before it sleeps.
+    pub(crate) fn set_poll_time(&self, time: std::time::Duration) {
+        self.access(|memory| memory.set_poll_time(time));
+    }
+
     /// Ends the ring. Unmapping its memory can block like an access.
     pub(crate) fn close(self) {
         self.stalls.watch(|| drop(self.memory));
@@ -104,6 +106,22 @@ impl Queue {
         let _closed = wake(&self.socket).is_err();
     }
 
+    /// Tells the program for the end of which process it has to wait if the ring breaks. Returns false if that fails.
+    pub(crate) fn introduce(&self) -> bool {
+        let this = i32::try_from(std::process::id())
+            .ok()
+            .and_then(Process::find);
+        this.is_some_and(|this| {
+            send_message(
+                &self.socket,
+                &[1; _],
+                &[this.descriptor()],
+                Waiting::Forbidden,
+            )
+            .is_ok()
+        })
+    }
+
     /// How many requests were taken and have no result.
     pub(crate) fn under_way(&self) -> u32 {
         self.taken.wrapping_sub(self.completed)
@@ -111,7 +129,11 @@ impl Queue {
 
     /// How many requests wait.
     pub(crate) fn waiting(&self) -> Result<u32, TooManyRequests> {
-        let waiting = self.access(RingMemory::submitted).wrapping_sub(self.taken);
+        self.count_waiting(self.access(RingMemory::submitted))
+    }
+
+    fn count_waiting(&self, submitted: u32) -> Result<u32, TooManyRequests> {
+        let waiting = submitted.wrapping_sub(self.taken);
         let under_way = self.taken.wrapping_sub(self.completed);
         match waiting <= self.entries - under_way {
             true => Ok(waiting),
@@ -125,42 +147,53 @@ impl Queue {
         count: u32,
         keep: impl Fn(u32, &Request) -> HandoverRecord,
     ) -> Vec<(Request, HandoverRecord)> {
-        let requests = (0..count).map(|next| {
-            let number = self.taken.wrapping_add(next);
-            let request = self.access(|memory| memory.read_request(number));
-            let kept = keep(number, &request);
-            (request, kept)
+        let first = self.taken;
+        self.taken = first.wrapping_add(count);
+        self.access(|memory| {
+            let requests = (0..count).map(|next| {
+                let number = first.wrapping_add(next);
+                let request = memory.read_request(number);
+                let kept = keep(number, &request);
+                (request, kept)
+            });
+            let requests = requests.collect();
+            memory.publish_taken(self.taken);
+            requests
+        })
+    }
+
+    /// Shows the program results, and wakes it if it waits for them. Their records must be kept until this has returned. From now on, the program
+    /// need not wake this task.
+    pub(crate) fn complete(&mut self, results: &[Finished]) {
+        let mut completed = self.completed;
+        let must_wake = self.access(|memory| {
+            memory.daemon_is_awake();
+            for (completion, checksum, kept) in results {
+                kept.set(IoRecord::RESULT, Some(completed));
+                memory.write_completion(completed, completion, *checksum);
+                completed = completed.wrapping_add(1);
+            }
+            memory.publish_completions(completed)
         });
-        let requests = requests.collect();
-        self.taken = self.taken.wrapping_add(count);
-        self.access(|memory| memory.publish_taken(self.taken));
-        requests
-    }
-
-    /// Adds a result. The program sees it after `publish`, and the record of the I/O must be kept until then.
-    pub(crate) fn complete(&mut self, completion: &Completion, kept: &HandoverRecord) {
-        kept.set(IoRecord::RESULT, Some(self.completed));
-        self.access(|memory| memory.write_completion(self.completed, completion));
-        self.completed = self.completed.wrapping_add(1);
-    }
-
-    /// Shows the program the results, and wakes it if it waits for them.
-    pub(crate) fn publish(&self) {
-        if self.access(|memory| memory.publish_completions(self.completed)) {
+        self.completed = completed;
+        if must_wake {
             // If this fails, the program has closed the ring, and `poll_woken` says so.
             self.wake();
         }
     }
 
-    /// The program need not wake this task while it runs.
-    pub(crate) fn awake(&self) {
-        self.access(RingMemory::daemon_is_awake);
-    }
-
-    /// Asks the program for a wake-up with its next request. Returns false if there are more than `waiting` requests
-    /// already.
-    pub(crate) fn sleeps(&self, waiting: u32) -> bool {
-        self.access(|memory| memory.daemon_sleeps(self.taken.wrapping_add(waiting)))
+    /// Returns how many requests wait. If these are `seen`, also asks the program for a wake-up with its next request.
+    pub(crate) fn look(&self, seen: u32) -> Result<u32, TooManyRequests> {
+        let expected = self.taken.wrapping_add(seen);
+        self.count_waiting(self.access(|memory| {
+            match memory.submitted() == expected && memory.daemon_sleeps(expected) {
+                true => expected,
+                false => {
+                    memory.daemon_is_awake();
+                    memory.submitted()
+                }
+            }
+        }))
     }
 
     /// Ready with true after a wake-up, and with false when the program has closed the ring.
@@ -206,13 +239,16 @@ mod tests {
         assert_eq!(queue.waiting(), Ok(3));
         assert_eq!(take(&mut queue, 2), [request(0), request(1)]);
         assert_eq!((queue.waiting(), program.taken()), (Ok(1), 2));
-        assert!(queue.sleeps(1) && !queue.sleeps(0));
-        let completion = Completion { id: 1, result: 7 };
-        queue.complete(&completion, &HandoverRecord::default());
-        assert_eq!(program.completed(), 0);
-        queue.publish();
+        for (seen, sleeps) in [(1, true), (0, false)] {
+            assert_eq!(
+                (queue.look(seen), program.must_wake_daemon()),
+                (Ok(1), sleeps)
+            );
+        }
+        let completion = ring::Completion { id: 1, result: 7 };
+        queue.complete(&[(completion, None, HandoverRecord::default())]);
         assert_eq!(program.completed(), 1);
-        assert_eq!(program.read_completion(0), completion);
+        assert_eq!(program.read_completion(0), (completion, None));
     }
 
     #[tokio::test]
@@ -220,9 +256,7 @@ mod tests {
         let (mut queue, program) = queue(4);
         program.publish_requests(4);
         take(&mut queue, 3);
-        queue.complete(&Completion::default(), &HandoverRecord::default());
-        queue.publish();
-        queue.complete(&Completion::default(), &HandoverRecord::default());
+        queue.complete(&[Default::default()]);
         let (socket, _) = UnixStream::pair().unwrap();
         let queue = Queue::resume(queue.memory, queue.stalls, socket, 4);
         assert_eq!(queue.under_way(), 2);

@@ -148,6 +148,19 @@ impl Quotas {
     }
 }
 
+impl Share {
+    /// Moves up to `amount` of this share into one of its own.
+    pub(crate) fn split(&mut self, amount: u64) -> Self {
+        let amount = amount.min(self.amount);
+        self.amount -= amount;
+        Self {
+            quotas: self.quotas.clone(),
+            amount,
+            ..*self
+        }
+    }
+}
+
 impl Drop for Share {
     fn drop(&mut self) {
         let mut used = self.quotas.used.lock();

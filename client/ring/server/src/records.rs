@@ -99,6 +99,8 @@ pub(crate) struct LinkRecord {
 impl RingRecord {
     /// How many requests belong to batches that have begun.
     pub(crate) const BEGUN: Field<Option<u32>> = Field::FIRST;
+    /// The last process that may have let a transport write to memory of the program.
+    pub(crate) const READER: Field<Option<u32>> = Field::SECOND;
 }
 
 impl IoRecord {

@@ -5,7 +5,7 @@
 
 use std::{
     pin::{Pin, pin},
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     task::{Context, Poll, ready},
 };
 
@@ -15,13 +15,17 @@ use futures::{
     future::{BoxFuture, poll_fn},
 };
 use handover::{HandoverRecord, Kind as RecordKind};
-use ring::{Completion, Direction, protocol::layout::Request};
+use ring::{
+    Direction,
+    protocol::layout::{COPIED_MAX, Request},
+};
 use rustix::io::Errno;
 use tokio::task::yield_now;
 
 use crate::{
     batching::Batching,
-    io::{Io, Kind},
+    io::{Io, Kind, Results, SingleIo, batch::Batch},
+    process::Process,
     queue::{Queue, TooManyRequests},
     quota::{Resource, Share},
     records::{IoRecord, Left, RingRecord},
@@ -48,8 +52,9 @@ pub(crate) struct RingTask {
     pub(crate) rest: u32,
     /// No more I/Os can start before one of those under way has ended.
     pub(crate) is_full: bool,
-    /// Results that are not in the ring yet.
-    pub(crate) done: Vec<(Completion, HandoverRecord)>,
+    /// How many requests waited at the last look.
+    pub(crate) seen: u32,
+    pub(crate) results: Arc<Results>,
     /// Ends when the ring may be accessed again (`stalls`).
     pub(crate) pause: Option<BoxFuture<'static, ()>>,
     pub(crate) _shares: [Share; 2],
@@ -70,6 +75,8 @@ enum Next {
     GiveUp,
 }
 
+type Ios = Running<BoxFuture<'static, ()>>;
+
 /// Ends when a request has waited long enough for a complete batch.
 type Patience = Option<BoxFuture<'static, ()>>;
 
@@ -77,8 +84,18 @@ impl RingTask {
     /// Serves the ring until its program closes it, or `ended` is triggered. Then I/Os under way are completed.
     pub(crate) async fn run(mut self, mut ended: ShutdownSignal) {
         let (mut running, mut patience) = (Running::new(), None);
-        let begun = std::mem::take(&mut self.begun).into_iter();
-        running.extend(begun.map(|(request, kept)| self.perform(request, kept, None)));
+        self.queue.set_poll_time(self.shared.polling.time());
+        if self.kind.direction == Direction::Read {
+            self.take_over_reads().await;
+        }
+        let mut begun = std::mem::take(&mut self.begun).into_iter();
+        while begun.len() > 0 {
+            self.start(
+                begun.by_ref().take(UNDER_WAY_MAX).collect(),
+                None,
+                &mut running,
+            );
+        }
         // I/Os that were started since other tasks could run.
         let mut started = 0;
         {
@@ -109,17 +126,13 @@ impl RingTask {
                         self.left
                             .kept
                             .set(RingRecord::BEGUN, Some(self.queue.begins(count)));
-                        let permits = self.permits(count, running.len());
-                        let now = u32::try_from(permits.len()).unwrap_or(count);
+                        let (now, share) = self.permits(count, self.queue.under_way());
                         self.rest = count - now;
                         self.is_full = self.rest > 0;
-                        started += permits.len();
-                        let taken = self.take(now).into_iter().zip(permits);
-                        running.extend(
-                            taken.map(|((request, kept), permit)| {
-                                self.perform(request, kept, permit)
-                            }),
-                        );
+                        started += now as usize;
+                        let taken = self.take(now);
+                        self.start(taken, share, &mut running);
+                        self.shared.polling.expect_work();
                     }
                     Next::End => break,
                     Next::GiveUp => {
@@ -133,16 +146,31 @@ impl RingTask {
         self.finish(running).await;
     }
 
+    /// A killed process can exist for a while, and its network card can still write to the ranges of its reads (protocol ZC5).
+    async fn take_over_reads(&mut self) {
+        let has_large = self
+            .begun
+            .iter()
+            .any(|(request, _)| request.length > COPIED_MAX);
+        let previous = self.left.kept.get(RingRecord::READER).filter(|_| has_large);
+        if let Some(previous) = previous.and_then(Process::predecessor) {
+            previous.end().await;
+        }
+        self.left
+            .kept
+            .set(RingRecord::READER, Some(std::process::id()));
+        self.kind
+            .is_introduced
+            .store(self.queue.introduce(), Ordering::Relaxed);
+    }
+
     /// Returns the results of the I/Os under way, and ends the ring.
-    async fn finish<F: Future<Output = (Completion, HandoverRecord)>>(
-        mut self,
-        mut running: Running<F>,
-    ) {
+    async fn finish(mut self, mut running: Ios) {
         let finished = poll_fn(|context| {
             ready!(self.poll_results(&mut running, context));
-            match running.len() {
-                0 => Poll::Ready(()),
-                _ => Poll::Pending,
+            match running.is_empty() {
+                true => Poll::Ready(()),
+                false => Poll::Pending,
             }
         });
         finished.await;
@@ -169,39 +197,39 @@ impl RingTask {
         })
     }
 
-    /// Permits to start up to `count` I/Os while `running` others are under way. One I/O of each ring needs no share of
+    /// How many of `count` I/Os may start while `running` others are under way, and their share. One I/O of each ring needs no share of
     /// the user, so every ring can continue.
-    fn permits(&self, count: u32, running: usize) -> Vec<Option<Share>> {
-        let first = (running == 0).then_some(None);
-        let more = std::iter::from_fn(|| {
-            let share = self.shared.quotas.take(self.kind.user, Resource::Ios, 1);
-            share.ok().map(Some)
-        });
-        let most = (count as usize).min(UNDER_WAY_MAX - running);
-        first.into_iter().chain(more).take(most).collect()
+    fn permits(&self, count: u32, running: u32) -> (u32, Option<Share>) {
+        let room = u32::try_from(UNDER_WAY_MAX)
+            .unwrap_or(u32::MAX)
+            .saturating_sub(running);
+        let mut count = count.min(room);
+        let free = u32::from(running == 0).min(count);
+        while count > free {
+            match self
+                .shared
+                .quotas
+                .take(self.kind.user, Resource::Ios, (count - free).into())
+            {
+                Ok(share) => return (count, Some(share)),
+                Err(_) => count /= 2,
+            }
+        }
+        (free, None)
     }
 
     /// Lets the I/Os continue, and returns all results that are there. Pending while the ring may not be accessed. The I/Os
     /// continue even then, because they can hold locks that other users need.
-    fn poll_results<F: Future<Output = (Completion, HandoverRecord)>>(
-        &mut self,
-        running: &mut Running<F>,
-        context: &mut Context<'_>,
-    ) -> Poll<()> {
-        if !self.kind.stalls.is_paused() {
-            self.queue.awake();
-        }
-        while let Poll::Ready(result) = running.poll_next(context) {
-            self.done.push(result);
-        }
+    fn poll_results(&mut self, running: &mut Ios, context: &mut Context<'_>) -> Poll<()> {
+        while running.poll_next(context).is_ready() {}
         ready!(self.poll_allowed(context));
-        if !self.done.is_empty() {
-            for (completion, kept) in &self.done {
-                self.queue.complete(completion, kept);
-            }
+        let results = self.results.clone();
+        let mut results = results.0.lock();
+        if !results.is_empty() {
+            self.queue.complete(&results);
             self.is_full = false;
-            self.queue.publish();
-            self.done.clear();
+            results.clear();
+            self.shared.polling.expect_work();
         }
         self.poll_allowed(context)
     }
@@ -212,18 +240,20 @@ impl RingTask {
         }
         for _ in 0..LOOKS_MAX {
             ready!(self.poll_allowed(context));
-            let waiting = match self.queue.waiting() {
+            let seen = self.seen;
+            let waiting = match self.queue.look(seen) {
                 Ok(waiting) => waiting,
                 Err(TooManyRequests) => return Poll::Ready(Next::GiveUp),
             };
             let is_late = self.is_late(waiting, patience, context);
             let count = self.batching.start(waiting, is_late);
+            self.seen = waiting - count;
             if count > 0 {
                 // Those that are left have just begun to wait.
                 *patience = None;
                 return Poll::Ready(Next::Start(count));
             }
-            if self.queue.sleeps(waiting) {
+            if waiting == seen {
                 match self.queue.poll_woken(context) {
                     Poll::Ready(true) => {}
                     Poll::Ready(false) => return Poll::Ready(Next::End),
@@ -252,29 +282,45 @@ impl RingTask {
         is_late
     }
 
-    /// Performs an I/O. The future does not borrow the task.
-    fn perform(
+    /// Starts I/Os. The small reads among them become one batch.
+    fn start(
         &self,
-        request: Request,
-        kept: HandoverRecord,
-        permit: Option<Share>,
-    ) -> impl Future<Output = (Completion, HandoverRecord)> + Send + use<> {
-        let io = self.check(&request);
-        async move {
-            let _permit = permit;
-            let result = match io {
-                Ok(io) => io.perform().await,
-                Err(errno) => Err(errno),
+        taken: Vec<(Request, HandoverRecord)>,
+        mut share: Option<Share>,
+        running: &mut Ios,
+    ) {
+        let (mut reads, most) = (Vec::new(), taken.len());
+        for (request, kept) in taken {
+            let io = match self.check(&request) {
+                Ok(io) if io.fits_batch(&self.shared, &self.kind) => {
+                    reads.reserve(most - reads.len());
+                    reads.push(Some((io, request.id, kept)));
+                    continue;
+                }
+                checked => checked,
             };
-            let result = match result {
-                Ok(length) => length.cast_signed(),
-                Err(errno) => -i64::from(errno.raw_os_error()),
+            let (shared, kind, results) =
+                (self.shared.clone(), self.kind.clone(), self.results.clone());
+            let share = share.as_mut().map(|share| share.split(1));
+            running.push(Box::pin(async move {
+                let result = match io {
+                    Ok(io) => SingleIo { shared, kind, io }.perform().await,
+                    Err(errno) => Err(errno),
+                };
+                drop(share);
+                results.add(request.id, result, kept);
+            }));
+        }
+        if !reads.is_empty() {
+            let (shared, kind, results) =
+                (self.shared.clone(), self.kind.clone(), self.results.clone());
+            let batch = Batch {
+                shared,
+                kind,
+                reads,
+                share,
             };
-            let completion = Completion {
-                id: request.id,
-                result,
-            };
-            (completion, kept)
+            running.push(Box::pin(async move { batch.perform(&results).await }));
         }
     }
 
@@ -298,8 +344,6 @@ impl RingTask {
             return Err(Errno::INVAL);
         }
         Ok(Io {
-            shared: self.shared.clone(),
-            kind: self.kind.clone(),
             file,
             memory,
             memory_offset: request.memory_offset,
@@ -335,6 +379,8 @@ mod tests {
     use types::id::ClientId;
 
     use super::*;
+    use ring::protocol::socket::{Waiting, take_wake_ups};
+    use std::os::fd::AsRawFd as _;
 
     const ENTRIES: u32 = 1 << 16;
     const USER: u32 = 7;
@@ -380,7 +426,10 @@ mod tests {
     }
 
     fn ring_in(file: &OwnedFd, env: &Env, depth: i32, timeout: Duration) -> (RingTask, Program) {
-        let shared = Arc::new(RingSessions::new(files(env)));
+        let shared = Arc::new(RingSessions::new(
+            files(env),
+            common::env::Polling::default(),
+        ));
         let stalls = shared.stalls.of(env, USER);
         let memory = RingMemory::open(file.as_fd(), ENTRIES).unwrap();
         let (here, there) = UnixStream::pair().unwrap();
@@ -394,6 +443,8 @@ mod tests {
             direction: Direction::Read,
             priority: 0,
             forbids_holes: false,
+            verifies: false,
+            is_introduced: false.into(),
         };
         let options = RingOptions {
             depth,
@@ -409,7 +460,8 @@ mod tests {
             batching: Batching::new(&options),
             rest: 0,
             is_full: false,
-            done: Vec::new(),
+            seen: 0,
+            results: Arc::default(),
             pause: None,
             shared,
             left: Left::default(),
@@ -444,6 +496,27 @@ mod tests {
         assert!(took < Duration::from_secs(5), "{took:?}");
     }
 
+    /// ZC5.
+    #[tokio::test]
+    async fn a_program_learns_which_process_serves_its_reads() {
+        let (mut task, program) = ring(&Env::real(), 0, Duration::ZERO);
+        task.take_over_reads().await;
+        let mut shown = String::new();
+        let show = |process: OwnedFd| {
+            shown = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", process.as_raw_fd()))
+                .unwrap()
+        };
+        assert_eq!(
+            take_wake_ups(&program.socket, Waiting::Forbidden, show),
+            Ok(true)
+        );
+        assert!(
+            shown.contains(&format!("Pid:\t{}\n", std::process::id())),
+            "{shown}"
+        );
+        assert!(task.kind.is_introduced.load(Ordering::Relaxed));
+    }
+
     #[tokio::test]
     async fn a_ring_continues_when_its_user_has_too_many_ios() {
         let env = Env::real();
@@ -451,7 +524,7 @@ mod tests {
         let (quotas, shutdown) = (task.shared.quotas.clone(), Shutdown::new());
         let take = || quotas.take(USER, Resource::Ios, 1).ok();
         let all: Vec<_> = std::iter::from_fn(take).collect();
-        assert_eq!((task.permits(5, 0).len(), task.permits(5, 1).len()), (1, 0));
+        assert_eq!((task.permits(5, 0).0, task.permits(5, 1).0), (1, 0));
         let _ring = env.spawn("ring", task.run(shutdown.signal()));
         program.publish(1000);
         while program.ring.completed() < 1000 {

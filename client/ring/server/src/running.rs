@@ -21,13 +21,12 @@ impl<F: Future> Running<F> {
         Self(FuturesUnordered::from_iter([Either::Left(pending())]))
     }
 
-    /// How many I/Os are under way.
-    pub(crate) fn len(&self) -> usize {
-        self.0.len() - 1
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.len() == 1
     }
 
-    pub(crate) fn extend(&mut self, ios: impl IntoIterator<Item = F>) {
-        self.0.extend(ios.into_iter().map(Either::Right));
+    pub(crate) fn push(&mut self, io: F) {
+        self.0.push(Either::Right(io));
     }
 
     /// The next result. Pending when no I/O is under way.
@@ -78,19 +77,19 @@ mod tests {
                 id,
                 result: result.unwrap(),
             });
-            running.extend([io.boxed()]);
+            running.push(io.boxed());
             let before = count.0.load(Ordering::Relaxed);
             assert!(running.poll_next(&mut context).is_pending());
             assert!(running.poll_next(&mut context).is_pending());
             assert_eq!(
-                (running.len(), count.0.load(Ordering::Relaxed)),
-                (1, before)
+                (running.is_empty(), count.0.load(Ordering::Relaxed)),
+                (false, before)
             );
             end.send(7).unwrap();
             assert_eq!(count.0.load(Ordering::Relaxed), before + 1);
             let result = running.poll_next(&mut context);
             assert_eq!(result, Poll::Ready(Completion { id, result: 7 }));
-            assert_eq!(running.len(), 0);
+            assert!(running.is_empty());
         }
     }
 }

@@ -9,6 +9,7 @@ use std::{
 
 use common::{
     descriptors,
+    env::Polling,
     shutdown::{Shutdown, ShutdownSignal},
     sync::Mutex,
 };
@@ -50,10 +51,18 @@ impl RingServer {
     ///
     /// # Errors
     /// When the socket cannot be made.
-    pub fn start(files: &FileSystem, point: &Path, users: Users) -> io::Result<Self> {
+    pub fn start(
+        files: &FileSystem,
+        point: &Path,
+        users: Users,
+        polling: Polling,
+    ) -> io::Result<Self> {
         let listener = Listener::new(files.handover(), point, users)?;
         let socket = listener.path.clone();
-        let (shared, shutdown) = (Arc::new(RingSessions::new(files.clone())), Shutdown::new());
+        let (shared, shutdown) = (
+            Arc::new(RingSessions::new(files.clone(), polling)),
+            Shutdown::new(),
+        );
         let (alive, ended) = mpsc::channel(1);
         let accept = accept(alive.clone(), shared.clone(), listener, shutdown.signal());
         let _task = files.env().spawn("ring-listener", accept);

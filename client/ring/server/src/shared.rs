@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use common::{
+    env::Polling,
     line_limit::{LineDecision, LineLimit},
     sync::Mutex,
 };
@@ -21,6 +22,7 @@ type Sessions = BTreeMap<[u8; 16], (u32, Arc<Tables>)>;
 #[derive(Debug)]
 pub(crate) struct RingSessions {
     pub(crate) files: FileSystem,
+    pub(crate) polling: Polling,
     pub(crate) budget: Arc<Budget>,
     pub(crate) quotas: Arc<Quotas>,
     pub(crate) stalls: Stalls,
@@ -31,9 +33,10 @@ pub(crate) struct RingSessions {
 }
 
 impl RingSessions {
-    pub(crate) fn new(files: FileSystem) -> Self {
+    pub(crate) fn new(files: FileSystem, polling: Polling) -> Self {
         Self {
             files,
+            polling,
             budget: Arc::default(),
             quotas: Arc::default(),
             stalls: Stalls::default(),

@@ -19,11 +19,12 @@ use std::{
 };
 
 use common::{
+    buf::Watch,
     env::{Env, Instant},
     shutdown::Shutdown,
     sync::Mutex,
 };
-use ring::protocol::data::thread_sleeps;
+use mapping::thread_sleeps;
 
 /// An access that takes this long is slow. Copying the largest piece of an I/O takes about 1 ms.
 const SLOW: Duration = Duration::from_millis(5);
@@ -35,6 +36,10 @@ const ALLOWANCE: Duration = Duration::from_secs(5);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// How long the kernel is asked after a slow access.
 const WATCHED: Duration = Duration::from_secs(120);
+/// So many copies are timed together. Each may block the thread before the first of them is noticed.
+const TOGETHER: usize = 32;
+/// How long the reads of a user are copied after one had to be repeated.
+const COPIED_AFTER_DAMAGE: Duration = Duration::from_secs(1);
 
 /// The accounts of all users.
 #[derive(Debug, Default)]
@@ -54,6 +59,8 @@ pub(crate) struct UserStalls {
     /// When all pauses would be over without the allowance.
     owed_until: Mutex<u64>,
     paused_until: AtomicU64,
+    /// Until when reads of the user are copied (protocol ZC3, ZC4).
+    copied_until: AtomicU64,
     ended: Shutdown,
 }
 
@@ -64,7 +71,9 @@ impl Stalls {
         if let Some(known) = users.get(&user) {
             return known.clone();
         }
-        users.retain(|_, other| Arc::strong_count(other) > 1 || other.is_watched(other.now()));
+        users.retain(|_, other| {
+            Arc::strong_count(other) > 1 || other.is_watched(other.now()) || other.is_copied()
+        });
         let new = UserStalls {
             env: env.clone(),
             user,
@@ -72,6 +81,7 @@ impl Stalls {
             watched_until: AtomicU64::new(0),
             owed_until: Mutex::new(0),
             paused_until: AtomicU64::new(0),
+            copied_until: AtomicU64::new(0),
             ended: self.ended.clone(),
         };
         users.entry(user).or_insert(Arc::new(new)).clone()
@@ -98,7 +108,10 @@ impl UserStalls {
 
     /// Runs an access to memory of the user. It must not wait for anything else.
     pub(crate) fn watch<T>(&self, access: impl FnOnce() -> T) -> T {
-        let began = self.now();
+        self.watch_since(self.now(), access)
+    }
+
+    fn watch_since<T>(&self, began: u64, access: impl FnOnce() -> T) -> T {
         let sleeps = self.is_watched(began).then(thread_sleeps);
         let result = access();
         let took = Duration::from_nanos(self.now().saturating_sub(began));
@@ -123,6 +136,7 @@ impl UserStalls {
         if *owed > after(ALLOWANCE) {
             self.paused_until
                 .store(*owed - nanoseconds(ALLOWANCE), Relaxed);
+            self.copied_until.fetch_max(after(WATCHED), Relaxed);
             crate::metrics::paused();
             tracing::info!(
                 user = self.user,
@@ -130,6 +144,35 @@ impl UserStalls {
                 "shared memory has blocked a thread, so the rings of its user pause"
             );
         }
+    }
+
+    /// Runs an access for each item. While nothing was slow, several of them are timed together.
+    pub(crate) async fn watch_each<T>(
+        &self,
+        items: impl IntoIterator<Item = T>,
+        mut access: impl FnMut(T),
+    ) {
+        let mut items = items.into_iter().peekable();
+        while items.peek().is_some() {
+            self.until_allowed().await;
+            let began = self.now();
+            let together = if self.is_watched(began) { 1 } else { TOGETHER };
+            self.watch_since(began, || {
+                items.by_ref().take(together).for_each(&mut access)
+            });
+        }
+    }
+
+    /// Notes that bytes were wrong that a transport had put into memory of the user. They had to be read again, and the user may have caused that.
+    pub(crate) fn note_damaged(&self) {
+        let until = self.now().saturating_add(nanoseconds(COPIED_AFTER_DAMAGE));
+        self.copied_until.fetch_max(until, Relaxed);
+    }
+
+    /// Whether transports must not write to the memory of the user now.
+    pub(crate) fn is_copied(&self) -> bool {
+        let until = self.copied_until.load(Relaxed);
+        until > 0 && self.now() < until
     }
 
     /// Whether the memory of the user must not be accessed now.
@@ -146,6 +189,15 @@ impl UserStalls {
             // In a box, because every I/O would need the memory.
             let waited = Box::pin(self.env.timeout_at(until, ended.wait()));
             let _has_ended = waited.await.is_ok();
+        }
+    }
+}
+
+/// A transport cannot wait for the end of a pause. If it is refused, the bytes are read again into a buffer.
+impl Watch for UserStalls {
+    fn run(&self, access: &mut dyn FnMut()) {
+        if !self.is_paused() {
+            self.watch(access);
         }
     }
 }

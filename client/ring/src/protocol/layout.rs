@@ -21,6 +21,7 @@ use std::{
         Ordering::{AcqRel, Acquire, Relaxed, Release, SeqCst},
         fence,
     },
+    time::Duration,
 };
 
 use mapping::Mapping;
@@ -45,6 +46,8 @@ const WAKE_AT: usize = 68;
 const TAKEN: usize = 128;
 /// Written by the daemon: how many I/Os are complete.
 const COMPLETED: usize = 132;
+/// Written by the daemon: for how many microseconds the application looks for results before it sleeps.
+const POLL_MICROS: usize = 136;
 /// Set by the daemon before it sleeps, cleared by the application.
 const DAEMON_SLEEPS: usize = 192;
 /// The first request.
@@ -53,6 +56,14 @@ const REQUESTS: usize = 256;
 const REQUEST_BYTES: usize = 64;
 /// The distance of two completions.
 const COMPLETION_BYTES: usize = 16;
+
+/// Set in the result of a read whose bytes the application has to verify.
+const UNVERIFIED: i64 = 1 << 62;
+
+/// A flag of a ring: its application compares the bytes of a read with their checksum if the result has one (protocol ZC4).
+pub const VERIFIES: u64 = 1 << 32;
+/// The bytes of a read of up to this length are always copied and verified by the daemon.
+pub const COPIED_MAX: u64 = 64 << 10;
 
 /// An I/O that the application asks for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -200,13 +211,25 @@ impl RingMemory {
         self.mapping.word(COMPLETED).load(Acquire)
     }
 
-    /// The completion with the number `count`.
-    pub fn read_completion(&self, count: u32) -> Completion {
+    /// The completion with the number `count`, and the CRC32C that its bytes should have if the daemon has not verified them.
+    pub fn read_completion(&self, count: u32) -> (Completion, Option<u32>) {
         let (memory, at) = (&self.mapping, self.completion_at(count));
-        Completion {
-            id: memory.word(at).load(Relaxed),
-            result: memory.long_word(at + 8).load(Relaxed).cast_signed(),
-        }
+        let (id, result) = (
+            memory.word(at).load(Relaxed),
+            memory.long_word(at + 8).load(Relaxed).cast_signed(),
+        );
+        let checksum = (result >= UNVERIFIED).then(|| memory.word(at + 4).load(Relaxed));
+        let result = if checksum.is_some() {
+            result - UNVERIFIED
+        } else {
+            result
+        };
+        (Completion { id, result }, checksum)
+    }
+
+    /// For how long the application should look for results before it sleeps (protocol BA6).
+    pub fn poll_time(&self) -> Duration {
+        Duration::from_micros(self.mapping.word(POLL_MICROS).load(Relaxed).into())
     }
 
     /// Notes that the application sleeps until `count` I/Os are complete. Returns false if they are: then it must not
@@ -248,16 +271,23 @@ impl RingMemory {
         }
     }
 
+    /// See `poll_time`.
+    pub fn set_poll_time(&self, time: Duration) {
+        let micros = u32::try_from(time.as_micros()).unwrap_or(u32::MAX);
+        self.mapping.word(POLL_MICROS).store(micros, Relaxed);
+    }
+
     /// The daemon has taken `count` requests since the start of the ring.
     pub fn publish_taken(&self, count: u32) {
         self.mapping.word(TAKEN).store(count, Relaxed);
     }
 
     /// Writes the completion with the number `count`. The application sees it after `publish_completions`.
-    pub fn write_completion(&self, count: u32, completion: &Completion) {
+    pub fn write_completion(&self, count: u32, completion: &Completion, checksum: Option<u32>) {
         let (memory, at) = (&self.mapping, self.completion_at(count));
-        let result = completion.result.cast_unsigned();
+        let result = (completion.result | checksum.map_or(0, |_| UNVERIFIED)).cast_unsigned();
         memory.word(at).store(completion.id, Relaxed);
+        memory.word(at + 4).store(checksum.unwrap_or(0), Relaxed);
         memory.long_word(at + 8).store(result, Relaxed);
     }
 
@@ -320,11 +350,22 @@ mod tests {
         memory.publish_requests(6);
         memory.publish_taken(7);
         let completion = Completion { id: 8, result: -2 };
-        memory.write_completion(6, &completion);
+        memory.write_completion(6, &completion, None);
+        let unverified = Completion { id: 9, result: 3 };
+        memory.write_completion(7, &unverified, Some(4));
+        memory.set_poll_time(Duration::from_micros(50));
         assert!(!memory.publish_completions(9));
         assert!(memory.application_sleeps(10) && memory.daemon_sleeps(6));
         let mut expected = vec![0; 256 + 4 * 80];
-        for (at, value) in [(0, 6), (64, 1), (68, 10), (128, 7), (132, 9), (192, 1)] {
+        for (at, value) in [
+            (0, 6),
+            (64, 1),
+            (68, 10),
+            (128, 7),
+            (132, 9),
+            (136, 50),
+            (192, 1),
+        ] {
             expected[at] = value;
         }
         let fields = [(0, 1), (4, 2), (8, 3), (16, 4), (24, 5), (32, 6)];
@@ -337,9 +378,15 @@ mod tests {
         expected[slot] = 8;
         expected[slot + 8] = 0xfe;
         expected[slot + 9..slot + 16].fill(0xff);
+        for (at, value) in [(0, 9), (4, 4), (8, 3), (15, 0x40)] {
+            expected[slot + 16 + at] = value;
+        }
         assert_eq!(bytes(&file, 0, expected.len()), expected);
         assert_eq!(memory.read_request(5), REQUEST);
-        assert_eq!(memory.read_completion(6), completion);
+        assert_eq!(
+            [6, 7].map(|count| memory.read_completion(count)),
+            [(completion, None), (unverified, Some(4))]
+        );
     }
 
     #[test]

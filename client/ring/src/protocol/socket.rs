@@ -118,23 +118,30 @@ fn content(bytes: &[u8; LENGTH + 1], length: usize) -> Result<Option<[u8; LENGTH
 /// # Errors
 /// `PROTO` when the message has another length, and errors of the system.
 pub fn receive_reply(socket: impl AsFd) -> Result<Option<Received>, Errno> {
+    let mut bytes = [0; LENGTH + 1];
+    let (length, descriptors) = receive(socket, &mut bytes, RecvFlags::empty())?;
+    Ok(content(&bytes, length)?.map(|bytes| Received { bytes, descriptors }))
+}
+
+fn receive(
+    socket: impl AsFd,
+    bytes: &mut [u8],
+    flags: RecvFlags,
+) -> Result<(usize, [Option<OwnedFd>; DESCRIPTORS_MAX]), Errno> {
     let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
-    let mut bytes = [0; LENGTH + 1];
     let received = recvmsg(
         socket,
-        &mut [IoSliceMut::new(&mut bytes)],
+        &mut [IoSliceMut::new(bytes)],
         &mut control,
-        RecvFlags::CMSG_CLOEXEC,
+        flags | RecvFlags::CMSG_CLOEXEC,
     )?;
     let rights = control.drain().filter_map(|message| match message {
         RecvAncillaryMessage::ScmRights(rights) => Some(rights),
         _ => None,
     });
     let mut rights = rights.flatten();
-    let descriptors = [rights.next(), rights.next()];
-    let bytes = content(&bytes, received.bytes)?;
-    Ok(bytes.map(|bytes| Received { bytes, descriptors }))
+    Ok((received.bytes, [rights.next(), rights.next()]))
 }
 
 /// Wakes the other side of a ring. This never waits.
@@ -149,17 +156,24 @@ pub fn wake(socket: impl AsFd) -> Result<(), Errno> {
     }
 }
 
-/// Reads wake-ups. Returns false when the other side has closed the socket.
+/// Reads wake-ups. Returns false when the other side has closed the socket. A process that begins to serve a ring sends a pidfd of itself with one,
+/// which is given to `introduced`.
 ///
 /// # Errors
 /// `AGAIN` when there is no wake-up and the call must not wait; `INTR`; and errors of the system.
-pub fn take_wake_ups(socket: impl AsFd, waiting: Waiting) -> Result<bool, Errno> {
+pub fn take_wake_ups(
+    socket: impl AsFd,
+    waiting: Waiting,
+    introduced: impl FnOnce(OwnedFd),
+) -> Result<bool, Errno> {
     let flags = match waiting {
         Waiting::Allowed => RecvFlags::empty(),
         Waiting::Forbidden => RecvFlags::DONTWAIT,
     };
-    let mut bytes = [0u8; 64];
-    let (_, length) = recv(socket, &mut bytes, flags)?;
+    let (length, [process, _]) = receive(socket, &mut [0; LENGTH], flags)?;
+    if let Some(process) = process {
+        introduced(process);
+    }
     Ok(length > 0)
 }
 
@@ -214,16 +228,16 @@ mod tests {
     #[test]
     fn wake_ups_never_wait_and_show_the_end() {
         let (here, there) = pair(SocketType::STREAM);
-        let none = take_wake_ups(&there, Waiting::Forbidden);
+        let none = take_wake_ups(&there, Waiting::Forbidden, drop);
         assert_eq!(none, Err(Errno::AGAIN));
         for _ in 0..10_000 {
             wake(&here).unwrap();
         }
-        assert_eq!(take_wake_ups(&there, Waiting::Allowed), Ok(true));
+        assert_eq!(take_wake_ups(&there, Waiting::Allowed, drop), Ok(true));
         drop(there);
         assert!(wake(&here).is_err());
         let (here, there) = pair(SocketType::STREAM);
         drop(here);
-        assert_eq!(take_wake_ups(&there, Waiting::Allowed), Ok(false));
+        assert_eq!(take_wake_ups(&there, Waiting::Allowed, drop), Ok(false));
     }
 }

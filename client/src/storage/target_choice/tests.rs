@@ -53,7 +53,7 @@ impl TargetChoice {
         chain: &Chain,
         tried: &[TargetId],
         now: Instant,
-    ) -> Option<ReadTicket<'_>> {
+    ) -> Option<ReadTicket> {
         self.choose(map, chain, tried, now, |_| false)
     }
 }

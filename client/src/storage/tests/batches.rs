@@ -52,7 +52,7 @@ impl Fixture {
     /// Reads this many ranges, and checks their content.
     async fn read_ranges(&self, count: usize) {
         let ranges = (0..count).map(|number| self.read_range(number, SMALL));
-        let mut reads = self.client.read_many(ranges.collect());
+        let mut reads = self.client.read_many(ranges);
         let mut seen = BTreeSet::new();
         while let Some(RangeRead { index, result, buf }) = reads.next().await {
             result.unwrap();

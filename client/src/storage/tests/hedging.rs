@@ -1,7 +1,9 @@
 //! Reads when one replica is slow: how long they take, and what that costs.
 
+use common::{buf::Unwatched, testing::sealed_memory};
+
 use super::*;
-use crate::storage::{ReadRange, ReplicaChoice};
+use crate::storage::{Found, ReadRange, ReplicaChoice};
 
 const MS: Duration = Duration::from_millis(1);
 const LENGTH: usize = 4096;
@@ -120,7 +122,34 @@ async fn the_first_good_answer_wins_also_when_the_second_replica_fails() {
     fixture.fault(1, Fault::Corrupt);
     let took = fixture.timed_read().await;
     assert!((400..520).contains(&took.as_millis()), "{took:?}");
-    assert_eq!((fixture.asked(1), fixture.asked(2)), (2, 2));
+    // The first replica had to verify its bytes.
+    assert_eq!((fixture.asked(1), fixture.asked(2)), (3, 2));
+}
+
+/// ZC2, ZC4 and ZC5.
+#[tokio::test(start_paused = true)]
+async fn only_right_bytes_of_the_first_replica_stay_in_the_memory_of_a_program() {
+    let (fixture, (memory, _file)) = (with_head(100).await, sealed_memory(LENGTH));
+    let read = async || {
+        memory.write(0, &[7; LENGTH]).unwrap();
+        let loan = memory.lend(0..LENGTH, true, Arc::new(Unwatched)).unwrap();
+        let read = fixture
+            .client
+            .read_into(INODE, &fixture.layout, 0, loan.buf());
+        let (found, buf) = read.await.unwrap();
+        assert!(found == Found::All && buf.as_ref().is_none_or(|buf| buf[..] == pattern(LENGTH)));
+        let was_damaged = loan.was_damaged();
+        drop(loan);
+        fixture.env.sleep(5000 * MS).await;
+        let mut landed = vec![0; LENGTH];
+        memory.read(0, &mut landed).unwrap();
+        (buf.is_some(), was_damaged, landed)
+    };
+    assert_eq!(read().await, (false, false, pattern(LENGTH)));
+    fixture.fault(1, Fault::Corrupt);
+    assert_eq!(read().await, (true, true, vec![0; LENGTH]));
+    fixture.slow(1, 1000 * MS);
+    assert_eq!(read().await, (true, false, vec![7; LENGTH]));
 }
 
 #[tokio::test(start_paused = true)]
@@ -139,7 +168,7 @@ async fn a_late_request_for_many_ranges_is_answered_by_the_others_for_each() {
         }
     };
     // Ten reads of missing chunks, which are answers as well.
-    let ranges = (0..missing + 10).map(range).collect();
+    let ranges = (0..missing + 10).map(range);
     let started = fixture.env.now();
     let mut reads = fixture.client.read_many(ranges);
     let mut ended = 0;

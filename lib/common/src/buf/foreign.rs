@@ -1,20 +1,24 @@
-//! Memory of another process, into which this process may write.
+//! Memory of a client on this host, into which a server may write.
 //!
-//! The other process can change the bytes at any time, so there is never a reference to them. Only the kernel accesses
+//! The client can change the bytes at any time, so there is never a reference to them. Only the kernel accesses
 //! them: it copies bytes, or lets a device write to the pages. A page that is missing is an error and not a signal.
 
-use std::{fmt, io, ops::Range, ptr::NonNull, sync::Arc};
+use std::{fmt, ops::Range, ptr::NonNull, sync::Arc};
 
 use mapping::Mapping;
 
+/// Has to know when a buffer is not used any more.
+pub trait Lender: Send + Sync {
+    /// The buffer with this number was dropped.
+    fn returned(&self, number: usize);
+}
+
 /// A part of the memory of another process. See the module documentation.
-#[derive(Clone)]
 pub struct ForeignBuf {
     memory: Arc<Mapping>,
     start: usize,
     length: usize,
-    /// Dropped when no part of the buffer is used any more.
-    _guard: Arc<dyn Send + Sync>,
+    lender: Option<(Arc<dyn Lender>, usize)>,
 }
 
 impl ForeignBuf {
@@ -27,7 +31,7 @@ impl ForeignBuf {
             memory,
             start: range.start,
             length: range.len(),
-            _guard: Arc::new(()),
+            lender: None,
         })
     }
 
@@ -43,47 +47,24 @@ impl ForeignBuf {
 
     /// The address of the first byte in this process, for system calls only.
     pub fn address(&self) -> NonNull<u8> {
-        // SAFETY: `new` and `part` have checked that the range is inside of the mapping.
+        // SAFETY: `new` has checked that the range is inside of the mapping.
         unsafe { self.memory.base().add(self.start) }
     }
 
-    /// A part of the buffer.
-    ///
-    /// # Panics
-    /// When `range` is not inside the buffer.
+    /// The same buffer, which tells `lender` when this process no longer uses it, also not in operations of devices whose callers have
+    /// stopped waiting.
     #[must_use]
-    pub fn part(&self, range: Range<usize>) -> Self {
-        assert!(
-            range.start <= range.end && range.end <= self.length,
-            "part {range:?} of {}",
-            self.length
-        );
-        Self {
-            start: self.start + range.start,
-            length: range.len(),
-            ..self.clone()
-        }
+    pub fn lent_by(mut self, lender: Arc<dyn Lender>, number: usize) -> Self {
+        self.lender = Some((lender, number));
+        self
     }
+}
 
-    /// The same buffer with a guard. That is dropped when this process no longer uses the buffer or a part of it, also
-    /// not in operations of devices whose callers have stopped waiting.
-    #[must_use]
-    pub fn guarded(self, guard: impl Send + Sync + 'static) -> Self {
-        Self {
-            _guard: Arc::new(guard),
-            ..self
+impl Drop for ForeignBuf {
+    fn drop(&mut self) {
+        if let Some((lender, number)) = &self.lender {
+            lender.returned(*number);
         }
-    }
-
-    /// Copies `bytes` to the start of the buffer.
-    ///
-    /// # Errors
-    /// When the buffer is shorter, or when the system has no memory for its pages.
-    pub fn fill_from(&self, bytes: &[u8]) -> io::Result<()> {
-        if bytes.len() > self.length {
-            return Err(io::ErrorKind::InvalidInput.into());
-        }
-        Ok(self.memory.copy_to(self.start, bytes)?)
     }
 }
 
@@ -97,31 +78,35 @@ impl fmt::Debug for ForeignBuf {
 mod tests {
     use std::os::fd::AsFd;
 
-    use rustix::{
-        fs::{MemfdFlags, ftruncate, memfd_create},
-        io::pread,
-    };
+    use rustix::fs::{MemfdFlags, ftruncate, memfd_create};
 
     use super::*;
+    use crate::sync::Mutex;
+
+    impl Lender for Mutex<Vec<usize>> {
+        fn returned(&self, number: usize) {
+            self.lock().push(number);
+        }
+    }
 
     #[test]
-    fn parts_are_written_at_their_places_and_hold_the_guard() {
+    fn a_buffer_lies_at_its_place_and_is_returned() {
         let file = memfd_create("test", MemfdFlags::CLOEXEC).unwrap();
         ftruncate(&file, 3 * 4096).unwrap();
         let memory = Arc::new(Mapping::new(file.as_fd(), 3 * 4096).unwrap());
-        let guard = Arc::new(());
-        let buf = ForeignBuf::new(memory.clone(), 4096..8192).unwrap();
-        let buf = buf.guarded(guard.clone());
-        let part = buf.part(10..13);
+        let lender = Arc::new(Mutex::new(Vec::new()));
+        let buf = ForeignBuf::new(memory.clone(), 4106..4109).unwrap();
+        let buf = buf.lent_by(lender.clone(), 7);
+        assert_eq!(
+            (
+                buf.address().addr().get() - memory.base().addr().get(),
+                buf.len()
+            ),
+            (4106, 3)
+        );
+        assert!(lender.lock().is_empty());
         drop(buf);
-        part.fill_from(b"abc").unwrap();
-        assert!(part.fill_from(b"abcd").is_err());
-        let mut found = [0; 5];
-        pread(&file, &mut found, 4096 + 9).unwrap();
-        assert_eq!(&found, b"\0abc\0");
-        assert_eq!(Arc::strong_count(&guard), 2);
-        drop(part);
-        assert_eq!(Arc::strong_count(&guard), 1);
+        assert_eq!(*lender.lock(), [7]);
         assert!(ForeignBuf::new(memory, 4096..3 * 4096 + 1).is_none());
     }
 }

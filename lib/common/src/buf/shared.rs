@@ -152,6 +152,19 @@ impl SharedMemory {
         let advise = |advice| unsafe { madvise(start, bytes, advice) };
         // A forked child could change the buffers of its parent.
         advise(Advice::LinuxDontFork)?;
+        if bytes >= HUGE_PAGE_BYTES {
+            // Most systems do not use huge pages for shared memory by themselves, and disks are up to twice as fast with them. The kernel
+            // makes one only where a small page is. With all small pages, it would clear them, clear the huge page, and copy them.
+            // Kernels before 6.1 do not know this advice, which only costs speed.
+            for huge in (0..bytes).step_by(HUGE_PAGE_BYTES) {
+                let page = start.wrapping_byte_add(huge);
+                // SAFETY: as above.
+                let _exists =
+                    unsafe { madvise(page, BUF_ALIGN, Advice::LinuxPopulateWrite) }.is_ok();
+            }
+            // SAFETY: as above.
+            let _huge = unsafe { libc::madvise(start, bytes, libc::MADV_COLLAPSE) };
+        }
         // If this were left to the first access, the kernel would kill the process when no memory is left.
         match advise(Advice::LinuxPopulateWrite) {
             // Kernels before 5.14 do not know this advice.
@@ -160,13 +173,6 @@ impl SharedMemory {
                 fallocate(&self.file, flags, offset as u64, bytes as u64)?;
             }
             populated => populated?,
-        }
-        if bytes >= HUGE_PAGE_BYTES {
-            // Makes huge pages of the small ones. Most systems do not use huge pages for shared memory by themselves, and
-            // disks are up to twice as fast with them. Kernels before 6.1 do not know this advice, which only costs speed.
-            //
-            // SAFETY: as above.
-            let _huge = unsafe { libc::madvise(start, bytes, libc::MADV_COLLAPSE) };
         }
         Ok(())
     }

@@ -21,7 +21,7 @@ use std::{
 use rustix::mm::{Advice, madvise};
 
 use super::{
-    BUF_ALIGN, HUGE_PAGE_BYTES, RegionHandle, RegionLife,
+    BUF_ALIGN, HUGE_PAGE_BYTES, Owner, RegionHandle, RegionLife,
     shared::{SharedMemory, SharedRange},
 };
 use crate::sync::Mutex;
@@ -29,22 +29,61 @@ use crate::sync::Mutex;
 /// The number of extents in a slab of small extents.
 const EXTENTS: usize = 16;
 
-static NEXT_SLAB: AtomicU64 = AtomicU64::new(1);
+static NEXT_REGION: AtomicU64 = AtomicU64::new(1);
 
 /// One allocation. A transport registers it once, by its `id`, and keeps the registration while the slab lives.
 pub(super) struct Slab {
-    id: u64,
     start: NonNull<u8>,
     bytes: usize,
     /// Declared before `memory`, so that devices give up the memory first.
-    registrations: Registrations,
+    region: RegionState,
     memory: Arc<Memory>,
     extent_bytes: usize,
-    life: Arc<RegionLife>,
 }
 
-/// The registrations of a slab, by the number of the device.
-type Registrations = Mutex<Vec<(u64, Arc<dyn Any + Send + Sync>)>>;
+/// What devices know of a region.
+pub(super) struct RegionState {
+    pub(super) id: u64,
+    /// By the number of the device.
+    registrations: Mutex<Vec<(u64, Arc<dyn Any + Send + Sync>)>>,
+    /// Locked while one is made, which can take long.
+    registering: Mutex<()>,
+    pub(super) life: Arc<RegionLife>,
+}
+
+impl RegionState {
+    pub(super) fn new() -> Self {
+        Self {
+            id: NEXT_REGION.fetch_add(1, Ordering::Relaxed),
+            registrations: Mutex::default(),
+            registering: Mutex::default(),
+            life: Arc::new(RegionLife(())),
+        }
+    }
+
+    pub(super) fn known_registration<T: Any + Send + Sync>(&self, device: u64) -> Option<Arc<T>> {
+        let registrations = self.registrations.lock();
+        let (_, found) = registrations.iter().find(|(owner, _)| *owner == device)?;
+        found.clone().downcast().ok()
+    }
+
+    /// See `RegionHandle::registration`.
+    pub(super) fn registration<T: Any + Send + Sync, E>(
+        &self,
+        device: u64,
+        register: impl FnOnce() -> Result<Arc<T>, E>,
+    ) -> Result<Arc<T>, E> {
+        let _alone = self.registering.lock();
+        if let Some(known) = self.known_registration(device) {
+            return Ok(known);
+        }
+        let registration = register()?;
+        self.registrations
+            .lock()
+            .push((device, registration.clone()));
+        Ok(registration)
+    }
+}
 
 /// Where the memory of a slab comes from. It is freed when this is dropped.
 enum Memory {
@@ -86,13 +125,11 @@ impl Slab {
             }
         };
         Self {
-            id: NEXT_SLAB.fetch_add(1, Ordering::Relaxed),
             start,
             bytes,
-            registrations: Registrations::default(),
+            region: RegionState::new(),
             memory: Arc::new(memory),
             extent_bytes,
-            life: Arc::new(RegionLife(())),
         }
     }
 
@@ -105,35 +142,16 @@ impl Slab {
     }
 
     pub(super) fn id(&self) -> u64 {
-        self.id
+        self.region.id
     }
 
     pub(super) fn handle(&self) -> RegionHandle<'_> {
-        RegionHandle {
-            id: self.id,
-            start: self.start,
-            length: self.bytes(),
-            life: &self.life,
-            slab: self,
-        }
+        RegionHandle::new(&self.region, self.start, self.bytes, Owner::Slab(self))
     }
 
-    /// See `RegionHandle::registration`.
-    pub(super) fn registration<T: Any + Send + Sync, E>(
-        &self,
-        device: u64,
-        register: impl FnOnce(Arc<dyn Any + Send + Sync>) -> Result<Arc<T>, E>,
-    ) -> Result<Arc<T>, E> {
-        let mut registrations = self.registrations.lock();
-        let found = registrations.iter().find(|(owner, _)| *owner == device);
-        if let Some((_, registration)) = found
-            && let Ok(registration) = registration.clone().downcast()
-        {
-            return Ok(registration);
-        }
-        let registration = register(self.memory.clone())?;
-        registrations.push((device, registration.clone()));
-        Ok(registration)
+    /// Keeps the memory allocated.
+    pub(super) fn owner(&self) -> Arc<dyn Any + Send + Sync> {
+        self.memory.clone()
     }
 
     /// The position of the slab in `memory`; `None` when it lies elsewhere.
@@ -220,6 +238,8 @@ pub(super) struct FreeExtents {
     pub(super) idle_bytes: usize,
     /// Increases each time that a slab becomes idle.
     idle_count: u64,
+    /// Its value at the last call of `take_old`.
+    old_count: u64,
 }
 
 impl FreeExtents {
@@ -242,7 +262,7 @@ impl FreeExtents {
 
     pub(super) fn give_back(&mut self, extent: Extent) {
         let Extent { slab, offset } = extent;
-        let key = (slab.extent_bytes, slab.id);
+        let key = (slab.extent_bytes, slab.id());
         let free = self.slabs.entry(key).or_insert_with(|| FreeSlab {
             slab,
             offsets: Vec::new(),
@@ -259,17 +279,23 @@ impl FreeExtents {
 
     /// Removes the free extents of a slab that is in use. The caller drops them after it has released the lock.
     pub(super) fn forget(&mut self, slab: &Slab) -> Option<Arc<Slab>> {
-        let free = self.slabs.remove(&(slab.extent_bytes, slab.id))?;
+        let free = self.slabs.remove(&(slab.extent_bytes, slab.id()))?;
         Some(free.slab)
     }
 
-    /// Removes idle slabs, of any size, that exceed the limit of the pool. The caller frees them after it has released
-    /// the lock.
-    pub(super) fn take_surplus(&mut self, idle_bytes_max: usize) -> Vec<Arc<Slab>> {
+    /// Does the same as `take_surplus` with the slabs that have been idle since the last call.
+    pub(super) fn take_old(&mut self, idle_bytes_max: usize) -> Vec<Arc<Slab>> {
+        let newest = std::mem::replace(&mut self.old_count, self.idle_count);
+        self.take_surplus(idle_bytes_max, newest)
+    }
+
+    /// Removes idle slabs, of any size, that exceed the limit of the pool, up to the `newest` one in the order of `idle_count`. The caller
+    /// frees them after it has released the lock.
+    pub(super) fn take_surplus(&mut self, idle_bytes_max: usize, newest: u64) -> Vec<Arc<Slab>> {
         let mut surplus = Vec::new();
         while self.idle_bytes > idle_bytes_max
-            && let Some((_, key)) = self.idle.pop_first()
-            && let Some(FreeSlab { slab, .. }) = self.slabs.remove(&key)
+            && let Some(oldest) = self.idle.first_entry().filter(|it| *it.key() <= newest)
+            && let Some(FreeSlab { slab, .. }) = self.slabs.remove(&oldest.remove())
         {
             self.idle_bytes -= slab.bytes();
             surplus.push(slab);

@@ -183,7 +183,7 @@ async fn a_request_for_several_names_them_and_one_for_a_single_one_has_its_id() 
         env.sleep(Duration::from_secs(2)).await;
         current_id()
     };
-    let parts = [&ids[..], &ids[..]].concat();
+    let parts = &mut [&ids[..], &ids[..]].concat();
     let own = carry_all(&env, "update", parts, pin!(work)).await;
     assert!(own.is_some_and(|own| !ids.contains(&own)));
     let lines = log.take();
@@ -191,7 +191,8 @@ async fn a_request_for_several_names_them_and_one_for_a_single_one_has_its_id() 
     expect(&lines[0], &[&carried, &own.unwrap().to_string()]);
     for parts in [1, 2] {
         let inside = async { current() };
-        let single = carry_all(&env, "update", vec![ids[0]; parts], pin!(inside)).await;
+        let parts = &mut vec![ids[0]; parts];
+        let single = carry_all(&env, "update", parts, pin!(inside)).await;
         assert_eq!(single, Current::Request(ids[0]));
     }
     assert_eq!(untraced(pin!(async { current() })).await, Current::Untraced);

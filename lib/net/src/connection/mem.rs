@@ -14,7 +14,7 @@ use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use bytes::Bytes;
 use common::{
-    buf::{RegisteredBuf, SharedBuf},
+    buf::{ProgramBuf, RegisteredBuf, SharedBuf},
     env::{Env, Instant},
     shutdown::{Shutdown, ShutdownSignal},
     sync::Mutex,
@@ -29,9 +29,10 @@ use types::{
 use self::faults::{Cut, Fate, Faults, Leg};
 pub use self::faults::{Gone, LinkFaults};
 use crate::{
+    buf::Push,
     config::NetConfig,
     connection::{
-        Accept, Arrived, BulkAccess, Connection, Outgoing, RawReply, RawResults, ReplyTo,
+        Accept, Arrived, BulkAccess, Connection, Landing, Outgoing, RawReply, RawResults, ReplyTo,
         ServeError, Server, check_reply, unreachable,
     },
     frame::FrameError,
@@ -305,7 +306,8 @@ impl Connection for MemConnection {
     async fn call(&self, request: Outgoing) -> RawReply {
         let deadline = request.deadline;
         let lengths = request.bulk.destinations.iter().map(|buf| buf.len());
-        let lengths: Vec<usize> = lengths.collect();
+        let program = request.program.map(|(into, _)| into);
+        let lengths: Vec<usize> = lengths.chain(program.iter().map(ProgramBuf::len)).collect();
         let destinations = request.bulk.destinations.into_iter().map(Some);
         let slot: Slot = Arc::new(Mutex::new(Some(destinations.collect())));
         let guard = SlotGuard(slot.clone());
@@ -320,6 +322,7 @@ impl Connection for MemConnection {
             body: Bytes::from(request.body),
             sources,
             lengths,
+            program,
             in_parts: request.results.is_some(),
         };
         let (sender, mut results) = mpsc::unbounded_channel();
@@ -371,6 +374,10 @@ impl Connection for MemConnection {
         }
     }
 
+    async fn landing(&self, _into: &ProgramBuf) -> Option<Landing> {
+        Some(Landing::Pushed)
+    }
+
     fn is_open(&self) -> bool {
         !self.stopping.is_triggered()
     }
@@ -391,6 +398,7 @@ struct Message {
     body: Bytes,
     sources: Vec<SharedBuf>,
     lengths: Vec<usize>,
+    program: Option<ProgramBuf>,
     in_parts: bool,
 }
 
@@ -455,6 +463,7 @@ impl MemConnection {
             bulk: Box::new(MemBulk {
                 sources: message.sources.clone(),
                 lengths: message.lengths.clone(),
+                program: message.program.clone(),
                 slot,
                 results,
             }),
@@ -550,6 +559,7 @@ fn check_limits(
 struct MemBulk {
     sources: Vec<SharedBuf>,
     lengths: Vec<usize>,
+    program: Option<ProgramBuf>,
     slot: Slot,
     results: mpsc::UnboundedSender<RawResults>,
 }
@@ -573,17 +583,22 @@ impl BulkAccess for MemBulk {
         Ok(PushPermit::new(()))
     }
 
-    async fn push(
-        &self,
-        index: usize,
-        offset: usize,
-        data: SharedBuf,
-        _push_permit: PushPermit,
-    ) -> Result<(), Status> {
+    async fn push(&self, pushes: Vec<Push>, _push_permit: PushPermit) -> Result<(), Status> {
         let mut slot = self.slot.lock();
         let destinations = slot.as_mut().ok_or_else(gave_up)?;
-        let buf = destinations[index].as_mut().ok_or_else(gave_up)?;
-        buf[offset..offset + data.len()].copy_from_slice(&data);
+        for Push {
+            destination,
+            offset,
+            data,
+        } in pushes
+        {
+            if let Some(program) = &self.program {
+                program.fill(offset, &data);
+                continue;
+            }
+            let buf = destinations[usize::from(destination.0)].as_mut();
+            buf.ok_or_else(gave_up)?[offset..offset + data.len()].copy_from_slice(&data);
+        }
         Ok(())
     }
 

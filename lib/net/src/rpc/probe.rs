@@ -51,7 +51,14 @@ pub(super) async fn fill(pool: BufPool, incoming: Arc<Incoming>) -> Result<(), S
     let push_permit = incoming.permit_push(length).await?;
     let data = pool.allocate_zeroed(length).freeze();
     incoming
-        .push_within(push_permit, BulkIndex(0), 0, data)
+        .push_all(
+            push_permit,
+            vec![crate::Push {
+                destination: BulkIndex(0),
+                offset: 0,
+                data,
+            }],
+        )
         .await
 }
 

@@ -6,7 +6,6 @@ use std::{
     sync::{Arc, LazyLock},
 };
 
-use async_trait::async_trait;
 use common::buf::BufPool;
 use futures::future::{BoxFuture, FutureExt};
 use types::{
@@ -134,18 +133,19 @@ impl Router {
     }
 }
 
-#[async_trait]
 impl Handler for Router {
-    async fn handle(&self, request: Incoming) -> Result<Vec<u8>, Status> {
+    /// Not `async`, so that it needs no box of its own.
+    fn handle<'a: 'b, 'b>(&'a self, request: Incoming) -> BoxFuture<'b, Result<Vec<u8>, Status>> {
         match self.route(request.service, request.method) {
-            Some(route) => (route.run)(Arc::new(request)).await,
-            None => Err(Status::new(
+            Some(route) => (route.run)(Arc::new(request)),
+            None => std::future::ready(Err(Status::new(
                 StatusCode::Unsupported,
                 format!(
                     "method {} of service {:?} is not served here",
                     request.method, request.service
                 ),
-            )),
+            )))
+            .boxed(),
         }
     }
 

@@ -26,6 +26,7 @@ use types::{
 };
 
 use crate::{
+    buf::Push,
     capabilities::Limited,
     connection::{Accept, Arrived, BulkAccess},
     metrics,
@@ -162,29 +163,32 @@ impl Incoming {
         data: SharedBuf,
     ) -> Result<(), Status> {
         let push_permit = self.permit_push(data.len()).await?;
-        self.push_within(push_permit, destination, offset, data)
-            .await
+        let push = Push {
+            destination,
+            offset,
+            data,
+        };
+        self.push_all(push_permit, vec![push]).await
     }
 
-    /// Like `push`, with a permission from `permit_push`.
+    /// Like `push`, for several pushes at once, with a permission from `permit_push` for all of them.
     ///
     /// # Errors
-    /// See `push`.
-    pub async fn push_within(
+    /// See `push`. Any of them may have arrived.
+    pub async fn push_all(
         &self,
         push_permit: PushPermit,
-        destination: BulkIndex,
-        offset: usize,
-        data: SharedBuf,
+        mut pushes: Vec<Push>,
     ) -> Result<(), Status> {
-        self.check_range(destination, offset, data.len())?;
-        if data.is_empty() {
+        for push in &pushes {
+            self.check_range(push.destination, push.offset, push.data.len())?;
+        }
+        pushes.retain(|push| !push.data.is_empty());
+        if pushes.is_empty() {
             return Ok(());
         }
-        metrics::pushed(data.len());
-        self.bulk
-            .push(usize::from(destination.0), offset, data, push_permit)
-            .await
+        metrics::pushed(pushes.iter().map(|push| push.data.len()).sum());
+        self.bulk.push(pushes, push_permit).await
     }
 
     /// A part of a destination into which a device of this host can write directly, without a copy. `None` when the
@@ -206,7 +210,11 @@ impl Incoming {
         Ok(lent.inspect(|_| metrics::pushed(length)))
     }
 
-    fn check_range(
+    /// Checks that bytes fit into a destination.
+    ///
+    /// # Errors
+    /// InvalidArgument
+    pub fn check_range(
         &self,
         destination: BulkIndex,
         offset: usize,
@@ -343,7 +351,8 @@ async fn answer(
                     in_parts: arrived.in_parts,
                     _admission: arrived.admission,
                 };
-                guard(name, handler.handle(incoming)).await
+                // In a future, so that a panic before the first `await` is caught too.
+                guard(name, async { handler.handle(incoming).await }).await
             }
         }
     };

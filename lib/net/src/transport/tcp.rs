@@ -5,12 +5,15 @@
 
 use std::{
     io::{self, IoSlice},
+    ops::Range,
+    os::fd::AsFd as _,
     time::Duration,
 };
 
 use async_trait::async_trait;
+use common::buf::ProgramBuf;
 use tokio::{
-    io::AsyncReadExt,
+    io::{AsyncReadExt, Interest},
     net::{
         TcpStream,
         tcp::{OwnedReadHalf, OwnedWriteHalf},
@@ -31,6 +34,27 @@ impl ReadHalf for OwnedReadHalf {
     async fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         AsyncReadExt::read(self, into).await
     }
+
+    fn can_land(&self) -> bool {
+        true
+    }
+
+    async fn land(&mut self, into: &ProgramBuf, part: Range<usize>) -> io::Result<Option<usize>> {
+        land(self.as_ref(), into, part).await
+    }
+}
+
+/// Lets the kernel put bytes of a socket into the memory of a program. See `ReadHalf::land`.
+pub(super) async fn land(
+    socket: &TcpStream,
+    into: &ProgramBuf,
+    part: Range<usize>,
+) -> io::Result<Option<usize>> {
+    socket
+        .async_io(Interest::READABLE, || {
+            into.receive(socket.as_fd(), part.clone())
+        })
+        .await
 }
 
 #[async_trait]

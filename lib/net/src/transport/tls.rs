@@ -4,16 +4,17 @@
 //! records of TLS are read from the stream, so that no plain byte is taken for a part of one.
 
 use std::{
-    io::{self, IoSlice, Read as _, Write as _},
+    io::{self, BufRead as _, IoSlice, Read as _, Write as _},
+    ops::Range,
     sync::Arc,
 };
 
 use async_trait::async_trait;
-use common::sync::Mutex;
-use rustls::{AlertDescription, Connection, Error};
+use common::{buf::ProgramBuf, sync::Mutex};
+use rustls::{AlertDescription, Connection, Error, Reader};
 use tokio::net::TcpStream;
 
-use super::{ReadHalf, WriteHalf};
+use super::{ReadHalf, WriteHalf, tcp};
 
 /// The header of a record: type, version, and the length of what follows (RFC 8446, section 5.1).
 const HEADER_BYTES: usize = 5;
@@ -242,13 +243,28 @@ impl TlsReading {
         Ok(())
     }
 
-    /// Takes decrypted bytes. `None` if there are none yet.
-    fn take(&mut self, into: &mut [u8]) -> Option<io::Result<usize>> {
-        let mut state = self.socket.state.lock();
-        let session = state.session.as_mut()?;
-        match session.reader().read(into) {
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => None,
-            taken => Some(taken),
+    fn is_plain(&self) -> bool {
+        self.socket.state.lock().session.is_none()
+    }
+
+    /// Waits for decrypted bytes, and lets `take` have them. Returns `end` at the end of the stream.
+    async fn decrypted<T>(
+        &mut self,
+        end: T,
+        mut take: impl FnMut(Reader<'_>) -> io::Result<T>,
+    ) -> io::Result<T> {
+        loop {
+            let taken = self.socket.with(|session| Some(take(session.reader())));
+            match taken.ok_or(io::ErrorKind::NotConnected)? {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                taken => return taken,
+            }
+            if self.start < self.end && self.socket.state.lock().reads_ahead {
+                // The caller has taken what was decrypted, so there is room again.
+                self.decrypt()?;
+            } else if self.receive().await? == 0 {
+                return Ok(end);
+            }
         }
     }
 }
@@ -269,25 +285,37 @@ fn explain(error: Error, is_client: bool) -> io::Error {
 #[async_trait]
 impl ReadHalf for TlsReading {
     async fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        if !self.is_plain() {
+            return self.decrypted(0, |mut reader| reader.read(into)).await;
+        }
+        // Nothing is staged: until the encryption ended, only whole records were read.
         loop {
-            if self.socket.state.lock().session.is_none() {
-                // Nothing is staged: until the encryption ended, only whole records were read.
-                self.socket.stream.readable().await?;
-                match self.socket.stream.try_read(into) {
-                    Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
-                    other => return other,
-                }
-            }
-            if let Some(taken) = self.take(into) {
-                return taken;
-            }
-            if self.start < self.end && self.socket.state.lock().reads_ahead {
-                // The caller has taken what was decrypted, so there is room again.
-                self.decrypt()?;
-            } else if self.receive().await? == 0 {
-                return Ok(0);
+            self.socket.stream.readable().await?;
+            match self.socket.stream.try_read(into) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                other => return other,
             }
         }
+    }
+
+    fn can_land(&self) -> bool {
+        true
+    }
+
+    async fn land(&mut self, into: &ProgramBuf, part: Range<usize>) -> io::Result<Option<usize>> {
+        if self.is_plain() {
+            return tcp::land(&self.socket.stream, into, part).await;
+        }
+        let copy = |mut reader: Reader<'_>| {
+            let bytes = reader.fill_buf()?;
+            let count = bytes.len().min(part.len());
+            let is_copied = count == 0 || into.fill(part.start, &bytes[..count]);
+            Ok(is_copied.then(|| {
+                reader.consume(count);
+                count
+            }))
+        };
+        self.decrypted(Some(0), copy).await
     }
 }
 

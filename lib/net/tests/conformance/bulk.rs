@@ -1,5 +1,9 @@
 //! Claims about bulk data.
 
+use std::sync::Arc;
+
+use common::testing::sealed_memory;
+
 use super::{
     Bulk, BulkIndex, Checksum, Duration, Echo, Fill, FillInParts, FillLate, Fixture, Measure,
     Measured, Parts, PushRange, StatusCode, Subject, caller, calls::code, join_all, marked,
@@ -234,5 +238,67 @@ pub(crate) async fn a_late_push_of_a_cancelled_call_changes_no_buffer(subject: S
             assert!(fixture.env.now() < limit, "the buffer never comes back");
             fixture.env.sleep(Duration::from_millis(5)).await;
         }
+    }
+}
+
+/// ZC2 and ZC5. The server is late, and writes to the range after the loan has ended.
+pub(crate) async fn bytes_land_in_the_memory_of_a_program_only_during_its_loan(subject: Subject) {
+    const LENGTH: u32 = 300_000;
+    let (fixture, caller, part) = (Fixture::new(subject), caller(), 100..100 + LENGTH as usize);
+    let (server, client) = (fixture.endpoint(), fixture.endpoint());
+    let address = fixture.serve(&server).await.address();
+    let (memory, _file) = sealed_memory(1 << 20);
+    let lend = || {
+        memory
+            .lend(part.clone(), true, Arc::new(common::buf::Unwatched))
+            .expect("it is inside")
+    };
+    let has = |byte| {
+        let mut bytes = vec![0; 1 << 20];
+        memory.read(0, &mut bytes).expect("it is inside");
+        (0..)
+            .zip(bytes)
+            .all(|(at, found)| found == if part.contains(&at) { byte } else { 0 })
+    };
+    let (loan, ranges) = (lend(), vec![range(0, 0, 7, 5), range(0, 7, LENGTH - 7, 5)]);
+    let call = client.call_into::<Fill>(&address, &caller, &ranges, loan.buf(), fixture.deadline());
+    let reply = call.await;
+    drop(loan);
+    assert_eq!(reply.result, Ok(vec![Ok(()), Ok(())]));
+    let transport = client.transport_to(&address, fixture.deadline()).await;
+    let lands = transport != Ok("shm");
+    assert_eq!(reply.destinations.is_empty(), lands, "{transport:?}");
+    assert!(
+        reply
+            .destinations
+            .iter()
+            .all(|buf| buf[..] == [5; LENGTH as usize])
+    );
+    let landed = if lands { 5 } else { 0 };
+    assert!(has(landed));
+
+    let (loan, late) = (lend(), range(0, 0, LENGTH, 9));
+    let call =
+        client.call_into::<FillLate>(&address, &caller, &late, loan.buf(), fixture.deadline());
+    let end_the_loan = async {
+        fixture
+            .begun
+            .acquire()
+            .await
+            .expect("never closed")
+            .forget();
+        drop(loan);
+        fixture.released.add_permits(1);
+        fixture.finished(1).await;
+    };
+    // With RDMA, the connection breaks.
+    let (reply, ()) = tokio::join!(call, end_the_loan);
+    assert_eq!(reply.result.is_err(), transport == Ok("rdma"));
+    assert!(has(landed));
+    for _ in 0..3 {
+        let loan = lend();
+        let call =
+            client.call_into::<Fill>(&address, &caller, &ranges, loan.buf(), fixture.deadline());
+        assert!(call.await.result.is_ok() && has(landed));
     }
 }

@@ -92,8 +92,7 @@ impl Layout {
 
     /// The table position of a chunk's chain. The table has `table_length` chains.
     pub fn chain_position(&self, index: u32, table_length: usize) -> usize {
-        let column = (index % self.stripe_size) as usize;
-        let shift = permutation(self.seed, self.stripe_size)[column] as usize;
+        let shift = permuted(self.seed, self.stripe_size, index % self.stripe_size) as usize;
         (self.base as usize + shift) % table_length.max(1)
     }
 
@@ -143,9 +142,28 @@ pub fn permutation(seed: u64, count: u32) -> Vec<u32> {
     order
 }
 
+/// One element of `permutation`, without the memory for the others. It follows the swaps backwards, starting with the last one that
+/// can have touched the position.
+fn permuted(seed: u64, count: u32, position: u32) -> u32 {
+    let mut at = u64::from(position);
+    for last in at.max(1)..u64::from(count) {
+        let earlier = u64::from(count) - 1 - last;
+        let pick = splitmix64(&mut seed.wrapping_add(GAMMA.wrapping_mul(earlier))) % (last + 1);
+        if at == last {
+            at = pick;
+        } else if at == pick {
+            at = last;
+        }
+    }
+    u32::try_from(at).unwrap_or(position)
+}
+
+/// The step of SplitMix64.
+const GAMMA: u64 = 0x9e37_79b9_7f4a_7c15;
+
 /// Steele, Lea, Flood: Fast splittable pseudorandom number generators (OOPSLA 2014).
 fn splitmix64(state: &mut u64) -> u64 {
-    *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
+    *state = state.wrapping_add(GAMMA);
     let mut z = *state;
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -178,6 +196,13 @@ mod tests {
     #[test]
     fn the_permutation_matches_its_specification() {
         // The vectors of docs/internals/format/layout.md.
+        for (seed, count) in [0, 7, u64::MAX]
+            .into_iter()
+            .flat_map(|seed| (1..70).map(move |count| (seed, count)))
+        {
+            let single: Vec<_> = (0..count).map(|at| permuted(seed, count, at)).collect();
+            assert_eq!(single, permutation(seed, count));
+        }
         assert_eq!(permutation(0, 1), [0]);
         assert_eq!(permutation(0, 8), VECTOR_0_8);
         assert_eq!(permutation(7, 4), VECTOR_7_4);

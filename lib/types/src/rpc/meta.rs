@@ -194,6 +194,20 @@ methods! { Meta:
     Unreserve = 82, "meta.unreserve", ReserveRequest => (), by CLIENTS;
     /// Says that the client has done what the notice `Fact::Unused` with this number asks for (protocol LE14).
     Answer = 83, "meta.answer", u64 => (), by CLIENTS;
+    /// Finds the inodes of many names in one directory. The client must not cache the result.
+    LookupAll = 84, "meta.lookup_all", NamesRequest => Vec<Option<Inode>>, by CLIENTS;
+}
+
+/// The most names in a request of `LookupAll`.
+pub const NAMES_MAX: usize = 256;
+
+/// Refers to several names in a directory.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NamesRequest {
+    /// The directory.
+    pub parent: InodeId,
+    /// The names in it.
+    pub names: Vec<Vec<u8>>,
 }
 
 /// Refers to a name in a directory.

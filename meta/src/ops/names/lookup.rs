@@ -1,11 +1,11 @@
-//! lookup: finds the inode of a name. It reads one version of the store and conflicts with nothing.
+//! lookup: finds the inode of one name or of many. It reads one version of the store and conflicts with nothing.
 
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
     inode::Inode,
     lease::Fact,
-    rpc::meta::{Lookup, NameRequest},
+    rpc::meta::{Lookup, LookupAll, NAMES_MAX, NameRequest, NamesRequest},
 };
 
 use crate::{
@@ -51,5 +51,46 @@ impl Operation for Lookup {
         let dentry = dentry.ok_or(MetaError::NotFound { parent: *parent })?;
         let inode = store::inode::require(txn, dentry.inode, ReadMode::Snapshot).await?;
         shown(txn, inode).await
+    }
+}
+
+#[async_trait]
+impl Operation for LookupAll {
+    const RECORDED: bool = false;
+
+    async fn run(
+        txn: &mut dyn Transaction,
+        ctx: &Context<'_>,
+        request: &NamesRequest,
+    ) -> Result<Vec<Option<Inode>>, MetaError> {
+        let NamesRequest { parent, names } = request;
+        if names.len() > NAMES_MAX {
+            return Err(MetaError::InvalidArgument {
+                reason: "the request has too many names",
+            });
+        }
+        names
+            .iter()
+            .try_for_each(|name| resolve::check_name(name))?;
+        if txn.is_remote() {
+            let keys = names.iter().map(|name| store::dentry::key(*parent, name));
+            txn.prefetch(Vec::from_iter(keys.chain([store::inode::key(*parent).to_vec()])).into())
+                .await?;
+        }
+        resolve::directory(txn, ctx.identity(), *parent, ReadMode::Snapshot).await?;
+        let mut ids = Vec::with_capacity(names.len());
+        for name in names {
+            let dentry = store::dentry::load(txn, *parent, name, ReadMode::Snapshot).await?;
+            ids.push(dentry.map(|dentry| dentry.inode));
+        }
+        store::inode::prefetch(txn, ids.iter().flatten().copied()).await?;
+        let mut found = vec![None; ids.len()];
+        for (id, found) in ids.into_iter().zip(&mut found) {
+            if let Some(id) = id {
+                let inode = store::inode::require(txn, id, ReadMode::Snapshot).await?;
+                *found = Some(shown(txn, inode).await?);
+            }
+        }
+        Ok(found)
     }
 }

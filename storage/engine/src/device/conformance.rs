@@ -21,6 +21,7 @@ use super::{
     mem::{MemDevice, PowerSwitch},
     uring::UringDevice,
 };
+use super::{DeviceRead, ReadTarget};
 use crate::group::{GroupId, SizeClass};
 
 const SLOT: u64 = 65_536;
@@ -97,17 +98,35 @@ async fn reads_into_other_memory(device: &dyn Device, pool: &BufPool) {
     ftruncate(&file, SLOT).unwrap();
     let memory = Arc::new(Mapping::new(file.as_fd(), SLOT as usize).unwrap());
     let into = ForeignBuf::new(memory, 4096..3 * 4096).unwrap();
-    let guard = Arc::new(());
-    let into = into.guarded(guard.clone());
-    match device.read_into(group(1), 5 * SLOT + 4096, into).await {
-        Ok(()) => {}
+    let lender = Arc::new(Returned::default());
+    let read = |offset, into| DeviceRead {
+        file: group(1),
+        offset,
+        into,
+    };
+    let reads = vec![
+        read(5 * SLOT, ReadTarget::Own(pool.allocate(4096))),
+        read(1, ReadTarget::Own(pool.allocate(4096))),
+        read(
+            5 * SLOT + 4096,
+            ReadTarget::Foreign(into.lent_by(lender.clone(), 0)),
+        ),
+    ];
+    let [own, invalid, foreign] = device.read_all(reads).await.unwrap().try_into().unwrap();
+    assert_eq!(
+        own.unwrap().unwrap()[..],
+        pattern(pool, 5, SLOT as usize)[..4096]
+    );
+    assert_eq!(invalid.unwrap_err().kind(), io::ErrorKind::InvalidInput);
+    match foreign {
+        Ok(buf) => assert!(buf.is_none()),
         Err(error) => {
             assert_eq!(error.kind(), io::ErrorKind::Unsupported);
             assert!(!format!("{device:?}").contains("Uring"), "{device:?}");
             return;
         }
     }
-    assert_eq!(Arc::strong_count(&guard), 1, "the buffer is still in use");
+    assert!(lender.0.get().is_some(), "the buffer is still in use");
     let mut found = vec![1; 4 * 4096];
     pread(&file, &mut found, 0).unwrap();
     let expected = pattern(pool, 5, SLOT as usize);
@@ -118,6 +137,15 @@ async fn reads_into_other_memory(device: &dyn Device, pool: &BufPool) {
             .chain(&found[3 * 4096..])
             .all(|byte| *byte == 0)
     );
+}
+
+#[derive(Default)]
+struct Returned(std::sync::OnceLock<usize>);
+
+impl common::buf::Lender for Returned {
+    fn returned(&self, number: usize) {
+        self.0.set(number).unwrap();
+    }
 }
 
 #[tokio::test]

@@ -11,16 +11,16 @@ use std::{fs::File, io, sync::Arc};
 
 use async_trait::async_trait;
 use common::{
-    buf::{ForeignBuf, RegisteredBuf, SharedBuf},
+    buf::{RegisteredBuf, SharedBuf},
     env::{Env, Task},
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::{
-    Device, FileId, check_alignment, check_range, closed,
+    Device, DeviceRead, FileId, ReadResult, ReadTarget, check_alignment, check_range, closed,
     files::{Files, OpenFile},
 };
-use crate::device::uring::ring::{Durable, Operation, Ring};
+use crate::device::uring::ring::{Durable, Operation, ReadResults, Ring};
 
 /// The maximum number of operations in flight: half of the ring's entries.
 pub(crate) const DEPTH_MAX: u32 = 1024;
@@ -32,6 +32,9 @@ pub struct UringDevice {
     files: Arc<Files>,
     permits: Arc<Semaphore>,
     depth: u32,
+    /// Reads wait here first. So a write or a sync never waits behind a long queue of them (protocol BA4).
+    reads: Semaphore,
+    reads_max: u32,
     ring: Arc<Ring>,
     reaper: Task<()>,
 }
@@ -45,11 +48,14 @@ impl UringDevice {
         let ring = Arc::new(Ring::new(depth)?);
         let completions = ring::completions(ring.clone())?;
         let reaper = env.spawn("disk-uring", ring::reap(completions));
+        let reads_max = depth - depth / 4;
         Ok(Self {
             env: env.clone(),
             files,
             permits: Arc::new(Semaphore::new(depth as usize)),
             depth,
+            reads: Semaphore::new(reads_max as usize),
+            reads_max,
             ring,
             reaper,
         })
@@ -81,6 +87,56 @@ impl UringDevice {
         permit.map_err(|_| closed())
     }
 
+    /// Submits the reads with one system call, unless there are more than the ring takes.
+    async fn read_together(&self, mut reads: Vec<DeviceRead>) -> io::Result<Vec<ReadResult>> {
+        let at_once =
+            |count| u32::try_from(count).map_or(self.reads_max, |it| it.min(self.reads_max));
+        let _admitted = self
+            .reads
+            .acquire_many(at_once(reads.len()))
+            .await
+            .map_err(|_| closed())?;
+        let (results, receiver) = ReadResults::new(reads.len());
+        let (mut reads, mut operations) = (reads.drain(..).enumerate(), Vec::new());
+        let mut last: Option<(FileId, Arc<OpenFile>)> = None;
+        while reads.len() > 0 {
+            let count = at_once(reads.len());
+            let permits = self.permits.clone().acquire_many_owned(count).await;
+            let mut permits = permits.map_err(|_| closed())?;
+            operations.reserve(count as usize);
+            while let Some((permit, (index, mut read))) =
+                permits.split(1).and_then(|it| Some((it, reads.next()?)))
+            {
+                let aligned = {
+                    let (address, length) = read.into.memory();
+                    check_range(read.offset, address.addr(), length)
+                };
+                let file = match (aligned, &last) {
+                    (Err(error), _) => Err(error),
+                    (_, Some((id, file))) if *id == read.file => Ok(file.clone()),
+                    _ => self.file(read.file).await,
+                };
+                match file {
+                    Ok(file) => {
+                        last = Some((read.file, file.clone()));
+                        operations.push(Operation::read(
+                            file,
+                            read,
+                            results.clone(),
+                            index,
+                            permit,
+                        ));
+                    }
+                    Err(error) => results.set(index, Err(error)),
+                }
+            }
+            self.ring.push(operations.drain(..))?;
+        }
+        // The last use of a removed file has to be that of an operation.
+        drop((results, last));
+        receiver.await.map_err(|_| closed())
+    }
+
     async fn write_as(
         &self,
         id: FileId,
@@ -100,7 +156,7 @@ impl UringDevice {
         operation: Operation,
         done: oneshot::Receiver<io::Result<T>>,
     ) -> io::Result<T> {
-        self.ring.push(operation)?;
+        self.ring.push([operation])?;
         done.await.map_err(|_| closed())?
     }
 }
@@ -127,19 +183,17 @@ impl Device for UringDevice {
     }
 
     async fn read(&self, id: FileId, offset: u64, buf: RegisteredBuf) -> io::Result<RegisteredBuf> {
-        check_alignment(offset, &buf)?;
-        let (file, permit) = (self.file(id).await?, self.permit().await?);
-        let (done, receiver) = oneshot::channel();
-        let operation = Operation::read(file, offset, buf, done, permit);
-        self.run(operation, receiver).await
+        let read = DeviceRead {
+            file: id,
+            offset,
+            into: ReadTarget::Own(buf),
+        };
+        let result = self.read_together(vec![read]).await?.pop();
+        result.transpose()?.flatten().ok_or_else(closed)
     }
 
-    async fn read_into(&self, id: FileId, offset: u64, into: ForeignBuf) -> io::Result<()> {
-        check_range(offset, into.address().addr().get(), into.len())?;
-        let (file, permit) = (self.file(id).await?, self.permit().await?);
-        let (done, receiver) = oneshot::channel();
-        let operation = Operation::read_into(file, offset, into, done, permit);
-        self.run(operation, receiver).await
+    async fn read_all(&self, reads: Vec<DeviceRead>) -> io::Result<Vec<ReadResult>> {
+        self.read_together(reads).await
     }
 
     async fn write(&self, id: FileId, offset: u64, data: SharedBuf) -> io::Result<()> {

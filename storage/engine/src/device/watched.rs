@@ -17,14 +17,14 @@ use std::{
 
 use async_trait::async_trait;
 use common::{
-    buf::{ForeignBuf, RegisteredBuf, SharedBuf},
+    buf::{RegisteredBuf, SharedBuf},
     env::{Env, Instant, Task},
     sync::Mutex,
 };
 use slab::Slab;
 use types::rpc::mgmtd::DiskTimes;
 
-use super::{Device, FileId};
+use super::{Device, DeviceRead, FileId, ReadResult};
 
 /// The number of checks within the time limit. An operation that exceeds the limit ends at most one interval later.
 const CHECKS: u32 = 4;
@@ -226,8 +226,8 @@ impl Device for WatchedDevice {
         self.watch(self.inner.read(id, offset, buf)).await
     }
 
-    async fn read_into(&self, id: FileId, offset: u64, into: ForeignBuf) -> io::Result<()> {
-        self.watch(self.inner.read_into(id, offset, into)).await
+    async fn read_all(&self, reads: Vec<DeviceRead>) -> io::Result<Vec<ReadResult>> {
+        self.watch(self.inner.read_all(reads)).await
     }
 
     async fn write(&self, id: FileId, offset: u64, data: SharedBuf) -> io::Result<()> {

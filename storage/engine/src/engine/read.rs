@@ -5,16 +5,19 @@
 //! ended, and thereby its slot and segments, so that their bytes cannot be reused in the meantime. A read that the device
 //! does not end in time has failed, and its bytes are not used.
 
-use std::{io, ops::Range, sync::Arc};
+mod batch;
+
+use std::{ops::Range, sync::Arc};
 
 use common::{
-    buf::{ForeignBuf, RegisteredBuf, SharedBuf},
+    buf::{RegisteredBuf, SharedBuf},
     trace::{self, Subject},
 };
-use futures::future::{join_all, try_join_all};
+use futures::future::try_join_all;
 use types::{checksum::Checksum, chunk::ChunkId};
 
-use super::{ChunkKey, Engine, Inner, ReadInto, ReadOut, ReadVersion};
+pub use self::batch::{BatchRead, PlannedRead, Verify};
+use super::{ChunkKey, Engine, Inner, ReadOut, ReadVersion};
 use crate::{
     blocks::checksums::append_block,
     checkpoint,
@@ -73,56 +76,6 @@ impl Engine {
         let checksum = checksum_of_range(&source, offset..end, &buf[range.clone()]);
         Ok(out(buf.freeze().slice(range), checksum))
     }
-
-    /// Reads like `read`, but lets the device write the bytes into memory of another process. That process can change them
-    /// at any time, so only it can compare them with their checksum. `offset` and the length of `into` must be multiples of
-    /// `BLOCK_BYTES`.
-    ///
-    /// Returns `None` when this is not possible.
-    ///
-    /// # Errors
-    /// As `read`, except `ChunkCorrupt`.
-    pub async fn read_into(
-        &self,
-        key: ChunkKey,
-        version: ReadVersion,
-        offset: u32,
-        into: ForeignBuf,
-    ) -> Result<Option<ReadInto>, EngineError> {
-        let _step = trace::step("disk", Subject::None);
-        self.inner.health.check()?;
-        let (version, source) = self.inner.source_to_read(key, version).await?;
-        let head = version.head;
-        let wanted = u32::try_from(into.len()).unwrap_or(u32::MAX);
-        let end = offset.saturating_add(wanted).min(head.length);
-        let aligned = offset.is_multiple_of(BLOCK_BYTES) && wanted.is_multiple_of(BLOCK_BYTES);
-        let Some(source) = source.filter(|_| aligned && offset < end) else {
-            return Ok(None);
-        };
-        let blocks = offset / BLOCK_BYTES..block_count(end);
-        let Some(checksum) = checksum_of_blocks(&source, blocks.clone()) else {
-            return Ok(None);
-        };
-        match self.inner.read_blocks_into(&source, blocks, into).await {
-            Ok(()) => {}
-            Err(error) if is_of_memory(&error) => {
-                tracing::debug!(%error, "cannot read directly into the memory of a client");
-                return Ok(None);
-            }
-            Err(error) => {
-                return Err(EngineError::ReadFailed {
-                    chunk: key.chunk,
-                    reason: error.to_string(),
-                });
-            }
-        }
-        Ok(Some(ReadInto {
-            length: end - offset,
-            checksum,
-            chunk_length: head.length,
-            version: head.version,
-        }))
-    }
 }
 
 /// A version to read from. Holds the version rather than its slot: `fold` takes every additional reference to a slot as
@@ -142,6 +95,20 @@ impl Source {
     /// The length of the whole content.
     pub(crate) fn length(&self) -> u32 {
         self.version.head.length
+    }
+
+    /// Compares whole blocks with their checksums, starting with block `first`.
+    fn verify(&self, first: u32, blocks: &[u8]) -> Result<(), EngineError> {
+        for (block, stored) in (first..).zip(blocks.chunks(BLOCK_BYTES as usize)) {
+            let block_length = (self.length() - block * BLOCK_BYTES).min(BLOCK_BYTES) as usize;
+            let expected = self.detail.sums.get(block as usize);
+            if expected != Some(&Checksum::of(&stored[..block_length])) {
+                let (chunk, position) = (self.chunk, self.slot().position());
+                tracing::error!(%chunk, block, %position, "stored bytes do not match their checksum");
+                return Err(EngineError::ChunkCorrupt { chunk, block });
+            }
+        }
+        Ok(())
     }
 }
 
@@ -298,40 +265,8 @@ impl Inner {
             }
             whole
         };
-        for (block, stored) in blocks.zip(buf.chunks(BLOCK_BYTES as usize)) {
-            let block_length = (source.length() - block * BLOCK_BYTES).min(BLOCK_BYTES) as usize;
-            let expected = detail.sums.get(block as usize);
-            if expected != Some(&Checksum::of(&stored[..block_length])) {
-                let (chunk, position) = (source.chunk, source.slot().position());
-                tracing::error!(%chunk, block, %position, "stored bytes do not match their checksum");
-                return Err(EngineError::ChunkCorrupt { chunk, block });
-            }
-        }
+        source.verify(blocks.start, &buf)?;
         Ok(buf)
-    }
-
-    /// Reads blocks into memory of another process, without verifying them.
-    async fn read_blocks_into(
-        &self,
-        source: &Source,
-        blocks: Range<u32>,
-        into: ForeignBuf,
-    ) -> io::Result<()> {
-        let device = self.slots.device();
-        let start = blocks.start;
-        let reads = runs(&source.detail, blocks).into_iter();
-        let reads = reads.map(|(run, first, count)| {
-            let at = ((first - start) * BLOCK_BYTES) as usize;
-            let part = into.part(at..at + (count * BLOCK_BYTES) as usize);
-            async move {
-                match run.location(source, first) {
-                    BlockSource::Device(file, offset) => device.read_into(file, offset, part).await,
-                    BlockSource::Memory(bytes) => part.fill_from(bytes),
-                }
-            }
-        });
-        // Waits for all, because the slot must not be used for other bytes while one of them runs.
-        join_all(reads).await.into_iter().collect()
     }
 
     async fn read_run(
@@ -393,8 +328,8 @@ pub(crate) fn runs(detail: &Detail, blocks: Range<u32>) -> Vec<(Run, u32, u32)> 
     runs
 }
 
-/// The checksum of a range of verified content. Combines the known checksums of whole blocks and hashes only partial
-/// blocks.
+/// The checksum of a range of the content. Combines the known checksums of whole blocks. It needs `bytes` only for partial blocks, which must
+/// have been verified.
 fn checksum_of_range(source: &Source, range: Range<u32>, bytes: &[u8]) -> Checksum {
     let mut checksum = Checksum::default();
     let mut at = range.start;
@@ -413,20 +348,4 @@ fn checksum_of_range(source: &Source, range: Range<u32>, bytes: &[u8]) -> Checks
         at = end;
     }
     checksum
-}
-
-/// Whether a direct read failed because of the memory or because the device does not offer it, and not because of the
-/// disk.
-fn is_of_memory(error: &io::Error) -> bool {
-    let kinds = [io::ErrorKind::Unsupported, io::ErrorKind::OutOfMemory];
-    kinds.contains(&error.kind()) || error.raw_os_error() == Some(libc::EFAULT)
-}
-
-/// The checksum of the content in whole blocks, from those of the blocks; `None` when one is missing.
-fn checksum_of_blocks(source: &Source, mut blocks: Range<u32>) -> Option<Checksum> {
-    blocks.try_fold(Checksum::default(), |checksum, block| {
-        let known = source.detail.sums.get(block as usize)?;
-        let length = (source.length() - block * BLOCK_BYTES).min(BLOCK_BYTES);
-        Some(append_block(checksum, *known, length))
-    })
 }

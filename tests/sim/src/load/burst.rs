@@ -36,7 +36,7 @@ impl SimClient {
             offset: 0,
             buf: self.buffers.allocate(ROW_BYTES),
         });
-        let mut reads = self.storage.read_many(ranges.collect());
+        let mut reads = self.storage.read_many(ranges);
         while let Some(RangeRead { index, result, buf }) = reads.next().await {
             let chunk = chunks[index];
             let done = result.and_then(|_found| self.saw(chunk, &buf));

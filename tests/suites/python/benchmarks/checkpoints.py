@@ -10,7 +10,7 @@ import safetensors.torch
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
-from penstock.torch import CheckpointReader, CheckpointWriter
+from penstock.torch import CheckpointReader, CheckpointWriter, load_file
 from torch.distributed.checkpoint.filesystem import SerializationFormat
 
 from benchmarks import medians, report, seconds
@@ -78,22 +78,19 @@ def read_model(bench):
             file.write(content)
             file.flush()
             os.fsync(file.fileno())
-    layer = torch.zeros(WIDTH, WIDTH)
-
+    # Each way ends with all bytes of the model in new memory.
     def load(path):
-        # The tensors are mapped, and are read only when they are used.
+        # These tensors are mapped, and are read only when they are used.
         with safetensors.safe_open(path, "pt") as file:
-            for name in file.keys():
-                layer.copy_(file.get_tensor(name))
+            return [file.get_tensor(name).clone() for name in file.keys()]
 
     def in_pieces(opener, path):
         with opener(path, "rb") as file:
-            while file.read(MIB):
-                pass
+            return list(iter(lambda: file.read(MIB), b""))
 
     def at_once(opener, path):
         with opener(path, "rb") as file:
-            file.read()
+            return file.read()
 
     def speed(*call):
         bench.make_cold()
@@ -106,12 +103,13 @@ def read_model(bench):
             calls[place, "at once"] = at_once, opener, path
             if place != "wheel":
                 calls[place, "safetensors"] = load, path
+            calls[place, "`load_file`"] = load_file, path if place != "wheel" else f"penstock://{path}"
         speeds = medians({way: functools.partial(speed, *call) for way, call in calls.items()})
 
     model = f"model of {16 * MODEL_LAYERS} MiB"
     for (place, way), value in speeds.items():
         if place != LOCAL:
             report(f"{model}, {way}: {place}", value, "MiB/s", (LOCAL, speeds[LOCAL, way]))
-    for place, way, goal in [("mount", "safetensors", 0.8), ("wheel", "at once", 1)]:
+    for place, way, goal in [("mount", "`load_file`", 0.8), ("wheel", "at once", 1)]:
         base = "in pieces", speeds[place, "in pieces of 1 MiB"]
         report(f"{model}, {way}: {place}", speeds[place, way], "MiB/s", base, at_least=goal)

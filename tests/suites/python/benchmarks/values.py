@@ -2,6 +2,7 @@
 
 import mmap
 import os
+import statistics
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 
@@ -15,6 +16,7 @@ SMALL_COUNT = 2048
 SMALL_BYTES = 4096
 # How many requests the disk alone gets at the same time.
 RAW_DEPTH = 16
+REPLICAS = 3
 
 
 def run(bench):
@@ -24,6 +26,13 @@ def run(bench):
 
 def new_keys(count):
     return [uuid.uuid4().hex for _ in range(count)]
+
+
+def busy_seconds():
+    """The CPU time of all processes and of the kernel. See proc_stat(5)."""
+    with open("/proc/stat") as file:
+        user, nice, system, _idle, _waiting, interrupts, soft_interrupts = map(int, file.readline().split()[1:8])
+    return (user + nice + system + interrupts + soft_interrupts) / os.sysconf("SC_CLK_TCK")
 
 
 def checked(operation, *arguments):
@@ -40,7 +49,7 @@ def large(bench):
     source, target = (memoryview(mmap.mmap(-1, LARGE_COUNT * MIB)) for _ in range(2))
     source[:] = os.urandom(len(source))
     offsets = range(0, len(source), MIB)
-    keys = new_keys(LARGE_COUNT)
+    keys, costs = new_keys(LARGE_COUNT), []
 
     def pieces(memory):
         return [memory[offset : offset + MIB] for offset in offsets]
@@ -68,7 +77,10 @@ def large(bench):
     def store_values():
         # Old values stay, because removing them would disturb the next measurement.
         keys[:] = new_keys(LARGE_COUNT)
-        return LARGE_COUNT / checked(writer.set, keys, pieces(source))
+        before = busy_seconds()
+        took = checked(writer.set, keys, pieces(source))
+        costs.append(1000 * (busy_seconds() - before) / LARGE_COUNT / REPLICAS)
+        return LARGE_COUNT / took
 
     with Store(bench.directory, bench.cluster, overwrite=False) as writer, Store(bench.directory, bench.cluster) as reader:
         speeds = medians(
@@ -79,7 +91,8 @@ def large(bench):
                 "get": lambda: read(reader.get, keys, pieces(target)),
             }
         )
-    report("values of 1 MiB: set", speeds["set"], "MiB/s", ("raw synced writes", speeds["write"]), at_least=1 / 3)
+    report("values of 1 MiB: set", speeds["set"], "MiB/s", ("raw synced writes", speeds["write"]))
+    report("values of 1 MiB: set, CPU time for each MiB and replica", statistics.median(costs), "ms", at_most=0.7)
     report("values of 1 MiB: get, cold", speeds["get"], "MiB/s", ("raw reads", speeds["read"]), at_least=0.9)
 
 

@@ -3,16 +3,18 @@
 import functools
 import itertools
 import os
+import pickle
 import queue
 import signal
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import ranks
+import safetensors.torch
 import torch
 import torch.distributed.checkpoint as dcp
 from penstock.client import RawFile
-from penstock.torch import CheckpointReader, CheckpointWriter, _reader, _staging
+from penstock.torch import CheckpointReader, CheckpointWriter, _reader, _staging, load_file
 from torch.distributed.checkpoint import CheckpointException
 from torch.distributed.checkpoint.filesystem import SerializationFormat
 from torch.distributed.checkpoint.metadata import ChunkStorageMetadata, MetadataIndex
@@ -456,9 +458,10 @@ class Part(dcp.DefaultLoadPlanner):
 
 
 @pytest.mark.parametrize("form", SerializationFormat)
-def test_blocks_of_a_tensor(checkpoint, form):
+@pytest.mark.parametrize("rows", [6, 6000])
+def test_blocks_of_a_tensor(checkpoint, form, rows):
     """TR2"""
-    saved = torch.rand(6, 5, 4)
+    saved = torch.rand(rows, 5, 4)
     dcp.save({"a": saved}, storage_writer=CheckpointWriter(checkpoint, serialization_format=form), no_dist=True)
     for (i, j, k), (x, y, z) in [((2, 0, 0), (3, 5, 4)), ((0, 1, 0), (6, 2, 4)), ((1, 2, 3), (2, 3, 1))]:
         loaded = {"a": torch.zeros(x, y, z)}
@@ -466,15 +469,47 @@ def test_blocks_of_a_tensor(checkpoint, form):
         assert torch.equal(loaded["a"], saved[i : i + x, j : j + y, k : k + z])
 
 
-def test_safetensors_are_read_into_their_tensors_at_once(checkpoint):
+def test_large_tensors_with_any_order_of_their_elements(checkpoint):
     """TR2"""
-    saved = {str(number): torch.rand(100) for number in range(50)}
-    storage = CheckpointWriter(checkpoint, serialization_format=SerializationFormat.SAFETENSORS)
+    numbers = torch.rand(400, 300)
+    saved = {"plain": numbers, "transposed": numbers.clone().t(), "conjugate": torch.complex(numbers, numbers).conj()}
+    dcp.save(saved | {"packed": Packed(numbers.clone())}, storage_writer=writer(checkpoint), no_dist=True)
+    loaded = {name: torch.zeros(tensor.shape, dtype=tensor.dtype) for name, tensor in saved.items()}
+    packed = Packed(torch.zeros(400, 300))
+    with torch.serialization.safe_globals([Packed]):
+        dcp.load(loaded | {"packed": packed}, storage_reader=CheckpointReader(checkpoint), no_dist=True)
+    torch.testing.assert_close([loaded, packed.inner], [saved, numbers], rtol=0, atol=0)
+
+
+def test_all_checkpoints_of_a_process_share_a_client(directory):
+    first, second = writer(f"penstock://{directory}/a").fs, CheckpointReader(f"penstock://{directory}/b").fs
+    assert first.client is second.client is pickle.loads(pickle.dumps(first)).client
+
+
+def test_load_file_returns_what_safetensors_returns(checkpoint, mounted):
+    saved = {str(dtype): (torch.rand(30, 7) * 100).to(dtype) for dtype in (torch.bfloat16, torch.int64, torch.bool)}
+    saved |= {"scalar": torch.tensor(3.5), "empty": torch.zeros(0, 3), "large": torch.rand(1500, 1000)}
+    safetensors.torch.save_file(saved, mounted / "blob", metadata={"format": "pt"})
+    (mounted / "latest").symlink_to("blob")
+    torch.testing.assert_close(load_file(checkpoint), saved, rtol=0, atol=0)
+    os.truncate(mounted / "blob", (mounted / "blob").stat().st_size - 1)
+    with pytest.raises(EOFError, match="is damaged"):
+        load_file(checkpoint)
+    (mounted / "blob").write_bytes(b"\xff" * 8 + b"{}")
+    with pytest.raises(ValueError, match="does not have the format"):
+        load_file(checkpoint)
+
+
+@pytest.mark.parametrize(("form", "length"), [(SerializationFormat.SAFETENSORS, 100), (SerializationFormat.TORCH_SAVE, 70_000)])
+def test_bytes_are_read_into_their_tensors_at_once(checkpoint, form, length):
+    """TR2"""
+    saved = {str(number): torch.rand(length) for number in range(50)}
+    storage = CheckpointWriter(checkpoint, serialization_format=form)
     dcp.save(saved, storage_writer=storage, no_dist=True)
     reader, calls = CheckpointReader(checkpoint), []
     read_into = reader.fs.read_into
     reader.fs.read_into = lambda ranges: (calls.append(ranges), read_into(ranges))[1]
-    loaded = {name: torch.zeros(100) for name in saved}
+    loaded = {name: torch.zeros(length) for name in saved}
     dcp.load(loaded, storage_reader=reader, no_dist=True)
     torch.testing.assert_close(loaded, saved)
     places = [(file, offset) for file, offset, _ in calls[-1]]

@@ -2,12 +2,13 @@
 
     dcp.save(state, storage_writer=CheckpointWriter("penstock://runs/latest"))
     dcp.load(state, storage_reader=CheckpointReader("penstock://runs/latest"))
+    weights = load_file("penstock://models/model.safetensors")
 
 A path is in a cluster if it starts with `penstock://`, or if `cluster` names a cluster file. No mount is needed then.
 Every other path is a path of this host, usually in a mount.
 """
 
-from penstock.torch._reader import CheckpointReader
+from penstock.torch._reader import CheckpointReader, load_file
 from penstock.torch._writer import CheckpointWriter
 
-__all__ = ["CheckpointReader", "CheckpointWriter"]
+__all__ = ["CheckpointReader", "CheckpointWriter", "load_file"]

@@ -4,6 +4,7 @@ Both classes have the methods that DCP calls, and the same further ones for the 
 """
 
 import ctypes
+import functools
 import io
 import os
 import shutil
@@ -11,13 +12,15 @@ import stat
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import IO, cast
+from typing import IO, TypeVar, cast
 
 from torch.distributed.checkpoint.filesystem import FileSystem
 
+from penstock import _cluster
 from penstock.client import WRITE_BUFFER, Client, RawFile
 
 StrPath = str | os.PathLike[str]
+Key = TypeVar("Key")
 
 # A file, an offset, and the memory for the bytes from there on.
 Range = tuple[Path, int, memoryview]
@@ -53,8 +56,8 @@ class HostFiles(FileSystem):  # type: ignore[misc]
         with os.scandir(path) as entries:
             return {entry.name: entry.is_file(follow_symlinks=False) for entry in entries}
 
-    def stat(self, path: Path) -> os.stat_result:
-        return os.lstat(path)
+    def stat(self, path: Path, follow_symlinks: bool = False) -> os.stat_result:
+        return os.stat(path, follow_symlinks=follow_symlinks)
 
     def exchange(self, one: Path, other: Path) -> None:
         libc = ctypes.CDLL(None, use_errno=True)
@@ -84,7 +87,16 @@ class ClusterFiles(FileSystem):  # type: ignore[misc]
     """Files of a cluster."""
 
     def __init__(self, cluster: StrPath | None) -> None:
-        self.client = Client(cluster)
+        managers, key = _cluster.load(cluster)
+        self.client = _shared_client(tuple(managers), key)
+        self.refresh()
+
+    def __getstate__(self) -> tuple[tuple[str, ...], str]:
+        return tuple(self.client._managers), self.client._key
+
+    def __setstate__(self, state: tuple[tuple[str, ...], str]) -> None:
+        self.client = _shared_client(*state)
+        self.refresh()
 
     def init_path(self, path: StrPath) -> Path:
         return Path("/", os.fspath(path).removeprefix(SCHEME).lstrip("/"))
@@ -113,8 +125,8 @@ class ClusterFiles(FileSystem):  # type: ignore[misc]
         """The names in a directory, and whether each is a regular file."""
         return {entry.name: stat.S_ISREG(entry.stat.st_mode) for entry in self.client.scandir(path)}
 
-    def stat(self, path: Path) -> os.stat_result:
-        return self.client.stat(path, follow_symlinks=False)
+    def stat(self, path: Path, follow_symlinks: bool = False) -> os.stat_result:
+        return self.client.stat(path, follow_symlinks=follow_symlinks)
 
     def rename(self, path: Path, new_path: Path) -> None:
         self.client.rename(path, new_path)
@@ -140,6 +152,35 @@ class ClusterFiles(FileSystem):  # type: ignore[misc]
 
 
 Files = HostFiles | ClusterFiles
+
+
+@functools.cache
+def _shared_client(managers: tuple[str, ...], key: str) -> Client:
+    """One client for all checkpoints, because a new one spends more time on its first buffers than on their data."""
+    return Client(managers=managers, key=key)
+
+
+def version(files: Files, path: Path) -> tuple[int, int] | None:
+    """What tells the file that has the path now from all others."""
+    files.refresh()
+    try:
+        found = files.stat(path, follow_symlinks=True)
+    except FileNotFoundError:
+        return None
+    return found.st_ino, found.st_size
+
+
+def read_exactly(files: Files, ranges: Sequence[Range]) -> None:
+    for (file, offset, memory), read in zip(ranges, files.read_into(ranges), strict=True):
+        if read != len(memory):
+            raise EOFError(f"the checkpoint is damaged: {file} ends before byte {offset + len(memory)}")
+
+
+def read_bytes(files: Files, ranges: dict[Key, tuple[Path, int, int]]) -> dict[Key, bytes]:
+    """Reads ranges, each given by its file, offset and length."""
+    wanted = [(file, offset, memoryview(bytearray(length))) for file, offset, length in ranges.values()]
+    read_exactly(files, wanted)
+    return {key: bytes(memory) for key, (_, _, memory) in zip(ranges, wanted)}
 
 
 def select(path: StrPath, cluster: StrPath | None) -> Files:

@@ -1,21 +1,25 @@
-"""Loads a checkpoint with few large requests."""
+"""Loads a checkpoint or a model with few large requests."""
 
 import io
 import math
-from collections.abc import Iterator, Sequence
+import mmap
+import sys
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import numpy
 import torch
 from torch import _weights_only_unpickler, serialization
 from torch.distributed.checkpoint.filesystem import FileSystemReader
-from torch.distributed.checkpoint.metadata import Metadata
+from torch.distributed.checkpoint.metadata import Metadata, MetadataIndex
 from torch.distributed.checkpoint.planner import LoadItemType, LoadPlan, LoadPlanner, ReadItem
 from torch.futures import Future
 
 from penstock.torch import _files, _safetensors
-from penstock.torch._files import Range, StrPath
+from penstock.torch._files import StrPath
+
+Part = TypeVar("Part")
 
 # How much is read at once. A load needs this much memory besides the tensors, or as much as its largest item.
 BATCH_BYTES = 64 << 20
@@ -23,6 +27,10 @@ BATCH_ITEMS = 1024
 
 # Each item starts at a multiple of this in memory, which suits all types of tensors.
 ALIGNMENT = 64
+
+# `torch.save` writes about 1 KiB before and after the elements of a tensor. For a large item, these edges are read first.
+EDGE_BYTES = 8 << 10
+LARGE_BYTES = 256 << 10
 
 
 class _Piece(NamedTuple):
@@ -32,7 +40,7 @@ class _Piece(NamedTuple):
     offset: int
     length: int
     item: ReadItem
-    # The whole rows that the range contains, with the format safetensors.
+    # The whole rows that the range contains, if it has nothing else.
     rows: _safetensors.Stored | None
 
 
@@ -60,13 +68,13 @@ class CheckpointReader(FileSystemReader):  # type: ignore[misc]
 
     def read_metadata(self, *args: Any, **kwargs: Any) -> Metadata:
         self._metadata_path = self._get_metadata_path(kwargs.get("rank"))
-        self._version = self._current_version()
+        self._version = _files.version(self.fs, self._metadata_path)
         return super().read_metadata(*args, **kwargs)
 
     def read_data(self, plan: LoadPlan, planner: LoadPlanner) -> "Future[None]":
         try:
             scratch = _allocate(BATCH_BYTES)
-            for batch in _batches(self._pieces(plan.items)):
+            for batch in _batches(self._pieces(plan.items), lambda piece: piece.length):
                 needed = sum(_aligned(piece.length) for piece in batch)
                 if len(scratch) < needed:
                     scratch = _allocate(needed)
@@ -74,59 +82,54 @@ class CheckpointReader(FileSystemReader):  # type: ignore[misc]
         finally:
             # All ranks have read the metadata before any of them gets here. So if none of them sees a change, all have
             # read the same checkpoint, and none of its files was removed meanwhile.
-            if self._current_version() != self._version:
+            if _files.version(self.fs, self._metadata_path) != self._version:
                 raise RuntimeError(f"the checkpoint {self.path} was replaced or removed during the load; load it again")
         done: Future[None] = Future()
         done.set_result(None)
         return done
 
-    def _current_version(self) -> tuple[int, int] | None:
-        """What tells the checkpoint that has the path now from all others."""
-        self.fs.refresh()
-        try:
-            found = self.fs.stat(self._metadata_path)
-        except FileNotFoundError:
-            return None
-        return found.st_ino, found.st_size
-
     def _pieces(self, items: Sequence[ReadItem]) -> list[_Piece]:
         """What the items need, in the order of files and offsets."""
-        headers = self._headers(items)
+        stored = self._stored(items)
         pieces = []
         for item in items:
             where = self.storage_data[item.storage_index]
             file = self.path / where.relative_path
-            if item.type == LoadItemType.BYTE_IO or file not in headers:
+            if item.type == LoadItemType.BYTE_IO or item.storage_index not in stored:
                 pieces.append(_Piece(file, where.offset, where.length, item, None))
                 continue
-            offset, dtype, shape = headers[file][item.storage_index.fqn]
+            offset, dtype, shape = stored[item.storage_index]
             if shape:
                 if item.storage_offsets[0] + item.lengths[0] > shape[0]:
                     raise ValueError(f"the checkpoint is damaged: {item.storage_index.fqn} has too few rows in {file}")
                 offset += item.storage_offsets[0] * math.prod(shape[1:]) * dtype.itemsize
                 shape = [item.lengths[0], *shape[1:]]
             rows = _safetensors.Stored(offset, dtype, shape)
-            pieces.append(_Piece(file, offset, math.prod(shape) * dtype.itemsize, item, rows))
+            pieces.append(_Piece(file, offset, rows.length, item, rows))
         return sorted(pieces, key=lambda piece: (piece.file, piece.offset))
 
-    def _headers(self, items: Sequence[ReadItem]) -> dict[Path, dict[str, _safetensors.Stored]]:
-        """The tensors of those files that have the format safetensors."""
-        places = (self.storage_data[item.storage_index] for item in items if item.type != LoadItemType.BYTE_IO)
-        offsets = {self.path / at.relative_path: at.offset for at in places if not at.transform_descriptors}
-        starts = self._read_bytes({file: (offset, _safetensors.START) for file, offset in offsets.items()})
+    def _stored(self, items: Sequence[ReadItem]) -> dict[MetadataIndex, _safetensors.Stored]:
+        """Where the elements of tensors are: of all with the format safetensors, and of large ones that `torch.save` wrote."""
+        places = {it.storage_index: self.storage_data[it.storage_index] for it in items if it.type != LoadItemType.BYTE_IO}
+        places = {index: at for index, at in places.items() if not at.transform_descriptors}
+        offsets = {self.path / at.relative_path: at.offset for at in places.values()}
+        starts = _files.read_bytes(self.fs, {file: (file, offset, _safetensors.START) for file, offset in offsets.items()})
         lengths = {file: _safetensors.header_length(start) for file, start in starts.items()}
-        headers = self._read_bytes({file: (offsets[file], length) for file, length in lengths.items() if length})
-        return {file: _safetensors.tensors(header, offsets[file]) for file, header in headers.items()}
-
-    def _read_bytes(self, ranges: dict[Path, tuple[int, int]]) -> dict[Path, bytes]:
-        wanted = [(file, offset, memoryview(bytearray(length))) for file, (offset, length) in ranges.items()]
-        self._read(wanted)
-        return {file: bytes(memory) for file, _, memory in wanted}
-
-    def _read(self, ranges: Sequence[Range]) -> None:
-        for (file, offset, memory), read in zip(ranges, self.fs.read_into(ranges), strict=True):
-            if read != len(memory):
-                raise EOFError(f"the checkpoint is damaged: {file} ends before byte {offset + len(memory)}")
+        headers = _files.read_bytes(self.fs, {file: (file, offsets[file], length) for file, length in lengths.items() if length})
+        tensors = {file: _safetensors.tensors(header, offsets[file]) for file, header in headers.items()}
+        stored, edges = {}, {}
+        for index, at in places.items():
+            file = self.path / at.relative_path
+            if file in tensors:
+                stored[index] = tensors[file][index.fqn]
+            elif at.length >= LARGE_BYTES:
+                edges[index, 0] = file, at.offset, EDGE_BYTES
+                edges[index, 1] = file, at.offset + at.length - EDGE_BYTES, EDGE_BYTES
+        read = _files.read_bytes(self.fs, edges)
+        for index, at in places.items():
+            if (index, 0) in read and (found := _between(read[index, 0], read[index, 1], at.offset, at.length)):
+                stored[index] = found
+        return stored
 
     def _load(self, batch: Sequence[_Piece], scratch: torch.Tensor, planner: LoadPlanner) -> None:
         """Reads pieces into their tensors if possible, and otherwise by way of `scratch`."""
@@ -138,7 +141,8 @@ class CheckpointReader(FileSystemReader):  # type: ignore[misc]
                 used += _aligned(piece.length)
             else:
                 memories.append(target.as_strided([target.numel()], [1]).view(torch.uint8))
-        self._read([(it.file, it.offset, memory.numpy().data) for it, memory in zip(batch, memories) if it.length])
+        ranges = [(it.file, it.offset, memory.numpy().data) for it, memory in zip(batch, memories) if it.length]
+        _files.read_exactly(self.fs, ranges)
         for piece, target, memory in zip(batch, targets, memories):
             if piece.item.type == LoadItemType.BYTE_IO:
                 planner.load_bytes(piece.item, self._decode(piece, memory))
@@ -197,6 +201,59 @@ def _saved_tensor(memory: memoryview) -> torch.Tensor:
         return serialization._load(archive, "cpu", _weights_only_unpickler, overall_storage=storage, weights_only=True)
 
 
+def _between(first: bytes, last: bytes, offset: int, length: int) -> _safetensors.Stored | None:
+    """The tensor of an item that has these edges, if all bytes between them are its elements, as they are in memory."""
+    # Pages that are not touched take no memory.
+    memory = memoryview(mmap.mmap(-1, length, flags=mmap.MAP_PRIVATE))
+    memory[: len(first)], memory[-len(last) :] = first, last
+    try:
+        with serialization._open_zipfile_reader(_MemoryFile(memory)) as archive:
+            is_native = archive.get_record("byteorder") == sys.byteorder.encode()
+        tensor = _saved_tensor(memory) if is_native else None
+    except Exception:
+        # Such an item has more than a tensor between its edges. It is read as a whole, which also reports damage.
+        return None
+    if tensor is None or not _is_plain(tensor):
+        return None
+    start = tensor.data_ptr() - torch.frombuffer(memory, dtype=torch.uint8).data_ptr()
+    fills = 0 <= start <= len(first) and length - len(last) <= start + tensor.nbytes <= length
+    return _safetensors.Stored(offset + start, tensor.dtype, list(tensor.shape)) if fills else None
+
+
+def _is_plain(tensor: torch.Tensor) -> bool:
+    """Whether the memory of a tensor is just its elements in their order."""
+    is_dense = type(tensor) is torch.Tensor and tensor.layout == torch.strided and not (tensor.is_quantized or tensor.is_nested)
+    return is_dense and tensor.is_cpu and tensor.is_contiguous() and not (tensor.is_conj() or tensor.is_neg())
+
+
+def load_file(path: StrPath, device: str | torch.device = "cpu", cluster: StrPath | None = None) -> dict[str, torch.Tensor]:
+    """The tensors of a file with the format safetensors, as `safetensors.torch.load_file` returns them.
+
+    Their bytes are read directly into them, with many requests at a time. The load fails if the file is replaced meanwhile.
+    """
+    files = _files.select(path, cluster)
+    file = files.init_path(path)
+    version = _files.version(files, file)
+    length = _safetensors.header_length(_files.read_bytes(files, {0: (file, 0, _safetensors.START)})[0])
+    if version is None or length is None or length > version[1]:
+        raise ValueError(f"{file} does not have the format safetensors")
+    stored = _safetensors.tensors(_files.read_bytes(files, {0: (file, 0, length)})[0], 0)
+    tensors, names = {}, sorted(stored, key=lambda name: stored[name].offset)
+    # Before any memory is allocated for them.
+    if any(it.offset + it.length > version[1] for it in stored.values()):
+        raise EOFError(f"{file} is damaged: it ends before its tensors do")
+    for batch in _batches(names, lambda name: stored[name].length):
+        memories = {name: _allocate(stored[name].length) for name in batch if stored[name].length}
+        _files.read_exactly(files, [(file, stored[name].offset, memory.numpy().data) for name, memory in memories.items()])
+        for name in batch:
+            _, dtype, shape = stored[name]
+            tensor = memories[name].view(dtype).view(shape) if name in memories else torch.empty(shape, dtype=dtype)
+            tensors[name] = tensor.to(device)
+    if _files.version(files, file) != version:
+        raise RuntimeError(f"{file} was replaced or removed during the load; load it again")
+    return tensors
+
+
 def _allocate(length: int) -> torch.Tensor:
     # NumPy asks for huge pages, which saves most page faults.
     return torch.from_numpy(numpy.empty(length, dtype=numpy.uint8))
@@ -206,15 +263,15 @@ def _aligned(length: int) -> int:
     return length + -length % ALIGNMENT
 
 
-def _batches(pieces: Sequence[_Piece]) -> Iterator[list[_Piece]]:
-    batch: list[_Piece] = []
+def _batches(pieces: Sequence[Part], length_of: Callable[[Part], int]) -> Iterator[list[Part]]:
+    batch: list[Part] = []
     length = 0
     for piece in pieces:
-        if batch and (length + piece.length > BATCH_BYTES or len(batch) == BATCH_ITEMS):
+        if batch and (length + length_of(piece) > BATCH_BYTES or len(batch) == BATCH_ITEMS):
             yield batch
             batch, length = [], 0
         batch.append(piece)
-        length += piece.length
+        length += length_of(piece)
     if batch:
         yield batch
 
@@ -228,9 +285,8 @@ def _targets(batch: Sequence[_Piece], planner: LoadPlanner) -> list[torch.Tensor
     for index, piece in enumerate(batch):
         if piece.rows is not None and piece.length:
             tensor = planner.resolve_tensor(piece.item).detach()
-            is_plain = type(tensor) is torch.Tensor and tensor.is_cpu and tensor.is_contiguous() and not tensor.is_conj()
             is_same = tensor.dtype == piece.rows.dtype and list(tensor.shape) == piece.rows.shape == [*piece.item.lengths]
-            if is_plain and is_same:
+            if is_same and _is_plain(tensor):
                 suitable[index] = tensor
     # Tied weights share their memory, and only one range at a time can be read into it.
     end = 0

@@ -5,6 +5,7 @@ bytes, the header in JSON, and the data. For every tensor, the metadata of DCP h
 """
 
 import json
+import math
 from typing import Any, NamedTuple
 
 import torch
@@ -43,6 +44,11 @@ class Stored(NamedTuple):
     dtype: torch.dtype
     shape: list[int]
 
+    @property
+    def length(self) -> int:
+        """In bytes."""
+        return math.prod(self.shape) * int(self.dtype.itemsize)
+
 
 class Planner:
     """The part of a planner that DCP uses while it writes. It returns only tensors that can be loaded again."""
@@ -73,5 +79,8 @@ def tensors(header: bytes, offset: int) -> dict[str, Stored]:
     for name, entry in entries.items():
         if entry["dtype"] not in TYPES:
             raise ValueError(f"cannot load {name}, which has the type {entry['dtype']}; save it with TORCH_SAVE")
-        found[name] = Stored(offset + len(header) + entry["data_offsets"][0], TYPES[entry["dtype"]], entry["shape"])
+        start, end = entry["data_offsets"]
+        found[name] = Stored(offset + len(header) + start, TYPES[entry["dtype"]], entry["shape"])
+        if min(start, *entry["shape"], 0) < 0 or found[name].length != end - start:
+            raise ValueError(f"the checkpoint is damaged: the shape of {name} does not fit its bytes")
     return found

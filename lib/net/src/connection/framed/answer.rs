@@ -3,9 +3,8 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use bytes::Bytes;
 use common::{
-    buf::{ForeignBuf, SharedBuf},
+    buf::{BufPool, ForeignBuf, SharedBuf},
     env::Instant,
 };
 use tokio::sync::OwnedSemaphorePermit;
@@ -22,15 +21,16 @@ use super::{
     writer::OutFrame,
 };
 use crate::{
-    buf::RemoteBuf,
+    buf::{Push, RemoteBuf},
     config::NetConfig,
     connection::{BulkAccess, ReplyTo, check_reply, unreachable},
-    frame::{self, FLAG_FAILED, Header, Kind},
-    transport::PushPermit,
+    frame::{self, FLAG_FAILED, HEADER_LENGTH, Header, Kind},
+    transport::{ClientMemory, PushPermit},
 };
 
 pub(super) struct FramedBulk {
     pub(super) connections: Arc<Connections>,
+    pub(super) buffers: BufPool,
     pub(super) peer: Arc<Peer>,
     pub(super) request_id: u64,
     pub(super) deadline: Instant,
@@ -72,30 +72,33 @@ impl BulkAccess for FramedBulk {
         Ok(PushPermit::new(reserved))
     }
 
-    async fn push(
-        &self,
-        index: usize,
-        offset: usize,
-        data: SharedBuf,
-        push_permit: PushPermit,
-    ) -> Result<(), Status> {
-        if let Some(destinations) = &self.in_memory {
-            return self
-                .write(destinations, index, offset, data, push_permit)
-                .await;
+    async fn push(&self, mut pushes: Vec<Push>, push_permit: PushPermit) -> Result<(), Status> {
+        if let Some((destinations, memory)) = self.in_memory.as_ref().zip(self.peer.memory.as_ref())
+        {
+            // A device sends them in order, so the permit goes with the last one.
+            let last = pushes.pop().map(|push| (push, push_permit));
+            let others = pushes.into_iter().map(|push| (push, PushPermit::new(())));
+            for (push, permit) in others.chain(last) {
+                self.write(destinations, &**memory, push, permit).await?;
+            }
+            return Ok(());
         }
-        let mut header = Header::new(Kind::Push);
-        header.request_id = self.request_id;
-        // The key of a destination is its position.
-        header.bulk_index = u16::try_from(index).unwrap_or(u16::MAX);
-        // No destination is longer than that.
-        header.bulk_offset = u32::try_from(offset).unwrap_or(u32::MAX);
-        header.payload_length = data.len() as u64;
-        header.check(&self.connections.config).map_err(|error| {
-            let message = format!("push to {}: {error}", self.peer.link.peer);
-            Status::new(StatusCode::InvalidArgument, message)
-        })?;
-        self.send(OutFrame::new(&header, Bytes::new(), vec![data]).within(push_permit))
+        // Each push is a frame. They are queued as one, so that they cost one system call.
+        let (mut pushes, mut headers) = (pushes.into_iter(), None);
+        let Some(first) = pushes.next() else {
+            return Ok(());
+        };
+        let header = self.header_of(&first)?;
+        let mut payload = Vec::with_capacity(1 + 2 * pushes.len());
+        payload.push(first.data);
+        let bytes = pushes.len() * HEADER_LENGTH;
+        for push in pushes {
+            let headers = headers.get_or_insert_with(|| self.buffers.allocate(bytes));
+            let mut header = headers.split_to(HEADER_LENGTH);
+            header.copy_from_slice(&self.header_of(&push)?.encode());
+            payload.extend([header.freeze(), push.data]);
+        }
+        self.send(OutFrame::new(&header, Vec::new(), payload).within(push_permit))
             .await
     }
 
@@ -105,13 +108,17 @@ impl BulkAccess for FramedBulk {
             .in_memory
             .as_ref()
             .filter(|_| self.peer.link.is_open())?;
-        destinations.lend(index, offset, length)
+        let memory = self.peer.memory.as_ref()?;
+        destinations.lend(
+            index,
+            memory.part(self.destinations[index], offset..offset + length)?,
+        )
     }
 
     async fn send_results(&self, mut body: Vec<u8>, destinations: &[usize]) -> Result<(), Status> {
         if let Some(in_memory) = &self.in_memory {
             let (env, indices) = (&self.peer.link.env, destinations.iter().copied());
-            if let Err(error) = in_memory.close_some(env, indices).await {
+            if let Err(error) = in_memory.close(env, indices).await {
                 self.peer.link.close(&error.into());
                 return Err(self.broken(&self.peer.link.closed()));
             }
@@ -128,35 +135,52 @@ impl BulkAccess for FramedBulk {
             body.extend(RemoteBuf::new(destination as u64, 0).encode());
         }
         header.body_checksum = frame::body_checksum(&body);
-        self.send(OutFrame::new(&header, body.into(), Vec::new()))
-            .await
+        self.send(OutFrame::new(&header, body, Vec::new())).await
     }
 }
 
 impl FramedBulk {
+    fn header_of(&self, push: &Push) -> Result<Header, Status> {
+        let mut header = Header::new(Kind::Push);
+        header.request_id = self.request_id;
+        // The key of a destination is its position.
+        header.bulk_index = push.destination.0;
+        // No destination is longer than that.
+        header.bulk_offset = u32::try_from(push.offset).unwrap_or(u32::MAX);
+        header.payload_length = push.data.len() as u64;
+        header.check(&self.connections.config).map_err(|error| {
+            let message = format!("push to {}: {error}", self.peer.link.peer);
+            Status::new(StatusCode::InvalidArgument, message)
+        })?;
+        Ok(header)
+    }
+
     /// Writes to a destination in the memory of the client.
     async fn write(
         &self,
         destinations: &Destinations,
-        index: usize,
-        offset: usize,
-        data: SharedBuf,
+        memory: &dyn ClientMemory,
+        push: Push,
         push_permit: PushPermit,
     ) -> Result<(), Status> {
         if !self.peer.link.is_open() {
             return Err(self.broken(&self.peer.link.closed()));
         }
-        match destinations.write(index, offset, data, push_permit).await {
-            Some(Ok(())) => Ok(()),
-            Some(Err(error)) => {
-                self.connections.end(self.peer.id, &error.into());
-                Err(self.broken(&self.peer.link.closed()))
-            }
-            None => {
-                let message = "the destination belongs to the caller again";
-                Err(Status::new(StatusCode::Cancelled, message))
-            }
-        }
+        let index = usize::from(push.destination.0);
+        let Some(_write) = destinations.begin_write(index) else {
+            let message = "the destination belongs to the caller again";
+            return Err(Status::new(StatusCode::Cancelled, message));
+        };
+        let written = memory.write(
+            self.destinations[index],
+            push.offset,
+            push.data,
+            push_permit,
+        );
+        written.await.map_err(|error| {
+            self.connections.end(self.peer.id, &error.into());
+            self.broken(&self.peer.link.closed())
+        })
     }
 
     async fn send(&self, frame: OutFrame) -> Result<(), Status> {
@@ -184,7 +208,9 @@ pub(super) struct FramedReply {
 impl FramedReply {
     pub(super) async fn send(&self, result: Result<Vec<u8>, Status>) {
         if let Some(destinations) = &self.in_memory
-            && let Err(error) = destinations.close_all(&self.peer.link.env).await
+            && let Err(error) = destinations
+                .close(&self.peer.link.env, destinations.all())
+                .await
         {
             self.peer.link.close(&error.into());
             return;
@@ -199,8 +225,7 @@ impl FramedReply {
         header.body_checksum = frame::body_checksum(&body);
         // The request of this reply is one of those under way.
         let under_way = self.peer.requests_under_way();
-        let frame =
-            OutFrame::new(&header, body.into(), Vec::new()).at_once(under_way <= FEW_REQUESTS);
+        let frame = OutFrame::new(&header, body, Vec::new()).at_once(under_way <= FEW_REQUESTS);
         if let Err(link::Closed(reason)) = self.peer.link.send(frame).await {
             tracing::debug!(peer = %self.peer.link.peer, %reason, "a reply was lost");
         }

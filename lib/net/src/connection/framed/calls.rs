@@ -16,7 +16,7 @@ use std::{
 
 use bytes::Bytes;
 use common::{
-    buf::{RegisteredBuf, SharedBuf},
+    buf::{Destination, ProgramBuf, RegisteredBuf, SharedBuf},
     env::Instant,
     sync::Mutex,
 };
@@ -46,7 +46,9 @@ const ABANDONED_BYTES_MAX: usize = 64 << 20;
 
 /// A call that waits for its reply.
 pub(super) struct Call {
-    destinations: Vec<Destination>,
+    destinations: Vec<Slot>,
+    /// The only destination, if it is in the memory of a program. Its loan decides until when it is written.
+    program: Option<ProgramBuf>,
     /// Whether the server writes to the destinations directly.
     is_filled_directly: bool,
     /// The sources that the server reads directly. They must not change before the reply.
@@ -56,7 +58,7 @@ pub(super) struct Call {
     is_abandoned: bool,
 }
 
-struct Destination {
+struct Slot {
     length: usize,
     /// `None` while the reader fills it, and after it was given back.
     buf: Option<RegisteredBuf>,
@@ -66,15 +68,17 @@ impl Call {
     /// A call whose buffers travel in frames, and the receiver of its reply.
     pub(super) fn new(
         destinations: Vec<RegisteredBuf>,
+        program: Option<ProgramBuf>,
         results: Option<mpsc::Sender<RawResults>>,
     ) -> (Self, oneshot::Receiver<RawReply>) {
         let (done, receiver) = oneshot::channel();
-        let destinations = destinations.into_iter().map(|buf| Destination {
+        let destinations = destinations.into_iter().map(|buf| Slot {
             length: buf.len(),
             buf: Some(buf),
         });
         let call = Self {
             destinations: destinations.collect(),
+            program,
             is_filled_directly: false,
             sources: Vec::new(),
             results,
@@ -99,7 +103,8 @@ impl Call {
     fn bytes(&self) -> usize {
         let sources = self.sources.iter().map(|source| source.len());
         let destinations = self.destinations.iter().map(|one| one.length);
-        sources.chain(destinations).sum()
+        let program = self.program.iter().map(ProgramBuf::len);
+        sources.chain(destinations).chain(program).sum()
     }
 
     /// Takes the buffers that the server may still access.
@@ -234,7 +239,7 @@ impl CallTable {
     }
 
     /// Takes a destination out of the table to read a push into it; `None` when the caller no longer waits.
-    pub(super) fn lend(&self, header: &Header) -> Result<Option<RegisteredBuf>, FrameError> {
+    pub(super) fn lend(&self, header: &Header) -> Result<Option<Destination>, FrameError> {
         let mut table = self.table.lock();
         let Some(table) = table.as_mut() else {
             return Ok(None);
@@ -247,16 +252,23 @@ impl CallTable {
             let what = "a push for a destination that the server writes to directly";
             return Err(FrameError::Inconsistent { what });
         }
-        let Some(destination) = call.destinations.get_mut(usize::from(header.bulk_index)) else {
+        let slot = call.destinations.get_mut(usize::from(header.bulk_index));
+        let program = call.program.as_ref().filter(|_| header.bulk_index == 0);
+        let Some(length) = slot
+            .as_ref()
+            .map(|it| it.length)
+            .or(program.map(ProgramBuf::len))
+        else {
             let what = "a push for a destination that the call does not have";
             return Err(FrameError::Inconsistent { what });
         };
         let end = u64::from(header.bulk_offset).checked_add(header.payload_length);
-        if end.is_none_or(|end| end > destination.length as u64) {
+        if end.is_none_or(|end| end > length as u64) {
             let what = "a push leaves its destination";
             return Err(FrameError::Inconsistent { what });
         }
-        Ok(destination.buf.take())
+        let buf = slot.and_then(|it| it.buf.take()).map(Destination::Buffer);
+        Ok(buf.or(program.cloned().map(Destination::Program)))
     }
 
     /// Puts a destination back into the table.
@@ -319,6 +331,9 @@ impl CallTable {
         let Some(call) = call else {
             return;
         };
+        if let Some(program) = &call.program {
+            program.device_has_ended();
+        }
         call.reply(if header.flags & FLAG_FAILED == 0 {
             Ok(body)
         } else {

@@ -11,7 +11,7 @@ use std::{
 
 use async_trait::async_trait;
 use common::{
-    buf::{RegionHandle, RegisteredBuf, SharedBuf, SharedMemory},
+    buf::{Destination, ProgramBuf, RegionHandle, RegisteredBuf, SharedBuf, SharedMemory},
     descriptors,
     env::{Env, Instant},
     trace::TraceId,
@@ -36,7 +36,7 @@ use super::{
 };
 use crate::{
     config::NetConfig,
-    connection::{Connection, Outgoing, RawReply, unreachable},
+    connection::{Connection, Landing, Outgoing, RawReply, unreachable},
     frame::{
         self, FLAG_DESTINATIONS_IN_MEMORY, FLAG_IN_PARTS, FLAG_SOURCES_IN_MEMORY, FrameError,
         Header, Kind, Lane, Position,
@@ -156,7 +156,7 @@ fn start(
         ..
     } = greeted;
     let link = Link::new(&context, host.into(), socket, Arc::default());
-    let shared = Arc::new(CallTable::new(link, memory));
+    let (shared, can_land) = (Arc::new(CallTable::new(link, memory)), reader.can_land());
     let (reading, writing) = (shared.clone(), shared.clone());
     let stall = context.config.stall();
     shared
@@ -176,6 +176,7 @@ fn start(
         env: context.env,
         config: context.config,
         shared,
+        can_land,
         again_at,
         keyed,
         outstanding: Semaphore::new(outstanding.max(1) as usize),
@@ -202,7 +203,8 @@ async fn read_reply(shared: &CallTable, reader: &mut FrameReader) -> Result<(), 
         Kind::Reply => shared.complete(&header, body),
         Kind::Results => shared.pass_results(&header, body)?,
         Kind::Push => match shared.lend(&header)? {
-            Some(mut buf) => {
+            Some(Destination::Program(into)) => reader.land(&into, push_range(&header)?).await?,
+            Some(Destination::Buffer(mut buf)) => {
                 // `lend` checked the range, so these fit usize.
                 let range = push_range(&header)?;
                 reader.fill(&mut buf[range]).await?;
@@ -237,6 +239,8 @@ struct FramedConnection {
     env: Env,
     config: Arc<NetConfig>,
     shared: Arc<CallTable>,
+    /// See `FrameReader::can_land`.
+    can_land: bool,
     /// When to connect again, to try RDMA.
     again_at: Option<Instant>,
     /// If the server has a key: how many keys this process had had when it connected.
@@ -281,14 +285,23 @@ impl Connection for FramedConnection {
     async fn call(&self, mut request: Outgoing) -> RawReply {
         let deadline = request.deadline;
         let destinations = std::mem::take(&mut request.bulk.destinations);
-        let results = request.results.clone();
+        let results = request.results.take();
         let Some(permit) = self.permit(deadline).await else {
             return RawReply::unsent(self.late(), destinations);
         };
         let id = self.next_request.fetch_add(1, Ordering::Relaxed);
         let now = self.env.now();
         let memory = self.shared.memory.as_deref();
-        let prepared = prepare(&self.config, id, request, &destinations, memory, now);
+        let in_parts = results.is_some();
+        let prepared = prepare(
+            &self.config,
+            id,
+            &mut request,
+            in_parts,
+            &destinations,
+            memory,
+            now,
+        );
         let Prepared {
             frame,
             sources,
@@ -301,7 +314,14 @@ impl Connection for FramedConnection {
                 return RawReply::unsent(status, destinations);
             }
         };
-        let (call, receiver) = Call::new(destinations, results);
+        let (program, landing) = request.program.unzip();
+        if let Some((into, Landing::Written(_, shut_out))) = program.as_ref().zip(landing)
+            && !into.give_to_device(shut_out)
+        {
+            let status = Status::new(StatusCode::Cancelled, "the read has ended");
+            return RawReply::unsent(status, destinations);
+        }
+        let (call, receiver) = Call::new(destinations, program, results);
         let call = call.accessed(sources, is_filled_directly);
         let under_way = match self.register(id, call, now) {
             Ok(under_way) => under_way,
@@ -332,6 +352,14 @@ impl Connection for FramedConnection {
                 destinations: guard.end().unwrap_or_default(),
             },
         }
+    }
+
+    async fn landing(&self, into: &ProgramBuf) -> Option<Landing> {
+        let Some(memory) = &self.shared.memory else {
+            return self.can_land.then_some(Landing::Pushed);
+        };
+        let (position, shut_out) = memory.lend(&self.env, into).await?;
+        Some(Landing::Written(position, shut_out))
     }
 
     fn is_open(&self) -> bool {
@@ -410,16 +438,18 @@ struct Prepared {
 fn prepare(
     config: &NetConfig,
     id: u64,
-    request: Outgoing,
+    request: &mut Outgoing,
+    in_parts: bool,
     destinations: &[RegisteredBuf],
     memory: Option<&dyn OwnMemory>,
     now: Instant,
 ) -> Result<Prepared, FrameError> {
-    let sources: Vec<SharedBuf> = request.bulk.sources;
-    let mut body = request.body;
+    let sources = std::mem::take(&mut request.bulk.sources);
+    let mut body = std::mem::take(&mut request.body);
+    let count = destinations.len() + usize::from(request.program.is_some());
     let too_many = |_| FrameError::TooLarge {
         what: "a bulk table",
-        found: (sources.len() + destinations.len()) as u64,
+        found: (sources.len() + count) as u64,
         max: u64::from(config.buffers_max),
     };
     let mut header = Header::new(Kind::Request);
@@ -428,75 +458,61 @@ fn prepare(
     header.method = request.method;
     header.method_version = request.method_version;
     header.source_count = u16::try_from(sources.len()).map_err(too_many)?;
-    header.destination_count = u16::try_from(destinations.len()).map_err(too_many)?;
+    header.destination_count = u16::try_from(count).map_err(too_many)?;
     header.body_length = u32::try_from(body.len()).unwrap_or(u32::MAX);
     header.payload_length = sources.iter().map(|source| source.len() as u64).sum();
     header.deadline_ms = remaining_ms(request.deadline, now);
     header.trace = request.trace.map_or(0, TraceId::number);
-    if request.results.is_some() {
-        header.flags |= FLAG_IN_PARTS;
-    }
-    let regions = sources
-        .iter()
-        .map(|buf| (buf.region(), buf.region_offset()));
-    let source_positions = positions(memory, regions);
-    if source_positions.is_some() {
-        header.flags |= FLAG_SOURCES_IN_MEMORY;
-    }
-    let regions = destinations
-        .iter()
-        .map(|buf| (buf.region(), buf.region_offset()));
-    let destination_positions = positions(memory, regions);
-    if destination_positions.is_some() {
-        header.flags |= FLAG_DESTINATIONS_IN_MEMORY;
-    }
     header.check(config)?;
-    let lengths = sources.iter().map(|buf| buf.len());
-    frame::append_table(&mut body, entries(source_positions.as_deref(), lengths))?;
-    let lengths = destinations.iter().map(|buf| buf.len());
-    frame::append_table(
-        &mut body,
-        entries(destination_positions.as_deref(), lengths),
-    )?;
+    let position = |region: RegionHandle<'_>, offset| memory?.position(&region, offset);
+    let of_sources = sources
+        .iter()
+        .map(|buf| (position(buf.region(), buf.region_offset()), buf.len()));
+    let are_read_directly = append_table(&mut body, of_sources)?;
+    let of_buffers = destinations
+        .iter()
+        .map(|buf| (position(buf.region(), buf.region_offset()), buf.len()));
+    let of_program = request.program.iter().map(|(into, landing)| match landing {
+        Landing::Pushed => (None, into.len()),
+        Landing::Written(position, _) => (Some(*position), into.len()),
+    });
+    let is_filled_directly = append_table(&mut body, of_buffers.chain(of_program))?;
+    let flag = |is_set, flag| if is_set { flag } else { 0 };
+    header.flags = flag(in_parts, FLAG_IN_PARTS)
+        | flag(are_read_directly, FLAG_SOURCES_IN_MEMORY)
+        | flag(is_filled_directly, FLAG_DESTINATIONS_IN_MEMORY);
     header.body_checksum = frame::body_checksum(&body);
-    let (payload, sources) = match source_positions {
-        Some(_) => (Vec::new(), sources),
-        None => (sources, Vec::new()),
+    let (payload, sources) = match are_read_directly {
+        true => (Vec::new(), sources),
+        false => (sources, Vec::new()),
     };
     Ok(Prepared {
-        frame: OutFrame::new(&header, body.into(), payload),
+        frame: OutFrame::new(&header, body, payload),
         sources,
-        is_filled_directly: destination_positions.is_some(),
+        is_filled_directly,
     })
 }
 
-/// The positions of buffers in the memory that the server can access; `None` when there are no buffers, or when one of
-/// them lies elsewhere.
-fn positions<'a>(
-    memory: Option<&dyn OwnMemory>,
-    buffers: impl ExactSizeIterator<Item = (RegionHandle<'a>, usize)>,
-) -> Option<Vec<Position>> {
-    let memory = memory.filter(|_| buffers.len() > 0)?;
-    buffers
-        .map(|(region, offset)| memory.position(&region, offset))
-        .collect()
-}
-
-/// The entries of buffers in a bulk table. The key is the position in memory, or else the position in the call.
-fn entries(
-    positions: Option<&[Position]>,
-    lengths: impl Iterator<Item = usize>,
-) -> impl Iterator<Item = (Position, usize)> {
-    (0..).zip(lengths).map(move |(index, length)| {
-        let in_call = Position {
-            key: index as u64,
-            access_key: 0,
-        };
-        (
-            positions.map_or(in_call, |positions| positions[index]),
-            length,
-        )
-    })
+/// Appends buffers to the bulk table. Takes their positions in the memory that the server can access, and their lengths. If one of them lies
+/// elsewhere, the key of each is its position in the call. Returns whether the server accesses them.
+fn append_table(
+    body: &mut Vec<u8>,
+    buffers: impl Iterator<Item = (Option<Position>, usize)> + Clone,
+) -> Result<bool, FrameError> {
+    let (start, mut are_in_memory) = (body.len(), true);
+    let in_memory = buffers.clone().map_while(|(position, length)| {
+        are_in_memory = position.is_some();
+        Some((position?, length))
+    });
+    frame::append_table(body, in_memory)?;
+    if are_in_memory {
+        return Ok(body.len() > start);
+    }
+    body.truncate(start);
+    let in_call = (0..)
+        .zip(buffers)
+        .map(|(key, (_, length))| (Position { key, access_key: 0 }, length));
+    frame::append_table(body, in_call).map(|()| false)
 }
 
 /// The time that is left, rounded up, so that a deadline in less than a millisecond is not missed at once.

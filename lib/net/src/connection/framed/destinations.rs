@@ -4,32 +4,53 @@
 //! disks. The client may then use the buffer for something else, so the server tells it only afterwards, with a Reply
 //! or Results frame.
 
-use std::{sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use common::{
-    buf::{BUF_ALIGN, ForeignBuf, SharedBuf},
+    buf::{BUF_ALIGN, ForeignBuf, Lender},
     env::Env,
+    sync::Mutex,
 };
-use tokio::sync::{Semaphore, TryAcquireError};
+use tokio::sync::Notify;
 
 use crate::{
     buf::RemoteBuf,
-    transport::{ClientBuf, ClientMemory, MemoryError, PushPermit},
+    transport::{ClientMemory, MemoryError},
 };
-
-/// The most writes to one destination at the same time.
-const WRITES_MAX: u32 = 1024;
 
 /// How long a reply waits for a disk that writes to a destination although no caller waits for it any more.
 const LAST_WRITES: Duration = Duration::from_secs(1);
 
 /// See the module documentation.
-pub(crate) struct Destinations(Vec<Destination>);
+pub(crate) struct Destinations {
+    states: Mutex<Vec<State>>,
+    /// Notified when a write to a closed destination has ended.
+    written: Notify,
+}
 
-struct Destination {
-    buffer: Box<dyn ClientBuf>,
-    /// A permit for each write. Closed when the destination belongs to the client again.
-    writes: Arc<Semaphore>,
+#[derive(Clone, Copy, Default)]
+struct State {
+    writes: u32,
+    is_closed: bool,
+}
+
+/// A write that is under way.
+pub(crate) struct Write<'a>(&'a Destinations, usize);
+
+impl Drop for Write<'_> {
+    fn drop(&mut self) {
+        self.0.returned(self.1);
+    }
+}
+
+impl Lender for Destinations {
+    fn returned(&self, index: usize) {
+        let state = &mut self.states.lock()[index];
+        state.writes -= 1;
+        if state.is_closed {
+            self.written.notify_waiters();
+        }
+    }
 }
 
 impl Destinations {
@@ -40,81 +61,61 @@ impl Destinations {
         buffers: &[RemoteBuf],
     ) -> Result<Self, MemoryError> {
         let memory = memory.ok_or(MemoryError::NotPassed)?;
-        let destination = |buffer: &RemoteBuf| {
-            Ok(Destination {
-                buffer: memory.buffer(*buffer)?,
-                writes: Arc::new(Semaphore::new(WRITES_MAX as usize)),
-            })
-        };
-        let all = buffers.iter().map(destination);
-        Ok(Self(all.collect::<Result<_, MemoryError>>()?))
+        buffers
+            .iter()
+            .try_for_each(|buffer| memory.check(*buffer))?;
+        Ok(Self {
+            states: Mutex::new(vec![State::default(); buffers.len()]),
+            written: Notify::new(),
+        })
     }
 
-    /// Writes to a destination. Returns `None` if it belongs to the client again. The caller has checked index and
-    /// range.
-    pub(crate) async fn write(
-        &self,
-        index: usize,
-        offset: usize,
-        data: SharedBuf,
-        push_permit: PushPermit,
-    ) -> Option<Result<(), MemoryError>> {
-        let Destination { buffer, writes } = &self.0[index];
-        let _permit = writes.acquire().await.ok()?;
-        Some(buffer.write(offset, data, push_permit).await)
+    fn count_write(&self, index: usize) -> Option<()> {
+        let state = &mut self.states.lock()[index];
+        (!state.is_closed).then(|| state.writes += 1)
     }
 
-    /// A part of a destination, for a disk that writes to it directly. Such a part must be aligned. The caller has
-    /// checked index and range. `close` waits for a moment until it was dropped.
-    pub(crate) fn lend(&self, index: usize, offset: usize, length: usize) -> Option<ForeignBuf> {
-        let Destination { buffer, writes } = &self.0[index];
-        let part = buffer.part(offset..offset + length)?;
+    /// Allows a write to a destination. `None` if it belongs to the client again. The caller has checked the index.
+    pub(crate) fn begin_write(&self, index: usize) -> Option<Write<'_>> {
+        self.count_write(index).map(|()| Write(self, index))
+    }
+
+    /// The same for a disk that writes to a part of the destination directly. Such a part must be aligned.
+    pub(crate) fn lend(self: &Arc<Self>, index: usize, part: ForeignBuf) -> Option<ForeignBuf> {
         let is_aligned = part.address().addr().get().is_multiple_of(BUF_ALIGN);
-        if !is_aligned || !length.is_multiple_of(BUF_ALIGN) {
-            return None;
-        }
-        let permit = writes.clone().try_acquire_owned().ok()?;
-        Some(part.guarded(permit))
+        (is_aligned && part.len().is_multiple_of(BUF_ALIGN)).then_some(())?;
+        self.count_write(index)?;
+        Some(part.lent_by(self.clone(), index))
     }
 
-    /// Waits for writes to a destination, and allows no more.
-    ///
-    /// # Errors
-    /// `InUse` when a disk does not finish.
-    async fn close(&self, env: &Env, index: usize) -> Result<(), MemoryError> {
-        let writes = &self.0[index].writes;
-        let all = match writes.try_acquire_many(WRITES_MAX) {
-            Ok(all) => Ok(all),
-            Err(TryAcquireError::Closed) => return Ok(()),
-            Err(TryAcquireError::NoPermits) => {
-                let all = env.timeout(LAST_WRITES, writes.acquire_many(WRITES_MAX));
-                all.await.map_err(|_| MemoryError::InUse)?
-            }
-        };
-        // An error means that it was closed meanwhile.
-        if all.is_ok() {
-            writes.close();
-        }
-        Ok(())
-    }
-
-    /// Gives destinations back to the client.
+    /// Gives destinations back to the client: allows no more writes to them, and waits for those under way.
     ///
     /// # Errors
     /// `InUse` when a disk still writes to one of them. The connection must end then: the client gives up this memory.
-    pub(crate) async fn close_some(
+    pub(crate) async fn close(
         &self,
         env: &Env,
-        indices: impl IntoIterator<Item = usize>,
+        indices: impl Iterator<Item = usize> + Clone,
     ) -> Result<(), MemoryError> {
-        for index in indices {
-            self.close(env, index).await?;
+        let close = || {
+            let mut states = self.states.lock();
+            indices.clone().fold(true, |are_free, index| {
+                states[index].is_closed = true;
+                are_free && states[index].writes == 0
+            })
+        };
+        loop {
+            let written = pin!(self.written.notified());
+            if close() {
+                return Ok(());
+            }
+            let written = env.timeout(LAST_WRITES, written).await;
+            written.map_err(|_| MemoryError::InUse)?;
         }
-        Ok(())
     }
 
-    /// Gives all destinations back to the client, as `close_some` does.
-    pub(crate) async fn close_all(&self, env: &Env) -> Result<(), MemoryError> {
-        self.close_some(env, 0..self.0.len()).await
+    /// The indices of all destinations.
+    pub(crate) fn all(&self) -> std::ops::Range<usize> {
+        0..self.states.lock().len()
     }
 }

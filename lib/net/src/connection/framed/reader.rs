@@ -4,10 +4,10 @@
 //! the socket straight into its buffer. On the calls lane up to `AHEAD` bytes are read at once, so that many small
 //! frames cost one system call. The part of a payload that was read ahead is copied, the rest is not.
 
-use std::{sync::Arc, time::Duration};
+use std::{ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use common::env::Env;
+use common::{buf::ProgramBuf, env::Env};
 
 use super::{CloseReason, Context, budget::Progress};
 use crate::{
@@ -113,6 +113,42 @@ impl FrameReader {
             filled += count;
         }
         Ok(())
+    }
+
+    /// Whether `land` works.
+    pub(super) fn can_land(&self) -> bool {
+        self.socket.can_land()
+    }
+
+    /// Fills a part of the memory of a program from the stream. If the memory refuses that, the rest of the bytes is dropped.
+    pub(super) async fn land(
+        &mut self,
+        into: &ProgramBuf,
+        mut part: Range<usize>,
+    ) -> Result<(), CloseReason> {
+        let staged = part.len().min(self.end - self.start);
+        if staged > 0 {
+            into.fill(part.start, &self.staged[self.start..self.start + staged]);
+            (self.start, part.start) = (self.start + staged, part.start + staged);
+        }
+        while !part.is_empty() {
+            let landed = self
+                .env
+                .timeout(self.config.stall(), self.socket.land(into, part.clone()));
+            let ms = self.config.stall_ms_max;
+            match landed
+                .await
+                .map_err(|_| CloseReason::ReadStalled { ms })??
+            {
+                Some(0) => return Err(CloseReason::Cut),
+                Some(count) => part.start += count,
+                None => break,
+            }
+        }
+        match part.len() {
+            0 => Ok(()),
+            rest => self.skip(rest as u64).await,
+        }
     }
 
     /// Reads and drops `length` bytes.

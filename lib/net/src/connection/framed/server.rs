@@ -268,7 +268,8 @@ impl FrameServer {
         let server = self.clone();
         let closing = async move {
             let (header, body) = goodbye(why);
-            peer.link.try_send(OutFrame::new(&header, body, Vec::new()));
+            peer.link
+                .try_send(OutFrame::new(&header, body.into(), Vec::new()));
             server.context.env.sleep(GOODBYE_PERIOD).await;
             server.end_reader(peer.id);
             let drained = server.context.env.timeout(limit, server.drain(&peer));
@@ -497,6 +498,7 @@ impl FrameServer {
         let (name, identified) = (peer.link.peer.clone(), peer.identified.clone());
         let bulk = FramedBulk {
             connections: self.connections.clone(),
+            buffers: self.buffers.clone(),
             peer,
             request_id: header.request_id,
             deadline,
@@ -615,7 +617,8 @@ impl FrameServer {
         if !killed.is_triggered() {
             for peer in &peers {
                 let (header, body) = goodbye("the server is stopping");
-                peer.link.try_send(OutFrame::new(&header, body, Vec::new()));
+                peer.link
+                    .try_send(OutFrame::new(&header, body.into(), Vec::new()));
             }
             let limit = Duration::from_millis(self.context.config.drain_ms_max);
             let drained = futures::future::join_all(peers.iter().map(|peer| self.drain(peer)));
@@ -641,7 +644,7 @@ impl FrameServer {
             .await;
         let (written, receiver) = oneshot::channel();
         let (header, body) = goodbye("the server has stopped");
-        let frame = OutFrame::new(&header, body, Vec::new()).on_written(written);
+        let frame = OutFrame::new(&header, body.into(), Vec::new()).on_written(written);
         if all.is_ok() && peer.link.send(frame).await.is_ok() {
             // An error means that the writer is gone: nothing is left to wait for.
             let _gone = receiver.await.is_err();

@@ -108,7 +108,14 @@ impl Fixture {
                     produced.fetch_add(length, Ordering::Relaxed);
                     let data = buffers.allocate_zeroed(length).freeze();
                     incoming
-                        .push_within(push_permit, BulkIndex(0), 0, data)
+                        .push_all(
+                            push_permit,
+                            vec![crate::Push {
+                                destination: BulkIndex(0),
+                                offset: 0,
+                                data,
+                            }],
+                        )
                         .await
                 }
             });

@@ -6,7 +6,6 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use common::{buf::SharedBuf, env::Env};
 use tokio::{sync::oneshot, task::coop::consume_budget};
 
@@ -16,8 +15,8 @@ use crate::{
     transport::{PushPermit, WriteHalf},
 };
 
-/// The most slices in one write. More would gain nothing.
-const SLICES_MAX: usize = 64;
+/// The most slices in one write: enough for the pushes and the reply of a request with 64 reads.
+const SLICES_MAX: usize = 132;
 
 /// The most frames that are taken from the queue at once.
 const FRAME_BATCH: usize = 32;
@@ -25,7 +24,7 @@ const FRAME_BATCH: usize = 32;
 /// A frame to be written.
 pub(super) struct OutFrame {
     header: [u8; HEADER_LENGTH],
-    body: Bytes,
+    body: Vec<u8>,
     payload: Vec<SharedBuf>,
     /// The permission to send the payload; given back when the frame has been written.
     pub(super) permit: Option<PushPermit>,
@@ -35,7 +34,7 @@ pub(super) struct OutFrame {
 }
 
 impl OutFrame {
-    pub(super) fn new(header: &Header, body: Bytes, payload: Vec<SharedBuf>) -> Self {
+    pub(super) fn new(header: &Header, body: Vec<u8>, payload: Vec<SharedBuf>) -> Self {
         Self {
             header: header.encode(),
             body,

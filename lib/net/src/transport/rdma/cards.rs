@@ -16,7 +16,7 @@ use std::{
 };
 
 use common::{
-    buf::{BufPool, RegionHandle, RegisteredBuf},
+    buf::{BufPool, ProgramBuf, RegionHandle, RegisteredBuf},
     env::{Env, Instant},
     sync::Mutex,
 };
@@ -481,6 +481,33 @@ impl Card {
     pub(super) fn region(&self, region: &RegionHandle<'_>) -> Result<Arc<MemoryRegion>, RdmaError> {
         let remote = Access::REMOTE_READ | Access::REMOTE_WRITE;
         self.register(region, Access::LOCAL_WRITE | remote)
+    }
+
+    /// The registration of the memory of a program, into which servers may write. It is tried once for each memory.
+    pub(super) async fn program_region(
+        self: &Arc<Self>,
+        env: &Env,
+        into: &ProgramBuf,
+    ) -> Option<Arc<MemoryRegion>> {
+        if let Some(known) = into.region()?.0.known_registration(self.id) {
+            return Option::clone(&known);
+        }
+        let (card, into) = (self.clone(), into.clone());
+        // Pinning a gigabyte takes a tenth of a second, and waits while the program punches holes.
+        let registered = env.blocking(move || {
+            let (region, _) = into.region()?;
+            let Ok(registered) = region.registration(card.id, |owner| {
+                let access = Access::LOCAL_WRITE | Access::REMOTE_WRITE;
+                // SAFETY: `owner` keeps the memory mapped, and its bytes may change at any time anyway.
+                let made = unsafe { MemoryRegion::register(&card.domain, region.start, region.length, access, owner) };
+                let made = made.inspect_err(|error| {
+                    tracing::warn!(device = card.name, %error, "reads into the memory of a program are copied");
+                });
+                Ok::<_, std::convert::Infallible>(Arc::new(made.ok()))
+            });
+            Option::clone(&registered)
+        });
+        registered.await
     }
 
     /// Buffers of `length` bytes each.

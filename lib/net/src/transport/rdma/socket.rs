@@ -13,7 +13,7 @@ use std::{
 
 use async_trait::async_trait;
 use common::{
-    buf::{BufPool, RegionHandle, RegisteredBuf, SharedBuf},
+    buf::{BufPool, ProgramBuf, RegionHandle, RegisteredBuf, SharedBuf, ShutOut},
     env::Env,
     sync::Mutex,
 };
@@ -32,9 +32,7 @@ use super::{
 use crate::{
     buf::RemoteBuf,
     frame::Position,
-    transport::{
-        ClientBuf, ClientMemory, MemoryError, OwnMemory, PushPermit, ReadHalf, Sources, WriteHalf,
-    },
+    transport::{ClientMemory, MemoryError, OwnMemory, PushPermit, ReadHalf, Sources, WriteHalf},
 };
 
 /// How long a connection that is being closed waits until the peer has received the last messages.
@@ -48,6 +46,8 @@ pub(crate) struct RdmaSocket {
     card: Arc<Card>,
     completions: Arc<CompletionQueue>,
     queues: Mutex<Queues>,
+    /// Locked while the queue pair is destroyed.
+    destroying: Mutex<()>,
     kept: Arc<RetainedBuffers>,
     /// A permit for each READ or WRITE that may be in the send queue.
     transfers: Arc<Semaphore>,
@@ -72,6 +72,7 @@ impl RdmaSocket {
             card,
             completions,
             queues: Mutex::new(queues),
+            destroying: Mutex::default(),
             kept,
             transfers: Arc::new(Semaphore::new(transfers)),
             transfer_bytes_max,
@@ -118,11 +119,24 @@ impl RdmaSocket {
             },
         };
         tracing::trace!(%reason, "an RDMA connection ends");
-        let accessed = self.queues.lock().end(reason);
+        self.queues.lock().end.get_or_insert(reason);
+        self.wake_all();
+        env.blocking(move || self.destroy()).await;
+    }
+
+    /// Lets all that wait for the connection see its end.
+    fn wake_all(&self) {
         self.transfers.close();
-        self.readable.notify_one();
-        self.writable.notify_one();
-        env.blocking(move || drop(accessed)).await;
+        for waiting in [&self.readable, &self.writable, &self.closing] {
+            waiting.notify_one();
+        }
+    }
+
+    /// Returns when the queue pair was destroyed, also if another thread does that. The peer cannot access any memory through it then.
+    fn destroy(&self) {
+        let _alone = self.destroying.lock();
+        let accessed = self.queues.lock().end(RdmaError::Closed);
+        drop(accessed);
     }
 
     /// Handles completions until the connection fails.
@@ -272,7 +286,7 @@ impl RdmaSocket {
     }
 
     /// Writes to a buffer of the client. Returns when the device will do this before it sends later messages.
-    pub(super) async fn write(
+    pub(super) async fn write_to(
         &self,
         to: RemoteBuf,
         offset: usize,
@@ -312,18 +326,24 @@ impl RdmaSocket {
     }
 }
 
+#[async_trait]
 impl OwnMemory for Arc<RdmaSocket> {
     fn transport(&self) -> &'static str {
         "rdma"
     }
 
     fn position(&self, region: &RegionHandle<'_>, offset: usize) -> Option<Position> {
-        let registered = self.card.region(region).ok()?;
-        let remote = registered.remote().at(offset as u64);
-        Some(Position {
-            key: remote.address,
-            access_key: remote.key,
-        })
+        Some(position(&*self.card.region(region).ok()?, offset))
+    }
+
+    async fn lend(&self, env: &Env, into: &ProgramBuf) -> Option<(Position, ShutOut)> {
+        let registered = self.card.program_region(env, into).await?;
+        let socket = self.clone();
+        let shut_out = move || {
+            socket.destroy();
+            socket.wake_all();
+        };
+        Some((position(&registered, into.region()?.1), Box::new(shut_out)))
     }
 
     /// The card could not register memory. Payload then travels in frames, for which TCP is faster.
@@ -351,23 +371,22 @@ impl ClientMemory for Arc<RdmaSocket> {
         )))
     }
 
-    fn buffer(&self, buffer: RemoteBuf) -> Result<Box<dyn ClientBuf>, MemoryError> {
-        Ok(Box::new(Destination(self.clone(), buffer)))
-    }
-}
-
-/// A buffer of a client.
-struct Destination(Arc<RdmaSocket>, RemoteBuf);
-
-#[async_trait]
-impl ClientBuf for Destination {
     async fn write(
         &self,
+        to: RemoteBuf,
         offset: usize,
         data: SharedBuf,
         push_permit: PushPermit,
     ) -> Result<(), MemoryError> {
-        Ok(self.0.write(self.1, offset, data, push_permit).await?)
+        Ok(self.write_to(to, offset, data, push_permit).await?)
+    }
+}
+
+fn position(region: &MemoryRegion, offset: usize) -> Position {
+    let remote = region.remote().at(offset as u64);
+    Position {
+        key: remote.address,
+        access_key: remote.key,
     }
 }
 

@@ -100,7 +100,9 @@ async fn memory_is_used_again_only_when_a_late_write_cannot_reach_it() {
         let mut bytes = data.allocate(BYTES);
         bytes.fill(byte);
         let push_permit = PushPermit::new(());
-        server.write(target, 0, bytes.freeze(), push_permit).await
+        server
+            .write_to(target, 0, bytes.freeze(), push_permit)
+            .await
     };
 
     // The call has ended with its connection, but the queue pair exists.

@@ -26,7 +26,7 @@ use rustix::{
 
 use crate::{
     buf::RemoteBuf,
-    transport::{ClientBuf, ClientMemory, MemoryError, PushPermit, Sources},
+    transport::{ClientMemory, MemoryError, PushPermit, Sources},
 };
 
 /// At most this many bytes are copied before other tasks may run.
@@ -143,33 +143,30 @@ impl ClientMemory for PeerMemory {
         Ok(Sources::Read(copies))
     }
 
-    fn buffer(&self, destination: RemoteBuf) -> Result<Box<dyn ClientBuf>, MemoryError> {
-        let start = self.start(destination.key(), destination.length())?;
-        let range = start..start + destination.length() as usize;
-        let buffer = ForeignBuf::new(self.0.clone(), range);
-        Ok(Box::new(buffer.expect("the range is inside of the memory")))
+    fn check(&self, buffer: RemoteBuf) -> Result<(), MemoryError> {
+        self.start(buffer.key(), buffer.length()).map(|_| ())
     }
-}
 
-#[async_trait]
-impl ClientBuf for ForeignBuf {
     async fn write(
         &self,
+        to: RemoteBuf,
         offset: usize,
         data: SharedBuf,
         _push_permit: PushPermit,
     ) -> Result<(), MemoryError> {
+        let start = self.start(to.key(), to.length())? + offset;
         for (index, part) in data.chunks(COPIED_AT_ONCE).enumerate() {
             if index > 0 {
                 yield_to_ready_tasks().await;
             }
-            let start = offset + index * COPIED_AT_ONCE;
-            ForeignBuf::part(self, start..self.len()).fill_from(part)?;
+            let copied = self.0.copy_to(start + index * COPIED_AT_ONCE, part);
+            copied.map_err(io::Error::from)?;
         }
         Ok(())
     }
 
-    fn part(&self, range: Range<usize>) -> Option<ForeignBuf> {
-        Some(ForeignBuf::part(self, range))
+    fn part(&self, buffer: RemoteBuf, range: Range<usize>) -> Option<ForeignBuf> {
+        let start = self.start(buffer.key(), buffer.length()).ok()?;
+        ForeignBuf::new(self.0.clone(), start + range.start..start + range.end)
     }
 }

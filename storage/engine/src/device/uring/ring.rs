@@ -22,11 +22,7 @@ use std::{
     sync::Arc,
 };
 
-use common::{
-    buf::{ForeignBuf, RegisteredBuf, SharedBuf},
-    env::yield_to_ready_tasks,
-    sync::Mutex,
-};
+use common::{buf::SharedBuf, env::yield_to_ready_tasks, sync::Mutex};
 use io_uring::{IoUring, opcode, squeue, types};
 use tokio::{
     io::{Interest, unix::AsyncFd},
@@ -34,7 +30,7 @@ use tokio::{
 };
 
 use super::registered::{Registered, Slot};
-use crate::device::{closed, files::OpenFile};
+use crate::device::{DeviceRead, ReadResult, ReadTarget, closed, files::OpenFile};
 
 /// The number of completions that are handled before the notified callers can run.
 const COMPLETION_BATCH: usize = 16;
@@ -73,10 +69,40 @@ impl Durable {
     }
 }
 
+/// The results of reads that were submitted together. They are sent when the last read has dropped this.
+pub(super) struct ReadResults(
+    Mutex<Vec<ReadResult>>,
+    Option<oneshot::Sender<Vec<ReadResult>>>,
+);
+
+impl ReadResults {
+    pub(super) fn new(count: usize) -> (Arc<Self>, oneshot::Receiver<Vec<ReadResult>>) {
+        // A read gets no result if the ring fails. An error without a message needs no allocation.
+        let results = (0..count).map(|_| Err(io::ErrorKind::BrokenPipe.into()));
+        let (sender, receiver) = oneshot::channel();
+        (
+            Arc::new(Self(Mutex::new(results.collect()), Some(sender))),
+            receiver,
+        )
+    }
+
+    pub(super) fn set(&self, index: usize, result: ReadResult) {
+        self.0.lock()[index] = result;
+    }
+}
+
+impl Drop for ReadResults {
+    fn drop(&mut self) {
+        if let Some(sender) = self.1.take() {
+            // The caller may have been cancelled.
+            drop(sender.send(std::mem::take(&mut *self.0.lock())));
+        }
+    }
+}
+
 enum Kind {
-    Read(RegisteredBuf, oneshot::Sender<io::Result<RegisteredBuf>>),
-    /// Into memory of another process.
-    ReadInto(ForeignBuf, oneshot::Sender<io::Result<()>>),
+    /// With its place among the results.
+    Read(ReadTarget, Arc<ReadResults>, usize),
     Write(SharedBuf, Durable, oneshot::Sender<io::Result<()>>),
     Sync(oneshot::Sender<io::Result<()>>),
 }
@@ -84,22 +110,17 @@ enum Kind {
 impl Operation {
     pub(super) fn read(
         file: Arc<OpenFile>,
-        offset: u64,
-        buf: RegisteredBuf,
-        sender: oneshot::Sender<io::Result<RegisteredBuf>>,
+        read: DeviceRead,
+        results: Arc<ReadResults>,
+        index: usize,
         permit: OwnedSemaphorePermit,
     ) -> Self {
-        Self::new(file, offset, Kind::Read(buf, sender), permit)
-    }
-
-    pub(super) fn read_into(
-        file: Arc<OpenFile>,
-        offset: u64,
-        into: ForeignBuf,
-        sender: oneshot::Sender<io::Result<()>>,
-        permit: OwnedSemaphorePermit,
-    ) -> Self {
-        Self::new(file, offset, Kind::ReadInto(into, sender), permit)
+        Self::new(
+            file,
+            read.offset,
+            Kind::Read(read.into, results, index),
+            permit,
+        )
     }
 
     pub(super) fn write(
@@ -137,10 +158,10 @@ impl Operation {
     fn take_slots(&mut self, registered: &mut Registered, ring: &IoUring) {
         self.file_slot = registered.take_file(ring, &self.file);
         self.region_slot = match &self.kind {
-            Kind::Read(buf, _) => registered.take_region(ring, &buf.region()),
+            Kind::Read(ReadTarget::Own(buf), ..) => registered.take_region(ring, &buf.region()),
             Kind::Write(data, ..) => registered.take_region(ring, &data.region()),
             // The other process frees this memory when it wants.
-            Kind::ReadInto(..) | Kind::Sync(_) => None,
+            Kind::Read(ReadTarget::Foreign(_), ..) | Kind::Sync(_) => None,
         };
     }
 
@@ -152,20 +173,18 @@ impl Operation {
         };
         let offset = self.offset + self.done as u64;
         let entry = match &mut self.kind {
-            Kind::Read(buf, _) => {
-                let rest = &mut buf[self.done..];
-                let (start, length) = (rest.as_mut_ptr(), transfer_length(rest.len()));
+            Kind::Read(into, ..) => {
+                let (start, length) = into.memory();
+                let (start, length) = (
+                    start.wrapping_add(self.done),
+                    transfer_length(length - self.done),
+                );
                 match self.region_slot {
                     Some(slot) => opcode::ReadFixed::new(fd, start, length, slot.buffer())
                         .offset(offset)
                         .build(),
                     None => opcode::Read::new(fd, start, length).offset(offset).build(),
                 }
-            }
-            Kind::ReadInto(into, _) => {
-                let rest = into.part(self.done..into.len());
-                let (start, length) = (rest.address().as_ptr(), transfer_length(rest.len()));
-                opcode::Read::new(fd, start, length).offset(offset).build()
             }
             Kind::Write(data, durable, _) => {
                 let (rest, durable) = (&data[self.done..], durable.flags());
@@ -190,15 +209,14 @@ impl Operation {
 
     /// Records a completion. Returns true when the operation is complete.
     fn advance(&mut self, transferred: usize) -> io::Result<bool> {
-        let length = match &self.kind {
-            Kind::Read(buf, _) => buf.len(),
-            Kind::ReadInto(into, _) => into.len(),
+        let length = match &mut self.kind {
+            Kind::Read(into, ..) => into.memory().1,
             Kind::Write(data, ..) => data.len(),
             Kind::Sync(_) => return Ok(true),
         };
         if transferred == 0 {
             return Err(match &self.kind {
-                Kind::Read(..) | Kind::ReadInto(..) => io::ErrorKind::UnexpectedEof.into(),
+                Kind::Read(..) => io::ErrorKind::UnexpectedEof.into(),
                 Kind::Write(..) | Kind::Sync(_) => io::ErrorKind::WriteZero.into(),
             });
         }
@@ -210,11 +228,13 @@ impl Operation {
     fn finish(self, result: io::Result<()>) {
         // The caller may have been cancelled.
         match self.kind {
-            Kind::Read(buf, sender) => drop(sender.send(result.map(|()| buf))),
+            Kind::Read(ReadTarget::Own(buf), results, index) => {
+                results.set(index, result.map(|()| Some(buf)))
+            }
             // The buffer is given back before the caller continues.
-            Kind::ReadInto(into, sender) => {
+            Kind::Read(ReadTarget::Foreign(into), results, index) => {
                 drop(into);
-                drop(sender.send(result));
+                results.set(index, result.map(|()| None));
             }
             Kind::Write(_, _, sender) | Kind::Sync(sender) => drop(sender.send(result)),
         }
@@ -287,14 +307,14 @@ impl Ring {
         kernel.registered.keep(&kernel.ring, file);
     }
 
-    /// Submits an operation, or leaves that to a thread that is submitting now or to a holder that will do so soon.
-    pub(super) fn push(&self, operation: Operation) -> io::Result<()> {
+    /// Submits operations, or leaves that to a thread that is submitting now or to a holder that will do so soon.
+    pub(super) fn push(&self, operations: impl IntoIterator<Item = Operation>) -> io::Result<()> {
         {
             let mut waiting = self.waiting.lock();
             if waiting.closed {
                 return Err(closed());
             }
-            waiting.operations.push(operation);
+            waiting.operations.extend(operations);
             if waiting.holders > 0 && waiting.operations.len() < GATHERED_MAX {
                 return Ok(());
             }
@@ -597,12 +617,12 @@ mod tests {
     fn an_operation_queued_during_housekeeping_is_submitted_afterwards() {
         let ring = Ring::new(8).unwrap();
         let (operation, mut receiver) = write(4096);
-        ring.with_kernel(|_| ring.push(operation).unwrap());
+        ring.with_kernel(|_| ring.push([operation]).unwrap());
         assert!(ring.waiting.lock().operations.is_empty());
         assert!(!ring.kernel.lock().in_flight.is_empty());
         ring.close();
         assert!(receiver.try_recv().unwrap().is_ok());
-        assert!(ring.push(write(4096).0).is_err());
+        assert!(ring.push([write(4096).0]).is_err());
     }
 
     #[test]
@@ -613,12 +633,12 @@ mod tests {
         let mut receivers = Vec::new();
         for (operation, receiver) in operations {
             assert!(ring.kernel.lock().in_flight.is_empty());
-            ring.push(operation).unwrap();
+            ring.push([operation]).unwrap();
             receivers.push(receiver);
         }
         assert!(!ring.kernel.lock().in_flight.is_empty());
         let (operation, receiver) = write(4096);
-        ring.push(operation).unwrap();
+        ring.push([operation]).unwrap();
         receivers.push(receiver);
         assert!(!ring.waiting.lock().operations.is_empty());
         ring.release();
@@ -636,7 +656,7 @@ mod tests {
         let ring = Ring::new(8).unwrap();
         ring.hold();
         let (operation, mut receiver) = write(4096);
-        ring.push(operation).unwrap();
+        ring.push([operation]).unwrap();
         ring.hold();
         ring.release();
         assert!(ring.waiting.lock().operations.is_empty());

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use common::env::Env;
 use tokio::{
     io::AsyncReadExt,
@@ -49,7 +48,7 @@ fn start_writer_task(link: &Arc<Link>) {
 fn frame(number: u8, length: usize) -> OutFrame {
     let mut header = Header::new(Kind::Reply);
     header.request_id = number.into();
-    OutFrame::new(&header, Bytes::from(vec![number; length]), Vec::new())
+    OutFrame::new(&header, vec![number; length], Vec::new())
 }
 
 /// Reads a frame of `frame`, and checks that it is the expected one.

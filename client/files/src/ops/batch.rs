@@ -1,0 +1,214 @@
+//! Reads that share their work (protocol BA3), and reads into the memory of a program (ZC2).
+//!
+//! Most reads need nothing but the chains: the range is inside of the file, none of its bytes are buffered here, all chunks exist, and no other
+//! client has changed the file meanwhile. Only another read gets a future of its own, which begins again with `FileSystem::read_up_to_end`.
+
+use std::sync::Arc;
+
+use client::{Found, ReadRange};
+use common::{
+    buf::{BUF_ALIGN, ProgramBuf, RegisteredBuf},
+    env::Instant,
+};
+use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
+use types::status::Status;
+
+use crate::{
+    FileSystem,
+    tables::{
+        handles::{FileHandle, HandleId},
+        open_file::OpenFile,
+    },
+};
+
+/// Small reads share buffers of this size. A read that takes long keeps all of its buffer.
+const SHARED_BYTES: usize = 128 << 10;
+
+/// A range of an open file.
+#[derive(Clone, Copy, Debug)]
+pub struct BatchRead {
+    /// The open file.
+    pub handle: HandleId,
+    /// The first byte.
+    pub offset: u64,
+    /// The number of bytes.
+    pub length: u32,
+}
+
+impl BatchRead {
+    fn end(&self) -> u64 {
+        self.offset.saturating_add(self.length.into())
+    }
+}
+
+/// The index of a read, and what `FileSystem::read_up_to_end` returns for it.
+pub type BatchResult = (usize, Result<(Option<RegisteredBuf>, Found), Status>);
+
+/// Reads under way. Dropping this abandons those that are not done.
+pub struct ReadBatch<'a> {
+    files: &'a FileSystem,
+    began: Instant,
+    /// The reads that the chains were asked for, with their indices.
+    asked: Vec<(usize, BatchRead, Arc<FileHandle>)>,
+    chains: Option<client::Reads>,
+    others: Option<FuturesUnordered<BoxFuture<'a, BatchResult>>>,
+}
+
+impl std::fmt::Debug for ReadBatch<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ReadBatch").finish_non_exhaustive()
+    }
+}
+
+/// Where the bytes of `FileSystem::read_into` are.
+#[derive(Debug)]
+pub enum Landed {
+    /// All are in the memory of the program.
+    There,
+    /// All are in a buffer, because of the transport or because another replica was asked.
+    InBuffer(RegisteredBuf),
+    /// The read needs more than the chains. The caller has to use `FileSystem::read_up_to_end`.
+    Nowhere,
+}
+
+/// Up to where the chains have all bytes of a file. 0 if they may not.
+fn on_chains(file: &OpenFile) -> u64 {
+    // The buffer first, because bytes leave it only once they are on the chains.
+    let is_sent = file.data_set.is_none() && file.buffer.lock().is_empty();
+    if is_sent { file.length() } else { 0 }
+}
+
+impl FileSystem {
+    /// Up to where bytes that a read has just got from the chains are in a file. 0 if the metadata server has to be asked.
+    fn unchanged(&self, file: &OpenFile, began: Instant) -> u64 {
+        if file.was_changed(self.leases(), began) {
+            0
+        } else {
+            file.length()
+        }
+    }
+
+    /// Begins reads of open files. Each has the result and the errors of [`read_up_to_end`](Self::read_up_to_end).
+    pub fn read_batch(&self, reads: impl ExactSizeIterator<Item = BatchRead>) -> ReadBatch<'_> {
+        let asked = Vec::with_capacity(reads.len());
+        let mut batch = ReadBatch {
+            files: self,
+            began: self.env().now(),
+            asked,
+            chains: None,
+            others: None,
+        };
+        let (storage, mut last) = (
+            self.ctx.storage().ok(),
+            None::<(HandleId, u64, Arc<FileHandle>)>,
+        );
+        let mut bytes = 0;
+        for (index, read) in reads.enumerate() {
+            if last.as_ref().is_none_or(|(id, ..)| *id != read.handle) {
+                let open = self.ctx.handles.file(read.handle).ok();
+                last = open.map(|open| (read.handle, on_chains(&open.file), open));
+            }
+            match &last {
+                Some((_, end, open))
+                    if read.length > 0 && read.end() <= *end && storage.is_some() =>
+                {
+                    bytes += (read.length as usize).next_multiple_of(BUF_ALIGN);
+                    batch.asked.push((index, read, open.clone()));
+                }
+                _ => batch.read_alone(index, read),
+            }
+        }
+        let mut memory: Option<RegisteredBuf> = None;
+        let ranges = batch.asked.iter().map(|(_, read, open)| {
+            // A disk can write only to whole pages.
+            let pages = (read.length as usize).next_multiple_of(BUF_ALIGN);
+            memory.take_if(|memory| memory.len() < pages);
+            let memory = memory
+                .get_or_insert_with(|| self.buffers().allocate(bytes.min(SHARED_BYTES).max(pages)));
+            let (mut buf, file) = (memory.split_to(pages), &open.file);
+            bytes -= pages;
+            buf.truncate(read.length as usize);
+            ReadRange {
+                inode: file.inode,
+                layout: &file.layout,
+                offset: read.offset,
+                buf,
+            }
+        });
+        batch.chains = storage.map(|storage| storage.read_many(ranges));
+        batch
+    }
+
+    /// Reads a range of one chunk of an open file into the memory of a program. **A late replica may write to it until the caller has ended the
+    /// loan.** Unless the bytes are `There`, its content is undefined.
+    ///
+    /// # Errors
+    /// As [`read`](Self::read), and `InvalidArgument` if the range is not inside of one chunk.
+    pub async fn read_into(
+        &self,
+        handle: HandleId,
+        offset: u64,
+        into: ProgramBuf,
+    ) -> Result<Landed, Status> {
+        let (open, began) = (self.ctx.handles.file(handle)?, self.env().now());
+        let (file, end) = (&open.file, offset.saturating_add(into.len() as u64));
+        if end > on_chains(file) {
+            return Ok(Landed::Nowhere);
+        }
+        let storage = self.ctx.storage()?;
+        let (found, buf) = storage
+            .read_into(file.inode, &file.layout, offset, into)
+            .await?;
+        Ok(
+            match found == Found::All && end <= self.unchanged(file, began) {
+                true => buf.map_or(Landed::There, Landed::InBuffer),
+                false => Landed::Nowhere,
+            },
+        )
+    }
+}
+
+impl ReadBatch<'_> {
+    fn read_alone(&mut self, index: usize, read: BatchRead) {
+        let reading = self
+            .files
+            .read_up_to_end(read.handle, read.offset, read.length);
+        let others = self.others.get_or_insert_default();
+        others.push(reading.map(move |result| (index, result)).boxed());
+    }
+
+    /// Waits until reads have ended, and adds their results to `done`. Returns false if there are no more. Nothing is lost when the returned future
+    /// is dropped.
+    pub async fn next(&mut self, done: &mut Vec<BatchResult>) -> bool {
+        let before = done.len();
+        while done.len() == before {
+            let (chains, others) = (self.chains.as_mut(), self.others.as_mut());
+            tokio::select! {
+                biased;
+                Some(result) = async { others?.next().await } => done.push(result),
+                Some(first) = async { chains?.next().await } => self.take(first, done),
+                else => return false,
+            }
+        }
+        true
+    }
+
+    /// Takes what the chains have returned together.
+    fn take(&mut self, first: client::RangeRead, done: &mut Vec<BatchResult>) {
+        let (mut next, mut last) = (Some(first), None);
+        while let Some(client::RangeRead { index, result, buf }) = next {
+            let (index, read, open) = &self.asked[index];
+            last.take_if(|(id, _)| *id != read.handle);
+            let (_, end) = *last
+                .get_or_insert_with(|| (read.handle, self.files.unchanged(&open.file, self.began)));
+            match result {
+                Ok(Found::All) if read.end() <= end => {
+                    done.push((*index, Ok((Some(buf), Found::All))))
+                }
+                Ok(_) => self.read_alone(*index, *read),
+                Err(status) => done.push((*index, Err(status))),
+            }
+            next = self.chains.as_mut().and_then(client::Reads::ready);
+        }
+    }
+}

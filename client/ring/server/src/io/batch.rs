@@ -1,0 +1,111 @@
+//! The small reads that a ring has started together (protocol BA3). They share their permits, their time limit, their trace and their readings of
+//! the clock. Each gets its result as soon as that is known.
+
+use std::{pin::pin, sync::Arc};
+
+use common::trace;
+use files::{BatchRead, Needs};
+use handover::HandoverRecord;
+use ring::Direction;
+use rustix::io::Errno;
+
+use crate::{
+    budget::Grant,
+    failure::Failure,
+    io::{Done, Io, Kind, Results},
+    metrics::{self, Copied},
+    quota::Share,
+    shared::RingSessions,
+};
+
+const NAME: &str = "ring.read";
+
+/// See the module documentation.
+#[derive(Debug)]
+pub(crate) struct Batch {
+    pub(crate) shared: Arc<RingSessions>,
+    pub(crate) kind: Arc<Kind>,
+    /// With their ids. `None` after the result.
+    pub(crate) reads: Vec<Option<(Io, u32, HandoverRecord)>>,
+    /// For those that have no result.
+    pub(crate) share: Option<Share>,
+}
+
+impl Batch {
+    pub(crate) async fn perform(mut self, results: &Results) {
+        let (shared, kind) = (self.shared.clone(), self.kind.clone());
+        let (files, started) = (&shared.files, shared.files.env().now());
+        let bytes = self.reads.iter().flatten().map(|(io, ..)| io.bytes()).sum();
+        let memory = shared.budget.take(kind.user, kind.priority, bytes).await;
+        // The time limit begins after this. Otherwise I/Os would fail only because there are many.
+        let errno = match files.admit(kind.user, Needs::Storage).await {
+            Ok(_permit) => match files.operation(self.read(&shared, results, memory, started)) {
+                Some(limited) => {
+                    let request = trace::Request {
+                        id: trace::TraceId::new(files.env()),
+                        operation: NAME,
+                        from: None,
+                        started,
+                    };
+                    return trace::watch(files.env(), request, pin!(limited)).await;
+                }
+                // The mount ends.
+                None => Errno::NOTCONN,
+            },
+            Err(status) => Failure::from(status).errno(NAME),
+        };
+        for (_, id, kept) in self.reads.into_iter().flatten() {
+            results.add(id, Err(errno), kept);
+        }
+    }
+
+    async fn read(
+        &mut self,
+        shared: &RingSessions,
+        results: &Results,
+        mut memory: Grant,
+        started: common::env::Instant,
+    ) {
+        let ranges = self.reads.iter().map(|read| {
+            let (io, ..) = read.as_ref().expect("no read has a result yet");
+            let length = u32::try_from(io.length).unwrap_or(u32::MAX);
+            BatchRead {
+                handle: io.file.open.handle,
+                offset: io.file_offset,
+                length,
+            }
+        });
+        let (mut batch, mut ended) = (
+            shared.files.read_batch(ranges),
+            Vec::with_capacity(self.reads.len()),
+        );
+        while batch.next(&mut ended).await {
+            let (count, mut bytes, mut copied) = (ended.len(), 0, 0);
+            let copy = |(index, read): files::BatchResult| {
+                let Some((io, id, kept)) = self.reads[index].take() else {
+                    return;
+                };
+                let result = read
+                    .map_err(|status| Failure::from(status).errno(NAME))
+                    .and_then(|(buf, _)| {
+                        let buf = buf.as_deref().unwrap_or_default();
+                        copied += buf.len();
+                        io.memory
+                            .write(io.memory_offset, buf)
+                            .map(|()| Done::verified(buf.len()))
+                    });
+                bytes += io.bytes();
+                results.add(id, result, kept);
+            };
+            self.kind.stalls.watch_each(ended.drain(..), copy).await;
+            memory.give_back(bytes);
+            drop(self.share.as_mut().map(|share| share.split(count as u64)));
+            metrics::copied(Copied::Small, copied);
+            metrics::ios(
+                Direction::Read,
+                shared.files.env().now().saturating_duration_since(started),
+                count,
+            );
+        }
+    }
+}

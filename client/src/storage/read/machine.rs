@@ -1,0 +1,622 @@
+//! What happens to each part of a read, as a state machine without I/O (protocol BA2, D5). A part is a range of one chunk.
+//!
+//! | input | what follows |
+//! | --- | --- |
+//! | `begin` | Each part gets a replica and joins the next request to its node, as far as the limit of its call allows |
+//! | `answered` with bytes or a missing chunk | The part ends. Answers of other replicas are ignored |
+//! | `answered` with bytes that differ from their checksum | The same replica is asked again, and verifies its disk |
+//! | `answered` with another failure | If no other replica is being asked: the next replica, or a pause after the last one |
+//! | `hedge` | A second replica is asked, into another buffer |
+//! | `resume`, after a pause or with a capability | The part begins again, or fails |
+//! | `end_call` | Its parts are not asked for again |
+//!
+//! A buffer has one owner: the part, or one attempt. So a late answer never reaches the bytes that a caller has got. The memory of a program is
+//! only given to the first attempt.
+
+use std::{collections::VecDeque, task::Waker, time::Duration};
+
+use common::{env::Instant, trace::TraceId};
+use discovery::{RetryState, is_for_another_replica};
+use slab::Slab;
+use smallvec::SmallVec;
+use types::{
+    capability::Capability,
+    chunk::ChunkId,
+    id::{InodeId, NodeId, TargetId},
+    layout::{ChunkRange, Layout},
+    routing::RoutingInfo,
+    rpc::{BulkIndex, storage::ReadItem},
+    status::{Status, StatusCode},
+    version::RoutingVersion,
+};
+
+use crate::{
+    storage::{
+        batch_limit::{LOAD_MAX, load_of},
+        gather::{Entry, Gather, SMALL_MAX},
+        target_choice::{ReadTicket, TargetChoice},
+    },
+    stripe,
+};
+
+/// Whether the chunks of a range are there. Of several parts, the greatest value counts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Found {
+    /// All.
+    #[default]
+    All,
+    /// All, but one ends before the range does. The bytes behind its end read as zeros.
+    Short,
+    /// Some are missing and read as zeros: the file has a hole there, was removed, or has lost them.
+    NotAll,
+}
+
+/// Where the bytes of a part go. The machine only passes it on.
+pub(super) trait Memory {
+    /// Whether it belongs to a program.
+    fn is_of_program(&self) -> bool;
+}
+
+/// The parts that one caller waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct CallId(usize);
+
+/// A part that is not forgotten before its attempts and its pause have ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct PartId(usize);
+
+/// For the caller: the index of a range, and the number of the part if the range has several.
+pub(super) type Position = (usize, Option<usize>);
+
+/// A part that a caller wants.
+#[derive(Debug)]
+pub(super) struct Wanted {
+    pub(super) layout: Layout,
+    pub(super) chunk: ChunkRange,
+    pub(super) position: Position,
+}
+
+/// The result of a part.
+#[derive(Debug)]
+pub(super) struct Ended<M> {
+    pub(super) position: Position,
+    pub(super) length: usize,
+    pub(super) result: Result<Found, Status>,
+    /// After a failure, a transport may still hold it.
+    pub(super) into: Option<M>,
+}
+
+/// What the machine knows of its surroundings during one input.
+pub(super) struct World<'a> {
+    pub(super) map: &'a RoutingInfo,
+    pub(super) now: Instant,
+    /// What a read of a file has to show. `None` if a metadata server has to be asked for it.
+    pub(super) capability: &'a dyn Fn(InodeId) -> Option<Option<Capability>>,
+}
+
+/// Why a replica is asked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Usual,
+    /// Another one is late.
+    Hedge,
+    /// Its last bytes were wrong. It has to verify them, and reports its disk if that is damaged (protocol ZC4).
+    Verify,
+}
+
+/// A part at one replica. The machine has to get it back with `answered`.
+#[derive(Debug)]
+pub(super) struct Attempt<M> {
+    pub(super) part: PartId,
+    pub(super) item: ReadItem,
+    pub(super) purpose: Purpose,
+    /// `None` if it needs a new buffer.
+    pub(super) into: Option<M>,
+    pub(super) ticket: ReadTicket,
+    /// The map by which the replica was chosen.
+    used: RoutingVersion,
+    until: Instant,
+    trace: Option<TraceId>,
+}
+
+impl<M: Memory> Entry for Attempt<M> {
+    fn bytes(&self) -> usize {
+        self.item.length as usize
+    }
+
+    fn until(&self) -> Instant {
+        self.until
+    }
+
+    fn is_alone(&self) -> bool {
+        self.purpose == Purpose::Verify || self.into.as_ref().is_some_and(M::is_of_program)
+    }
+
+    fn trace(&self) -> Option<TraceId> {
+        self.trace
+    }
+}
+
+/// A part waits for a capability, and after a failure for a pause before that. The machine has to get it back with `resume`.
+#[derive(Debug)]
+pub(super) struct Wait {
+    pub(super) part: PartId,
+    pub(super) inode: InodeId,
+    pub(super) deadline: Instant,
+    /// With the map of the attempt.
+    pub(super) failure: Option<(Status, RoutingVersion)>,
+    pub(super) retries: Option<Box<RetryState>>,
+}
+
+/// What has to be done after an input.
+#[derive(Debug)]
+pub(super) enum Output {
+    /// Calls `take_request` for this node soon.
+    Request(NodeId),
+    Wait(Box<Wait>),
+    /// A caller has a result, or waits for something else than before.
+    Wake(Waker),
+    /// A failure with this code is repeated at another replica.
+    Retried(StatusCode),
+    /// The second replica was faster, so no caller needs the answer of the first one.
+    HedgeWon,
+}
+
+/// What the oldest part of a call waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum WaitsFor {
+    Node(NodeId, ChunkId),
+    Retry,
+}
+
+#[derive(Debug)]
+struct Part<M> {
+    wanted: Wanted,
+    call: CallId,
+    into: Option<M>,
+    /// Replicas that failed since the last pause, or that are being asked.
+    tried: SmallVec<[TargetId; 4]>,
+    /// Its attempts, or 1 while it waits.
+    holders: u8,
+    /// The first node that is being asked. Then the part counts for the load of its call.
+    node: Option<NodeId>,
+    /// The capability that was fetched for the next attempt.
+    fetched: Option<Capability>,
+    /// Of the first replica, while the second one has not answered.
+    failure: Option<Box<(Status, RoutingVersion)>>,
+    retries: Option<Box<RetryState>>,
+    has_ended: bool,
+}
+
+#[derive(Debug)]
+struct Call<M> {
+    deadline: Instant,
+    trace: Option<TraceId>,
+    /// Its parts in their order. Those at the front that have ended are removed from time to time, and their ids may be those of others.
+    order: VecDeque<PartId>,
+    /// Parts that wait until `load` is lower.
+    queued: VecDeque<PartId>,
+    load: usize,
+    ended: VecDeque<Ended<M>>,
+    waker: Option<Waker>,
+    /// How many parts of it exist.
+    parts: usize,
+    is_abandoned: bool,
+}
+
+/// See the module documentation.
+#[derive(Debug)]
+pub(super) struct Machine<M> {
+    parts: Slab<Part<M>>,
+    calls: Slab<Call<M>>,
+    /// Lists of ended calls for the next ones, which then need no new memory.
+    spare: Vec<(VecDeque<PartId>, VecDeque<Ended<M>>)>,
+    pub(super) lanes: Gather<Attempt<M>>,
+    choice: TargetChoice,
+    attempt_limit: Duration,
+    pub(super) outputs: SmallVec<[Output; 8]>,
+}
+
+/// The most lists in `Machine::spare`, and their greatest length.
+const SPARE_MAX: usize = 64;
+
+impl<M: Memory> Machine<M> {
+    pub(super) fn new(choice: TargetChoice, attempt_limit: Duration) -> Self {
+        Self {
+            parts: Slab::new(),
+            calls: Slab::new(),
+            spare: Vec::new(),
+            lanes: Gather::default(),
+            choice,
+            attempt_limit,
+            outputs: SmallVec::new(),
+        }
+    }
+
+    /// Begins to read parts. The caller has to call `end_call` in the end.
+    pub(super) fn begin(
+        &mut self,
+        world: &World<'_>,
+        parts: impl IntoIterator<Item = (Wanted, M)>,
+        deadline: Instant,
+        trace: Option<TraceId>,
+    ) -> CallId {
+        let ((order, ended), queued) = (self.spare.pop().unwrap_or_default(), VecDeque::new());
+        let call = Call {
+            deadline,
+            trace,
+            order,
+            queued,
+            load: 0,
+            ended,
+            waker: None,
+            parts: 0,
+            is_abandoned: false,
+        };
+        let call = CallId(self.calls.insert(call));
+        for (wanted, into) in parts {
+            let id = PartId(self.parts.insert(Part {
+                wanted,
+                call,
+                into: Some(into),
+                tried: SmallVec::new(),
+                holders: 0,
+                node: None,
+                fetched: None,
+                failure: None,
+                retries: None,
+                has_ended: false,
+            }));
+            let entry = &mut self.calls[call.0];
+            entry.parts += 1;
+            entry.order.push_back(id);
+            self.ask_or_queue(world, id);
+        }
+        call
+    }
+
+    fn ask_or_queue(&mut self, world: &World<'_>, id: PartId) {
+        let call = &mut self.calls[self.parts[id.0].call.0];
+        match call.load < LOAD_MAX {
+            true => self.ask(world, id),
+            false => call.queued.push_back(id),
+        }
+    }
+
+    /// Asks the next replica for a part that has no attempt.
+    fn ask(&mut self, world: &World<'_>, id: PartId) {
+        let part = &mut self.parts[id.0];
+        let fetched = part.fetched.take().map(Some);
+        let Some(capability) =
+            fetched.or_else(|| (world.capability)(part.wanted.chunk.chunk.inode))
+        else {
+            return self.wait(id, None);
+        };
+        match self.choose(world, id, capability, Purpose::Usual) {
+            Ok(mut attempt) => {
+                let part = &mut self.parts[id.0];
+                (attempt.into, part.node) = (part.into.take(), Some(attempt.ticket.node));
+                self.calls[part.call.0].load += load_of(attempt.bytes());
+                self.send(attempt);
+            }
+            Err(status) => self.wait(id, Some((status, world.map.version))),
+        }
+    }
+
+    /// Chooses a replica for a part. From now on it counts as tried.
+    fn choose(
+        &mut self,
+        world: &World<'_>,
+        id: PartId,
+        capability: Option<Capability>,
+        purpose: Purpose,
+    ) -> Result<Attempt<M>, Status> {
+        let part = &mut self.parts[id.0];
+        let (range, call) = (part.wanted.chunk, &self.calls[part.call.0]);
+        let chain = stripe::chain_of(world.map, &part.wanted.layout, range.chunk.index)?;
+        let is_leaving = |node| range.length as usize <= SMALL_MAX && self.lanes.is_leaving(node);
+        let ticket = self
+            .choice
+            .choose(world.map, chain, &part.tried, world.now, is_leaving);
+        let ticket = ticket.ok_or_else(|| stripe::not_serving(chain))?;
+        part.tried.push(ticket.target);
+        let item = ReadItem {
+            chain: chain.id,
+            chain_version: chain.version,
+            target: ticket.target,
+            chunk: range.chunk,
+            offset: range.offset,
+            length: range.length,
+            destination: BulkIndex(0),
+            destination_offset: 0,
+            capability,
+        };
+        let until = call.deadline.min(world.now + self.attempt_limit);
+        Ok(Attempt {
+            part: id,
+            item,
+            purpose,
+            into: None,
+            ticket,
+            used: world.map.version,
+            until,
+            trace: call.trace,
+        })
+    }
+
+    fn send(&mut self, attempt: Attempt<M>) {
+        let node = attempt.ticket.node;
+        self.parts[attempt.part.0].holders += 1;
+        if self.lanes.add(node, attempt) {
+            self.outputs.push(Output::Request(node));
+        }
+    }
+
+    fn wait(&mut self, id: PartId, failure: Option<(Status, RoutingVersion)>) {
+        let part = &mut self.parts[id.0];
+        if failure.is_some() {
+            part.tried.clear();
+        }
+        part.holders += 1;
+        let (inode, deadline) = (
+            part.wanted.chunk.chunk.inode,
+            self.calls[part.call.0].deadline,
+        );
+        let wait = Wait {
+            part: id,
+            inode,
+            deadline,
+            failure,
+            retries: part.retries.take(),
+        };
+        self.outputs.push(Output::Wait(Box::new(wait)));
+    }
+
+    /// The attempts of the next request to a node. The caller tells `lanes` when it has ended.
+    pub(super) fn take_request(&mut self, node: NodeId) -> Vec<Attempt<M>> {
+        let (mut attempts, are_left) = self.lanes.take(node);
+        if are_left {
+            self.outputs.push(Output::Request(node));
+        }
+        attempts.retain(|attempt| {
+            let is_wanted = self.is_wanted(attempt.part);
+            if !is_wanted {
+                self.release(attempt.part);
+            }
+            is_wanted
+        });
+        attempts
+    }
+
+    /// Whether a caller waits for a part.
+    pub(super) fn is_wanted(&self, id: PartId) -> bool {
+        let part = &self.parts[id.0];
+        !part.has_ended && !self.calls[part.call.0].is_abandoned
+    }
+
+    /// Whether another replica may answer before the one of this attempt.
+    pub(super) fn can_hedge(&self, map: &RoutingInfo, attempt: &Attempt<M>) -> bool {
+        let part = &self.parts[attempt.part.0];
+        attempt.purpose != Purpose::Hedge
+            && part.holders == 1
+            && self.is_wanted(attempt.part)
+            && has_untried(map, part)
+    }
+
+    /// Asks a second replica. The caller has checked `can_hedge`.
+    pub(super) fn hedge(&mut self, world: &World<'_>, late: &Attempt<M>) {
+        if let Ok(attempt) = self.choose(world, late.part, late.item.capability, Purpose::Hedge) {
+            self.send(attempt);
+        }
+    }
+
+    /// Takes the result of an attempt, whose `into` has the bytes.
+    pub(super) fn answered(
+        &mut self,
+        world: &World<'_>,
+        mut attempt: Attempt<M>,
+        result: Result<Found, Status>,
+    ) {
+        let (id, into) = (attempt.part, attempt.into.take());
+        if !self.is_wanted(id) {
+            return self.release(id);
+        }
+        let part = &mut self.parts[id.0];
+        let status = match result {
+            Ok(found) => {
+                if attempt.purpose == Purpose::Hedge
+                    || part.holders > 1 && attempt.purpose == Purpose::Verify
+                {
+                    self.outputs.push(Output::HedgeWon);
+                }
+                return self.end(world, id, Ok(found), into);
+            }
+            Err(status) => status,
+        };
+        part.holders -= 1;
+        part.into = part
+            .into
+            .take()
+            .or(into.filter(|into| !into.is_of_program()));
+        let call = part.call;
+        if status.code == StatusCode::ChecksumMismatch && attempt.purpose != Purpose::Verify {
+            let until = self.calls[call.0]
+                .deadline
+                .min(world.now + self.attempt_limit);
+            return self.send(Attempt {
+                purpose: Purpose::Verify,
+                until,
+                ..attempt
+            });
+        }
+        let (status, used) = match part.failure.take() {
+            Some(first) if attempt.purpose == Purpose::Hedge => *first,
+            _ => (status, attempt.used),
+        };
+        if part.holders > 0 {
+            part.failure = Some(Box::new((status, used)));
+            return;
+        }
+        // Before the next choice, so that the replica does not count as busy.
+        drop(attempt);
+        // Another replica may answer at once, so there is a pause only after each of them has failed.
+        let goes_on = is_for_another_replica(status.code) && has_untried(world.map, part);
+        self.unload(id);
+        if goes_on {
+            self.outputs.push(Output::Retried(status.code));
+            self.ask(world, id);
+        } else {
+            self.wait(id, Some((status, used)));
+        }
+        self.go_on(world, call);
+    }
+
+    /// Continues a part after its `Wait`, with the capability for it or with its final failure.
+    pub(super) fn resume(
+        &mut self,
+        world: &World<'_>,
+        wait: Wait,
+        result: Result<Option<Capability>, Status>,
+    ) {
+        let id = wait.part;
+        match result {
+            _ if !self.is_wanted(id) => self.release(id),
+            Ok(capability) => {
+                let part = &mut self.parts[id.0];
+                (part.holders, part.fetched, part.retries) = (0, capability, wait.retries);
+                let call = part.call;
+                self.ask_or_queue(world, id);
+                self.go_on(world, call);
+            }
+            Err(status) => {
+                let into = self.parts[id.0].into.take();
+                self.end(world, id, Err(status), into);
+            }
+        }
+    }
+
+    /// Ends a part, and one of its holders.
+    fn end(
+        &mut self,
+        world: &World<'_>,
+        id: PartId,
+        result: Result<Found, Status>,
+        into: Option<M>,
+    ) {
+        self.unload(id);
+        let part = &mut self.parts[id.0];
+        part.has_ended = true;
+        let (call, position, length) = (
+            part.call,
+            part.wanted.position,
+            part.wanted.chunk.length as usize,
+        );
+        self.calls[call.0].ended.push_back(Ended {
+            position,
+            length,
+            result,
+            into,
+        });
+        self.release(id);
+        self.go_on(world, call);
+    }
+
+    fn unload(&mut self, id: PartId) {
+        let part = &mut self.parts[id.0];
+        if part.node.take().is_some() {
+            self.calls[part.call.0].load -= load_of(part.wanted.chunk.length as usize);
+        }
+    }
+
+    /// Asks for the parts of a call that fit now, and wakes its caller.
+    fn go_on(&mut self, world: &World<'_>, call: CallId) {
+        while self.calls[call.0].load < LOAD_MAX
+            && let Some(next) = self.calls[call.0].queued.pop_front()
+        {
+            self.ask(world, next);
+        }
+        if let Some(waker) = self.calls[call.0].waker.take() {
+            self.outputs.push(Output::Wake(waker));
+        }
+    }
+
+    /// Ends a holder of a part that is not wanted any more.
+    fn release(&mut self, id: PartId) {
+        let part = &mut self.parts[id.0];
+        part.holders = part.holders.saturating_sub(1);
+        if part.holders == 0 {
+            let call = self.parts.remove(id.0).call;
+            self.calls[call.0].parts -= 1;
+            self.forget_if_over(call);
+        }
+    }
+
+    fn forget_if_over(&mut self, id: CallId) {
+        if self.calls[id.0].is_abandoned && self.calls[id.0].parts == 0 {
+            let Call {
+                mut order, ended, ..
+            } = self.calls.remove(id.0);
+            order.clear();
+            if self.spare.len() < SPARE_MAX && order.capacity().max(ended.capacity()) <= SPARE_MAX {
+                self.spare.push((order, ended));
+            }
+        }
+    }
+
+    /// Moves the results of a call to `ended`. If there are none, returns what it waits for, and `waker` is woken when that may have changed.
+    pub(super) fn take_ended(
+        &mut self,
+        id: CallId,
+        ended: &mut VecDeque<Ended<M>>,
+        waker: &Waker,
+    ) -> Option<WaitsFor> {
+        let call = &mut self.calls[id.0];
+        if !call.ended.is_empty() {
+            ended.append(&mut call.ended);
+            return None;
+        }
+        call.waker = Some(waker.clone());
+        while let Some(oldest) = call.order.front() {
+            if let Some(part) = self
+                .parts
+                .get(oldest.0)
+                .filter(|it| it.call == id && !it.has_ended)
+            {
+                let chunk = part.wanted.chunk.chunk;
+                return Some(
+                    part.node
+                        .map_or(WaitsFor::Retry, |node| WaitsFor::Node(node, chunk)),
+                );
+            }
+            call.order.pop_front();
+        }
+        None
+    }
+
+    /// The caller needs no more results.
+    pub(super) fn end_call(&mut self, id: CallId) {
+        let call = &mut self.calls[id.0];
+        (call.is_abandoned, call.waker) = (true, None);
+        call.ended.clear();
+        call.parts -= call.queued.len();
+        for queued in call.queued.drain(..) {
+            self.parts.remove(queued.0);
+        }
+        self.forget_if_over(id);
+    }
+}
+
+/// Whether a replica serves that was not tried yet.
+fn has_untried<M>(map: &RoutingInfo, part: &Part<M>) -> bool {
+    let Wanted { layout, chunk, .. } = &part.wanted;
+    stripe::chain_of(map, layout, chunk.chunk.index).is_ok_and(|chain| {
+        // The targets that `TargetChoice` can choose.
+        let mut known = chain
+            .serving()
+            .filter(|target| map.targets.contains_key(target));
+        known.any(|target| !part.tried.contains(&target))
+    })
+}
+
+#[cfg(test)]
+mod tests;

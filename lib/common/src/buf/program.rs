@@ -1,0 +1,484 @@
+//! Memory of a program, at the mount (protocol ZC1 to ZC5).
+//!
+//! At any time, a program can change this memory, make its file shorter, or keep the locks of the file. A missing page would kill a process
+//! that touches it. So **this process uses its own instructions only if the file is sealed against shrinking.** Otherwise the kernel
+//! copies the bytes, and reports a missing page as an error. The file is not read or written either, because write(2) waits for a lock.
+//!
+//! A range can be lent to a transport, which puts the bytes of a read there. Invariant: **after the `Loan` was
+//! dropped, nothing writes to the range,** however late a server answers.
+
+use std::{
+    fmt, io,
+    marker::PhantomData,
+    ops::Range,
+    os::fd::{AsRawFd as _, BorrowedFd},
+    ptr, slice,
+    sync::Arc,
+};
+
+use mapping::Mapping;
+use rustix::{
+    fs::{SealFlags, fcntl_get_seals, fstatfs},
+    io::Errno,
+};
+
+use types::checksum::Checksum;
+
+use super::{RegionHandle, RegisteredBuf, slab::RegionState};
+use crate::sync::Mutex;
+
+/// Where the bytes of a read are wanted.
+#[derive(Debug)]
+pub enum Destination {
+    /// In memory of this process.
+    Buffer(RegisteredBuf),
+    /// In memory of a program.
+    Program(ProgramBuf),
+}
+
+/// See the module documentation.
+pub struct ProgramMemory {
+    /// Declared before `mapping`, so that devices give up the memory first.
+    region: RegionState,
+    mapping: Arc<Mapping>,
+    is_sealed: bool,
+}
+
+impl fmt::Debug for ProgramMemory {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "ProgramMemory({} bytes)", self.mapping.size())
+    }
+}
+
+impl ProgramMemory {
+    /// Maps the first `size` bytes of a file, which must be in memory.
+    ///
+    /// # Errors
+    /// `INVAL` when `size` is 0, and errors of the system.
+    pub fn new(file: BorrowedFd<'_>, size: usize) -> Result<Self, Errno> {
+        let mapping = Mapping::new(file, size)?;
+        mapping.leave_out_of_core_dumps();
+        // A hole in huge pages cannot be filled when the system has no more of them.
+        let is_sealed = fstatfs(file)?.f_type == libc::TMPFS_MAGIC
+            && fcntl_get_seals(file).is_ok_and(|seals| seals.contains(SealFlags::SHRINK))
+            // After the seal, because the file may have been cut until then.
+            && u64::try_from(rustix::fs::fstat(file)?.st_size).is_ok_and(|it| it >= size as u64);
+        Ok(Self {
+            region: RegionState::new(),
+            mapping: Arc::new(mapping),
+            is_sealed,
+        })
+    }
+
+    /// Whether this process may touch it. Otherwise only the program can verify bytes that a transport has put there.
+    pub fn is_sealed(&self) -> bool {
+        self.is_sealed
+    }
+
+    /// The address of a range that this process may touch.
+    fn sealed(&self, offset: usize, length: usize) -> Option<*mut u8> {
+        let is_inside = offset.checked_add(length)? <= self.mapping.size();
+        (self.is_sealed && is_inside).then(|| self.mapping.base().as_ptr().wrapping_add(offset))
+    }
+
+    /// Fills `bytes` from the memory.
+    ///
+    /// # Errors
+    /// `FAULT` when the range is not inside of the memory, or the program has made the file shorter.
+    pub fn read(&self, offset: usize, bytes: &mut [u8]) -> Result<(), Errno> {
+        let Some(start) = self.sealed(offset, bytes.len()) else {
+            return self.mapping.copy_from(offset, bytes);
+        };
+        // SAFETY: the range is mapped and has pages. If the program changes it meanwhile, the copy has some old and some new bytes.
+        unsafe { ptr::copy_nonoverlapping(start, bytes.as_mut_ptr(), bytes.len()) };
+        Ok(())
+    }
+
+    /// Copies `bytes` into the memory.
+    ///
+    /// # Errors
+    /// As `read`.
+    pub fn write(&self, offset: usize, bytes: &[u8]) -> Result<(), Errno> {
+        let Some(start) = self.sealed(offset, bytes.len()) else {
+            return self.mapping.copy_to(offset, bytes);
+        };
+        // SAFETY: the range is mapped and has pages, and this process decides nothing by their content.
+        unsafe { ptr::copy_nonoverlapping(bytes.as_ptr(), start, bytes.len()) };
+        Ok(())
+    }
+
+    /// Unmaps the pages of a range inside of the memory until they are used again.
+    pub fn unmap(&self, offset: usize, length: usize) {
+        self.mapping.unmap_pages(offset, length);
+    }
+
+    /// Lends a range for one read. A network card gets it only if the whole memory `may_be_pinned`. `None` if the range is not
+    /// inside of it.
+    pub fn lend(
+        self: &Arc<Self>,
+        range: Range<usize>,
+        may_be_pinned: bool,
+        watch: Arc<dyn Watch>,
+    ) -> Option<Loan> {
+        (range.start <= range.end && range.end <= self.mapping.size()).then_some(())?;
+        Some(Loan(ProgramBuf(Arc::new(Lent {
+            memory: self.clone(),
+            range,
+            may_be_pinned,
+            watch,
+            state: Mutex::default(),
+        }))))
+    }
+}
+
+/// The permission to lend memory that a caller in this process has borrowed.
+#[derive(Clone, Copy, Debug)]
+pub struct Lending(());
+
+impl Lending {
+    /// # Safety
+    /// Each result of `lend`, and so each future that gets this, must be dropped before its borrow ends. It must not be leaked.
+    pub unsafe fn new() -> Self {
+        Self(())
+    }
+
+    /// Lends `bytes` for one read. A network card does not get them, because registering memory for a single read takes longer than a copy.
+    pub fn lend(self, bytes: &mut [u8]) -> BorrowedLoan<'_> {
+        let range = 0..bytes.len();
+        // SAFETY: only the loan has the mapping, and it refuses all accesses after it was dropped.
+        let mapping = Arc::new(unsafe { Mapping::around(bytes) });
+        let memory = Arc::new(ProgramMemory {
+            region: RegionState::new(),
+            mapping,
+            is_sealed: true,
+        });
+        let loan = memory.lend(range, false, Arc::new(Unwatched));
+        BorrowedLoan(loan.expect("the range is all of the memory"), PhantomData)
+    }
+}
+
+/// A [`Loan`] that ends before a borrow does.
+#[derive(Debug)]
+pub struct BorrowedLoan<'a>(Loan, PhantomData<&'a mut [u8]>);
+
+impl BorrowedLoan<'_> {
+    /// The range, for a read.
+    pub fn buf(&self) -> ProgramBuf {
+        self.0.buf()
+    }
+}
+
+/// Without this, the compiler would let the borrow end before the loan is dropped.
+impl Drop for BorrowedLoan<'_> {
+    fn drop(&mut self) {}
+}
+
+/// Allows each access to the memory of a program.
+#[derive(Debug)]
+pub struct Unwatched;
+
+impl Watch for Unwatched {
+    fn run(&self, access: &mut dyn FnMut()) {
+        access();
+    }
+}
+
+/// Looks at each access to a lent range, because a thread sleeps there while the program punches a hole.
+pub trait Watch: Send + Sync {
+    /// Runs the access, or refuses it by not calling it.
+    fn run(&self, access: &mut dyn FnMut());
+}
+
+/// Makes sure that a device no longer writes to a range. It returns when that is so.
+pub type ShutOut = Box<dyn FnOnce() + Send>;
+
+struct Lent {
+    memory: Arc<ProgramMemory>,
+    range: Range<usize>,
+    may_be_pinned: bool,
+    watch: Arc<dyn Watch>,
+    /// Locked during each access.
+    state: Mutex<LentState>,
+}
+
+#[derive(Default)]
+struct LentState {
+    has_ended: bool,
+    was_damaged: bool,
+    unverified: Option<Checksum>,
+    /// Set while a device may write to the range.
+    device: Option<ShutOut>,
+}
+
+/// The owner of a lent range. Dropping it takes the range back.
+#[derive(Debug)]
+pub struct Loan(ProgramBuf);
+
+impl Loan {
+    /// The range, for a read.
+    pub fn buf(&self) -> ProgramBuf {
+        self.0.clone()
+    }
+
+    /// The checksum that the bytes should have, if they could not be compared with it.
+    pub fn unverified(&self) -> Option<Checksum> {
+        self.0.0.state.lock().unverified
+    }
+
+    /// Whether bytes that should have arrived here were wrong or missing. The program may have caused that.
+    pub fn was_damaged(&self) -> bool {
+        self.0.0.state.lock().was_damaged
+    }
+}
+
+impl Drop for Loan {
+    fn drop(&mut self) {
+        let device = {
+            let mut state = self.0.0.state.lock();
+            state.has_ended = true;
+            state.device.take()
+        };
+        if let Some(shut_out) = device {
+            shut_out();
+        }
+    }
+}
+
+/// A lent range. All accesses are refused once the loan has ended.
+#[derive(Clone)]
+pub struct ProgramBuf(Arc<Lent>);
+
+impl fmt::Debug for ProgramBuf {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "ProgramBuf({} bytes)", self.len())
+    }
+}
+
+impl ProgramBuf {
+    /// The size in bytes.
+    pub fn len(&self) -> usize {
+        self.0.range.len()
+    }
+
+    /// Whether it has no bytes.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Calls `access` with the position of a part in the memory. `None` if the access is refused or fails.
+    fn access<T>(
+        &self,
+        part: &Range<usize>,
+        mut access: impl FnMut(&ProgramMemory, usize) -> Option<T>,
+    ) -> Option<T> {
+        let (lent, mut result) = (&*self.0, None);
+        let mut state = lent.state.lock();
+        if !state.has_ended && part.start <= part.end && part.end <= self.len() {
+            lent.watch
+                .run(&mut || result = access(&lent.memory, lent.range.start + part.start));
+        }
+        state.was_damaged |= result.is_none();
+        result
+    }
+
+    /// Copies `bytes` to this offset of the range. Returns false if that is refused or fails.
+    pub fn fill(&self, offset: usize, bytes: &[u8]) -> bool {
+        let part = offset..offset.saturating_add(bytes.len());
+        self.access(&part, |memory, start| memory.write(start, bytes).ok())
+            .is_some()
+    }
+
+    /// Receives what a socket has into a part of the range, without waiting. `None` if that is refused or the memory has failed. The bytes are
+    /// still in the socket then.
+    ///
+    /// # Errors
+    /// Those of the socket, and `WouldBlock`.
+    pub fn receive(&self, socket: BorrowedFd<'_>, part: Range<usize>) -> io::Result<Option<usize>> {
+        let received = self.access(&part, |memory, start| {
+            let start = memory.mapping.base().as_ptr().wrapping_add(start);
+            // SAFETY: the kernel writes only to the part, to which there is no reference. It reports a missing page as an error.
+            let count = unsafe {
+                libc::recv(
+                    socket.as_raw_fd(),
+                    start.cast(),
+                    part.len(),
+                    libc::MSG_DONTWAIT,
+                )
+            };
+            match usize::try_from(count).map_err(|_| io::Error::last_os_error()) {
+                Err(error) if error.raw_os_error() == Some(libc::EFAULT) => None,
+                received => Some(received),
+            }
+        });
+        received.transpose()
+    }
+
+    /// Compares the first `length` bytes with their checksum, or leaves that to the program if the memory is not sealed (`Loan::unverified`).
+    /// Returns false if bytes are wrong or missing. Wrong ones are replaced by zeros, because a damaged disk may have returned those of another
+    /// file.
+    pub fn verify(&self, length: usize, expected: Checksum) -> bool {
+        if !self.0.memory.is_sealed {
+            let mut state = self.0.state.lock();
+            state.unverified = Some(expected);
+            return !state.was_damaged;
+        }
+        let verified = self.access(&(0..length), |memory, start| {
+            let start = memory.sealed(start, length)?;
+            // SAFETY: the range is mapped and has pages. The program can change it, but the reference is only used to load bytes, and no branch or
+            // address depends on them.
+            if Checksum::of(unsafe { slice::from_raw_parts(start, length) }) == expected {
+                return Some(());
+            }
+            // SAFETY: as in `ProgramMemory::write`.
+            unsafe { start.write_bytes(0, length) };
+            None
+        });
+        verified.is_some()
+    }
+
+    /// The whole memory, for its registration with a device, and the position of the range in it. `None` if it must not be pinned.
+    pub fn region(&self) -> Option<(RegionHandle<'_>, usize)> {
+        let Lent { memory, range, .. } = &*self.0;
+        let (start, length) = (memory.mapping.base(), memory.mapping.size());
+        let handle = RegionHandle::new(
+            &memory.region,
+            start,
+            length,
+            super::Owner::Program(&memory.mapping),
+        );
+        self.0.may_be_pinned.then_some((handle, range.start))
+    }
+
+    /// Notes that a device may write to the range from now on. Returns false if the loan has ended: then it must not get the range.
+    pub fn give_to_device(&self, shut_out: ShutOut) -> bool {
+        let mut state = self.0.state.lock();
+        state.device = Some(shut_out).filter(|_| !state.has_ended);
+        !state.has_ended
+    }
+
+    /// Notes that the device no longer writes to it.
+    pub fn device_has_ended(&self) {
+        let device = self.0.state.lock().device.take();
+        drop(device);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        io::{Read as _, Write as _},
+        os::{
+            fd::{AsFd as _, OwnedFd},
+            unix::net::UnixStream,
+        },
+        sync::atomic::{AtomicUsize, Ordering},
+    };
+
+    use rustix::{
+        fs::{FallocateFlags, MemfdFlags, fallocate, ftruncate, memfd_create},
+        io::pread,
+    };
+
+    use super::*;
+    use crate::testing::sealed_memory;
+
+    const PAGE: usize = 4096;
+
+    fn unsealed(size: usize) -> (Arc<ProgramMemory>, OwnedFd) {
+        let file = memfd_create("test", MemfdFlags::CLOEXEC).unwrap();
+        ftruncate(&file, size as u64).unwrap();
+        (
+            Arc::new(ProgramMemory::new(file.as_fd(), size).unwrap()),
+            file,
+        )
+    }
+
+    #[test]
+    fn bytes_are_copied_both_ways_and_stay_when_they_are_unmapped() {
+        for (memory, file) in [unsealed(5 * PAGE), sealed_memory(5 * PAGE)] {
+            let bytes: Vec<_> = (0..=255).cycle().take(3 * PAGE).collect();
+            memory.write(100, &bytes).unwrap();
+            let mut found = vec![0; bytes.len()];
+            assert_eq!(pread(&file, &mut found, 100), Ok(found.len()));
+            assert!(found == bytes);
+            found.fill(0);
+            memory.unmap(100, bytes.len());
+            memory.read(100, &mut found).unwrap();
+            assert!(found == bytes);
+            for offset in [5 * PAGE - 1, usize::MAX] {
+                assert_eq!(memory.write(offset, &[0; 2]), Err(Errno::FAULT));
+                assert_eq!(memory.read(offset, &mut [0; 2]), Err(Errno::FAULT));
+            }
+            assert!(ProgramMemory::new(file.as_fd(), 0).is_err());
+        }
+    }
+
+    /// ZC3.
+    #[test]
+    fn memory_that_can_be_cut_is_only_touched_by_the_kernel() {
+        let (memory, file) = unsealed(2 * PAGE);
+        let loan = memory
+            .lend(PAGE..2 * PAGE, true, Arc::new(Unwatched))
+            .unwrap();
+        let (mut server, mut socket) = UnixStream::pair().unwrap();
+        server.write_all(b"abc").unwrap();
+        assert_eq!(loan.buf().receive(socket.as_fd(), 0..1).unwrap(), Some(1));
+        assert!(loan.buf().verify(1, Checksum(5)) && loan.unverified() == Some(Checksum(5)));
+        ftruncate(&file, 10).unwrap();
+        assert_eq!(loan.buf().receive(socket.as_fd(), 1..3).unwrap(), None);
+        assert!(!loan.buf().verify(3, Checksum(5)) && loan.was_damaged());
+        socket.read_exact(&mut [0; 2]).unwrap();
+        assert_eq!(memory.read(PAGE, &mut [0; 2]), Err(Errno::FAULT));
+        assert_eq!(memory.write(PAGE - 1, &[0; 2]), Err(Errno::FAULT));
+        assert_eq!(memory.write(0, &[0; 2]), Ok(()));
+        // The seal does not help if the file is too short already.
+        let (_, file) = sealed_memory(PAGE);
+        let longer = ProgramMemory::new(file.as_fd(), 2 * PAGE).unwrap();
+        assert_eq!(longer.write(PAGE, &[1]), Err(Errno::FAULT));
+    }
+
+    /// ZC1.
+    #[test]
+    fn borrowed_memory_is_filled_only_during_its_loan() {
+        let mut bytes = *b"abcd";
+        // SAFETY: the loan is dropped below.
+        let loan = unsafe { Lending::new() }.lend(&mut bytes[1..3]);
+        let buf = loan.buf();
+        assert!(buf.fill(0, b"XY") && buf.verify(2, Checksum::of(b"XY")) && buf.region().is_none());
+        drop(loan);
+        assert!(!buf.fill(0, b"z"));
+        drop(buf);
+        assert_eq!(&bytes, b"aXYd");
+    }
+
+    /// ZC5.
+    #[test]
+    fn nothing_writes_to_a_range_after_its_loan() {
+        let ((memory, file), (mut server, mut socket)) =
+            (sealed_memory(2 * PAGE), UnixStream::pair().unwrap());
+        let loan = memory
+            .lend(PAGE..PAGE + 6, true, Arc::new(Unwatched))
+            .unwrap();
+        let (buf, shut_out) = (loan.buf(), Arc::new(AtomicUsize::new(0)));
+        let device = || -> ShutOut {
+            let count = shut_out.clone();
+            Box::new(move || _ = count.fetch_add(1, Ordering::Relaxed))
+        };
+        let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        fallocate(&file, hole, 0, 2 * PAGE as u64).unwrap();
+        server.write_all(b"bcdef").unwrap();
+        assert!(buf.fill(0, b"a"));
+        assert_eq!(buf.receive(socket.as_fd(), 1..3).unwrap(), Some(2));
+        assert!(buf.verify(3, Checksum::of(b"abc")) && !loan.was_damaged() && !buf.fill(5, b"xy"));
+        assert!(buf.give_to_device(device()));
+        drop(loan);
+        assert!(!buf.give_to_device(device()) && !buf.fill(0, b"x"));
+        assert_eq!(shut_out.load(Ordering::Relaxed), 1);
+        assert_eq!(buf.receive(socket.as_fd(), 3..6).unwrap(), None);
+        assert!(!buf.verify(3, Checksum(0)));
+        let mut found = [1; 6];
+        memory.read(PAGE, &mut found).unwrap();
+        socket.read_exact(&mut found[4..]).unwrap();
+        assert_eq!(&found, b"abc\0de");
+    }
+}

@@ -1,0 +1,277 @@
+//! All reads of one request (protocol D4, BA4).
+//!
+//! One pass looks up all chunks. The reads of each disk are submitted together and answered together. Only a read that needs more gets a future of
+//! its own: one that has to ask the head, whose blocks are in the log, or that fails.
+
+use std::sync::Arc;
+
+use engine::{PlannedRead, Verify};
+use net::Incoming;
+use smallvec::SmallVec;
+use types::{
+    extension::Tag,
+    layout::CHUNK_SIZE_MAX,
+    rpc::storage::{ReadChunks, ReadDone, ReadItem, ReadMode, ReadReply, ReadRequest},
+    status::Status,
+};
+
+use super::{check_capability, confirmed, counted, failed, push_of, read};
+use crate::{
+    node::Node,
+    replica::{read::Confirmed, role::Standing},
+    serve::{
+        neighbours,
+        parts::{self, Manner, Results},
+    },
+    target::Target,
+};
+
+/// Ranges of one request that are read at a time, as long as they are small.
+const READS_PARALLEL: usize = 64;
+/// Bytes of one request that are read at a time; one range is always read. They are held until the caller has
+/// accepted them.
+const READS_BYTES: u32 = CHUNK_SIZE_MAX;
+
+type Numbered = Vec<(u16, Result<ReadDone, Status>)>;
+
+/// Reads that are answered together.
+enum Group {
+    Disk(DiskReads),
+    Single(u16),
+}
+
+struct DiskReads {
+    /// The number of each read in the request, and its target.
+    parts: Vec<(u16, Arc<Target>)>,
+    reads: Vec<PlannedRead>,
+    /// The bytes that the disk does not put into the memory of the client.
+    pushed: usize,
+}
+
+/// Answers a request.
+pub(crate) async fn read_all(node: &Node, request: &ReadRequest, incoming: &Incoming) -> ReadReply {
+    let longest = request.reads.iter().map(|item| item.length).max();
+    let parallel = ((READS_BYTES / longest.unwrap_or(0).max(1)) as usize).clamp(1, READS_PARALLEL);
+    let mut groups = plan(node, request, incoming, parallel);
+    let run = async |group| match group {
+        Group::Disk(reads) => read_disk(node, request, incoming, reads).await,
+        Group::Single(number) => {
+            let item = &request.reads[usize::from(number)];
+            // In a box, because most requests do not need its memory.
+            vec![(
+                number,
+                Box::pin(read(node, request.mode, item, incoming)).await,
+            )]
+        }
+    };
+    if groups.len() == 1
+        && let Some(only) = groups.pop()
+    {
+        let mut results = run(only).await;
+        results.sort_unstable_by_key(|(number, _)| *number);
+        let results = results.into_iter().map(|(_, result)| result).collect();
+        return ReadReply {
+            results,
+            parts: Vec::new(),
+        };
+    }
+    let tell = |(parts, results): Results<ReadDone>| async move {
+        let filled = parts
+            .iter()
+            .map(|part| request.reads[usize::from(*part)].destination);
+        let filled: Vec<_> = filled.collect();
+        let some = ReadReply { results, parts };
+        parts::note(incoming.tell::<ReadChunks>(&some, &filled).await);
+    };
+    let manner = Manner {
+        parallel,
+        in_parts: incoming.is_in_parts(),
+    };
+    let groups: Vec<_> = groups.into_iter().map(run).collect();
+    let (parts, results) = Box::pin(parts::run_groups(groups, manner, tell)).await;
+    ReadReply { results, parts }
+}
+
+/// Sorts the reads into groups. At most `parallel` of them are in those of disks.
+fn plan(
+    node: &Node,
+    request: &ReadRequest,
+    incoming: &Incoming,
+    parallel: usize,
+) -> SmallVec<[Group; 1]> {
+    let is_usual = request.mode == ReadMode::Linearizable
+        && request.reads.len() <= parallel
+        && neighbours::storage_node(incoming).is_none()
+        && !node.env.makes_mistake("serve-pending");
+    let mut serving = Serving {
+        node,
+        now: node.env.now(),
+        known: SmallVec::new(),
+    };
+    let mut groups: SmallVec<[Group; 1]> = SmallVec::new();
+    for (number, item) in (0..).zip(&request.reads) {
+        let target = is_usual.then(|| serving.target(item)).flatten();
+        let Some((target, mut read)) =
+            target.and_then(|it| Some((it, look_up(node, it, item, incoming)?)))
+        else {
+            groups.push(Group::Single(number));
+            continue;
+        };
+        target.disk.count_read(item.length);
+        let offset = item.destination_offset as usize;
+        let is_lent = read.lend(|length| incoming.lend(item.destination, offset, length).ok()?);
+        let pushed = if is_lent { 0 } else { read.length() as usize };
+        let same = groups.iter_mut().find_map(|group| match group {
+            Group::Disk(it) if Arc::ptr_eq(&it.parts[0].1.disk, &target.disk) => Some(it),
+            _ => None,
+        });
+        match same {
+            Some(group) => group.add(number, target, read, pushed),
+            None => {
+                let most = request.reads.len() - usize::from(number);
+                let (parts, reads) = (Vec::with_capacity(most), Vec::with_capacity(most));
+                let mut group = DiskReads {
+                    parts,
+                    reads,
+                    pushed: 0,
+                };
+                group.add(number, target, read, pushed);
+                groups.push(Group::Disk(group));
+            }
+        }
+    }
+    groups
+}
+
+impl DiskReads {
+    fn add(&mut self, number: u16, target: &Arc<Target>, read: PlannedRead, pushed: usize) {
+        self.parts.push((number, target.clone()));
+        self.reads.push(read);
+        self.pushed += pushed;
+    }
+}
+
+/// The targets that had their lease and the right version of their chain after the request had arrived.
+struct Serving<'a> {
+    node: &'a Node,
+    now: common::env::Instant,
+    known: SmallVec<[(Arc<Target>, types::version::ChainVersion); 16]>,
+}
+
+impl Serving<'_> {
+    fn target(&mut self, item: &ReadItem) -> Option<&Arc<Target>> {
+        let is_named = |target: &Target| target.id == item.target && target.chain == item.chain;
+        let is_it = |(target, version): &(Arc<Target>, _)| {
+            is_named(target) && *version == item.chain_version
+        };
+        if let Some(index) = self.known.iter().position(is_it) {
+            return Some(&self.known[index].0);
+        }
+        let target = self
+            .node
+            .target_of(item.chain)
+            .ok()
+            .filter(|it| is_named(it))?;
+        let serving = |standing: &Standing<'_>| standing.check_serving(item.chain_version);
+        self.node
+            .check_at(self.now, &target, &target.view(), serving)
+            .ok()?;
+        self.known.push((target, item.chain_version));
+        self.known.last().map(|(target, _)| target)
+    }
+}
+
+/// `None` if the read needs more than the disk.
+fn look_up(
+    node: &Node,
+    target: &Target,
+    item: &ReadItem,
+    incoming: &Incoming,
+) -> Option<PlannedRead> {
+    check_capability(node, item, incoming).ok()?;
+    let engine = target.disk.engine().ok()?;
+    let read = engine.plan_read(target.key(item.chunk), item.offset, item.length)?;
+    let offset = item.destination_offset as usize;
+    incoming
+        .check_range(item.destination, offset, read.length() as usize)
+        .ok()?;
+    // After the version was looked up: see `replica::read::choose`.
+    (confirmed(target, item.chunk) == Confirmed::Yes).then_some(read)
+}
+
+async fn read_disk(
+    node: &Node,
+    request: &ReadRequest,
+    incoming: &Incoming,
+    group: DiskReads,
+) -> Numbered {
+    let DiskReads {
+        parts,
+        reads,
+        pushed,
+    } = group;
+    let disk = &parts[0].1.disk;
+    let _client = disk.pace.client(&node.env);
+    let fail_all = |status: Status| {
+        parts
+            .iter()
+            .map(|(number, _)| (*number, counted(Err(status.clone()))))
+            .collect()
+    };
+    // Reserved before reading, so that a caller that accepts no replies cannot fill the memory with them.
+    let permit = match pushed {
+        0 => Ok(None),
+        _ => incoming.permit_push(pushed).await.map(Some),
+    };
+    let (permit, engine) = match permit.and_then(|permit| Ok((permit, disk.engine()?))) {
+        Ok(both) => both,
+        Err(status) => return fail_all(status),
+    };
+    let verify = match incoming.caller.extensions.has(Tag::CLIENT_VERIFIES) {
+        true => Verify::PartialBlocks,
+        false => Verify::All,
+    };
+    let mut pushes = Vec::with_capacity(if pushed > 0 { parts.len() } else { 0 });
+    let (mut results, mut again, mut next) =
+        (Vec::with_capacity(parts.len()), Vec::new(), parts.iter());
+    let done = |out: Option<Result<engine::BatchRead, _>>| {
+        let Some((number, target)) = next.next() else {
+            return;
+        };
+        let item = &request.reads[usize::from(*number)];
+        match out.map(|out| out.map_err(|error| failed(node, target, item.chunk, error).err())) {
+            Some(Ok(out)) => {
+                let (length, chunk_length, checksum) = (out.length, out.chunk_length, out.checksum);
+                results.push((
+                    *number,
+                    Ok(ReadDone {
+                        length,
+                        chunk_length,
+                        commit_version: out.version,
+                        checksum,
+                    }),
+                ));
+                pushes.extend(out.data.map(|data| push_of(item, data)));
+            }
+            Some(Err(Some(status))) => results.push((*number, Err(status))),
+            Some(Err(None)) | None => again.push((*number, item)),
+        }
+    };
+    engine.read_planned(reads, verify, done).await;
+    if let Some(permit) = permit
+        && let Err(status) = incoming.push_all(permit, pushes).await
+    {
+        return fail_all(status);
+    }
+    let mut results: Numbered = results
+        .into_iter()
+        .map(|(number, result)| (number, counted(result)))
+        .collect();
+    for (number, item) in again {
+        results.push((
+            number,
+            Box::pin(read(node, request.mode, item, incoming)).await,
+        ));
+    }
+    results
+}

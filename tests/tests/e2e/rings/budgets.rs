@@ -1,0 +1,187 @@
+//! What a read through a ring costs in the mount and in the storage node, in the steady state (protocol BA3 and BA4). The program allocates nothing
+//! for a small read, and its system calls are counted with the others.
+
+use std::{
+    fs::{self, File},
+    process::{Command, Stdio},
+    time::Duration,
+};
+
+use ring::Io;
+use rustix::process::Signal;
+use tests::{
+    cluster::Cluster,
+    metrics,
+    process::{self, Killed},
+    run, wait,
+};
+
+use super::{MIB, Program, content};
+
+const FILE_BYTES: usize = 16 * MIB;
+
+struct Reader {
+    cluster: Cluster,
+    program: Program,
+    file: ring::File,
+}
+
+impl Reader {
+    fn new(transport: &str) -> Self {
+        let cluster = Cluster::up(&["--storage", "1", "--transport", transport]);
+        let (path, program) = (cluster.mount().join("file"), Program::new(&cluster.mount()));
+        fs::write(&path, content(FILE_BYTES)).expect("it can be written");
+        let file = File::open(&path).expect("it exists");
+        file.sync_all().expect("it can be synced");
+        Self {
+            file: program.register(&file),
+            cluster,
+            program,
+        }
+    }
+
+    /// Reads so many batches, one after the other.
+    fn read(&self, rounds: usize, batch: usize, length: usize) {
+        // The daemon starts only whole batches.
+        let depth = i32::try_from(batch).expect("it is small");
+        let options = ring::RingOptions {
+            depth,
+            ..ring::RingOptions::new(ring::Direction::Read)
+        };
+        let (ring, mut done) = (
+            self.program.session.ring(&options).expect("a ring"),
+            Vec::new(),
+        );
+        for round in 0..rounds {
+            for number in 0..batch {
+                let io = Io {
+                    memory: &self.program.memory,
+                    memory_offset: (number * length) as u64,
+                    file: &self.file,
+                    file_offset: ((round * batch + number) * 61 * length % FILE_BYTES) as u64,
+                    length: length as u64,
+                };
+                ring.prepare(&io).expect("the I/O is valid");
+            }
+            ring.wait(&mut done, batch, batch, None)
+                .expect("the mount lives");
+            assert!(
+                done.drain(..)
+                    .all(|done| usize::try_from(done.result) == Ok(length))
+            );
+        }
+    }
+
+    /// For each read: allocations, readings of the clock, system calls, and the share of the bytes that the mount has copied.
+    fn costs(&self, rounds: usize, batch: usize, length: usize) -> [f64; 4] {
+        let services = ["mount", "storage-1"].map(|name| self.cluster.service(name).admin_address);
+        let names = [
+            "process_allocations_total",
+            "process_clock_readings_total",
+            "ring_copied_bytes_total",
+        ];
+        let counts = || {
+            names.map(|name| {
+                services
+                    .iter()
+                    .map(|it| metrics::sum(it, name))
+                    .sum::<f64>()
+            })
+        };
+        self.read(rounds / 10, batch, length);
+        let (first, before) = (counts(), counts());
+        self.read(rounds, batch, length);
+        let (after, reads) = (counts(), (rounds * batch) as f64);
+        // Without what it costs to ask for the counts.
+        let [allocations, clock, copied] =
+            [0, 1, 2].map(|it| (after[it] - before[it] - (before[it] - first[it])) / reads);
+        let calls = self.system_calls(|| self.read(rounds / 10, batch, length)) / (reads / 10.0);
+        let costs = [allocations, clock, calls, copied / length as f64];
+        run::note(&format!("{batch} times {length} bytes: {costs:.2?}"));
+        costs
+    }
+
+    /// Of this thread, the mount and the storage node.
+    fn system_calls(&self, work: impl FnOnce()) -> f64 {
+        let thread = rustix::thread::gettid()
+            .as_raw_nonzero()
+            .get()
+            .unsigned_abs();
+        let traced = [
+            thread,
+            self.cluster.serving_pid(),
+            self.cluster.pid("storage-1"),
+        ];
+        let tracers = traced.map(|pid| {
+            let (mut strace, output) = (
+                Command::new("strace"),
+                self.cluster.dir().join(format!("calls-{pid}")),
+            );
+            strace.args(if pid == thread {
+                &["-cq"][..]
+            } else {
+                &["-cqf"]
+            });
+            let strace = strace.args(["-p", &pid.to_string(), "-o"]).arg(&output);
+            let tracer = Killed(
+                strace
+                    .stdin(Stdio::null())
+                    .spawn()
+                    .expect("strace is installed"),
+            );
+            wait::until("strace", Duration::from_secs(20), || {
+                let tasks = fs::read_dir(format!("/proc/{pid}/task"))
+                    .expect("it runs")
+                    .flatten();
+                let tasks =
+                    tasks.filter(|task| pid != thread || task.file_name() == *pid.to_string());
+                let mut states =
+                    tasks.filter_map(|task| fs::read_to_string(task.path().join("status")).ok());
+                // The kernel's workers for io_uring cannot be traced.
+                let is_ready =
+                    states.all(|it| !it.contains("TracerPid:\t0") || it.contains("iou-"));
+                is_ready.then_some(()).ok_or_else(String::new)
+            });
+            (tracer, output)
+        });
+        work();
+        tracers
+            .iter()
+            .for_each(|(tracer, _)| process::signal(tracer.0.id(), Signal::INT));
+        let counts = tracers.map(|(mut tracer, output)| {
+            tracer.0.wait().expect("it was started");
+            let table = fs::read_to_string(output).expect("strace has written its table");
+            let total = table.lines().find(|line| line.ends_with("total"));
+            let calls = total.and_then(|line| line.split_whitespace().nth(3)?.parse::<f64>().ok());
+            calls.expect("the table has a total")
+        });
+        counts.iter().sum()
+    }
+}
+
+fn expect_within(costs: [f64; 4], budgets: [f64; 4]) {
+    let is_within = costs
+        .iter()
+        .zip(budgets)
+        .all(|(cost, budget)| *cost <= budget);
+    assert!(
+        is_within && costs[0] > 0.0,
+        "{costs:.2?} exceeds {budgets:?}"
+    );
+}
+
+#[test]
+fn small_reads_stay_within_their_budgets() {
+    let reader = Reader::new("shm");
+    let (batch, alone) = (reader.costs(1000, 64, 4096), reader.costs(3000, 1, 4096));
+    expect_within(batch, [1.0, 0.65, 0.5, 1.0]);
+    expect_within(alone, [53.0, 37.0, 19.0, 1.0]);
+}
+
+#[test]
+fn large_reads_over_tcp_stay_within_their_budgets() {
+    expect_within(
+        Reader::new("tcp").costs(1000, 1, MIB),
+        [80.0, f64::MAX, f64::MAX, 0.03],
+    );
+}
