@@ -10,7 +10,6 @@ mod batch_limit;
 mod begun;
 mod channel;
 mod fetch;
-mod gather;
 mod hedge;
 mod query;
 mod read;
@@ -32,7 +31,7 @@ use common::{
     env::{Env, Instant},
     sync::Mutex,
 };
-use discovery::{OPERATION_LIMIT, Retries, RoutingCache};
+use discovery::{OPERATION_LIMIT, Retries, RoutingCache, gather::Gather};
 use handover::Handover;
 use net::Endpoint;
 use types::{
@@ -54,8 +53,8 @@ pub use self::{
 use crate::{
     meta::MetaClient,
     storage::{
-        channel::ChannelPool, gather::Gather, hedge::Hedging, read::Reader,
-        target_choice::TargetChoice, write_request::UpdateEntry,
+        channel::ChannelPool, hedge::Hedging, read::Reader, target_choice::TargetChoice,
+        write_request::UpdateEntry,
     },
 };
 

@@ -25,6 +25,7 @@ pub mod server;
 mod chunk_locks;
 mod disk;
 mod forward_budget;
+mod forwards;
 mod lease;
 mod map_file;
 mod metrics;

@@ -32,6 +32,7 @@ use types::{
 use crate::{
     disk::Disk,
     forward_budget::ForwardBudget,
+    forwards::Forwards,
     lease::NodeLease,
     map_file::MapFile,
     metrics,
@@ -76,6 +77,7 @@ pub(crate) struct Node {
     pub(crate) lease: NodeLease,
     pub(crate) readiness: Readiness,
     pub(crate) forward_budget: ForwardBudget,
+    pub(crate) forwards: Arc<Forwards>,
     /// Triggers a heartbeat at once.
     pub(crate) report: Notify,
     /// The removed targets that the last reply to a heartbeat has named, and the version of the manager's map.
@@ -114,6 +116,7 @@ impl Node {
         let client = ClientId(parts.env.random_u128());
         let (repairs, damages) = mpsc::channel(REPAIRS_MAX);
         Self {
+            forwards: Forwards::new(&parts.env, &parts.endpoint),
             env: parts.env,
             id: parts.id,
             endpoint: parts.endpoint,

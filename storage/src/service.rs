@@ -10,9 +10,10 @@ use types::{
     rpc::{
         BulkIndex,
         storage::{
-            AdoptChannels, BATCH_LENGTH_MAX, ConfirmVersions, FinishSync, ForwardUpdate,
-            ListChunks, ListFiles, MeasureFiles, QueryChunks, QueryLastChunk, ReadChunks, ReadDone,
-            ReportNow, UpdateChunks, UpdateItem, UpdateReply, UpdateRequest,
+            AdoptChannels, BATCH_LENGTH_MAX, ConfirmVersions, FinishSync, ForwardAll,
+            ForwardAllReply, ForwardReply, ForwardRequest, ForwardUpdate, ListChunks, ListFiles,
+            MeasureFiles, QueryChunks, QueryLastChunk, ReadChunks, ReadDone, ReportNow,
+            UpdateChunks, UpdateItem, UpdateReply, UpdateRequest,
         },
     },
     status::{Status, StatusCode},
@@ -88,7 +89,7 @@ fn neighbour_routes(node: &Arc<Node>) -> Router {
     let with = || node.clone();
     let (forwards, versions) = (with(), with());
     let (lists, channels, ends) = (with(), with(), with());
-    let reports = with();
+    let (reports, batches) = (with(), with());
     Router::new()
         .on::<ReportNow, _, _>(move |(), _| {
             reports.report_soon();
@@ -96,12 +97,10 @@ fn neighbour_routes(node: &Arc<Node>) -> Router {
         })
         .on::<ForwardUpdate, _, _>(move |request, incoming| {
             let node = forwards.clone();
-            async move {
-                let (chain, version) = (request.chain, request.chain_version);
-                neighbours::check(&node, &incoming, chain, version, Sender::Predecessor).await?;
-                let payload = pull(&incoming, request.payload).await?;
-                serve_forwarded::forward(&node, request, payload, incoming.deadline).await
-            }
+            async move { forwarded(&node, request, &incoming).await }
+        })
+        .on::<ForwardAll, _, _>(move |requests, incoming| {
+            all_forwarded(batches.clone(), requests, incoming)
         })
         .on::<ConfirmVersions, _, _>(move |request, incoming| {
             let node = versions.clone();
@@ -159,16 +158,52 @@ async fn update_chunks(
     };
     let updates = request.updates.into_iter();
     let updates = updates.map(|item| part("storage.update", update(item)));
-    let manner = Manner {
-        parallel: BATCH_LENGTH_MAX,
-        in_parts: incoming.is_in_parts(),
-    };
     let tell = |(parts, results)| async move {
         let some = UpdateReply { results, parts };
         parts::note(incoming.tell::<UpdateChunks>(&some, &[]).await);
     };
-    let (parts, results) = parts::run(node, updates.collect(), manner, tell).await;
+    let (parts, results) = parts::run(node, updates.collect(), all_at_once(incoming), tell).await;
     Ok(UpdateReply { results, parts })
+}
+
+async fn forwarded(
+    node: &Node,
+    request: ForwardRequest,
+    incoming: &Incoming,
+) -> Result<ForwardReply, Status> {
+    let (chain, version) = (request.chain, request.chain_version);
+    neighbours::check(node, incoming, chain, version, Sender::Predecessor).await?;
+    let payload = pull(incoming, request.payload).await?;
+    serve_forwarded::forward(node, request, payload, incoming.deadline).await
+}
+
+/// Runs the changes of a predecessor in the same way as the updates of a client.
+async fn all_forwarded(
+    node: Arc<Node>,
+    requests: Vec<ForwardRequest>,
+    incoming: Arc<Incoming>,
+) -> Result<ForwardAllReply, Status> {
+    check_batch(requests.len())?;
+    let (node, incoming) = (&*node, &*incoming);
+    let changes = requests
+        .into_iter()
+        .map(|request| part("storage.forward_all", forwarded(node, request, incoming)));
+    let tell = |(parts, results)| async move {
+        parts::note(
+            incoming
+                .tell::<ForwardAll>(&ForwardAllReply { results, parts }, &[])
+                .await,
+        );
+    };
+    let (parts, results) = parts::run(node, changes.collect(), all_at_once(incoming), tell).await;
+    Ok(ForwardAllReply { results, parts })
+}
+
+fn all_at_once(incoming: &Incoming) -> Manner {
+    Manner {
+        parallel: BATCH_LENGTH_MAX,
+        in_parts: incoming.is_in_parts(),
+    }
 }
 
 fn check_batch(length: usize) -> Result<(), Status> {

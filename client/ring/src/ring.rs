@@ -27,7 +27,7 @@ use crate::{
     memory::Memory,
     options::{Direction, RingOptions},
     protocol::{
-        layout::{COPIED_MAX, Completion, Request, RingMemory, VERIFIES},
+        layout::{COPIED_MAX, Completion, Request, RingMemory},
         message::Command,
         socket::{Waiting, take_wake_ups, wake},
     },
@@ -51,7 +51,7 @@ pub struct Io<'a> {
 /// Asks the daemon for I/Os, and returns their results in the order in which they end.
 ///
 /// One thread can prepare I/Os while another one waits for results. Two threads must not do the same at the same time:
-/// I/Os would be lost. Dropping the ring ends it; writes under way are still completed.
+/// I/Os would be lost. Dropping the ring ends it. I/Os under way are still completed, so **reads can still change their memory.**
 #[derive(Debug)]
 pub struct Ring {
     connection: Arc<Connection>,
@@ -106,8 +106,7 @@ impl Ring {
         options: &RingOptions,
         verifier: Option<Verifier>,
     ) -> Result<Self, Errno> {
-        let flags = options.flags & !VERIFIES | verifier.as_ref().map_or(0, |_| VERIFIES);
-        let command = Command::MakeRing(RingOptions { flags, ..*options });
+        let command = Command::MakeRing(options.clone());
         let (_, [Some(memory), Some(socket)]) = connection.ask(&command)? else {
             return Err(Errno::PROTO);
         };
@@ -186,6 +185,9 @@ impl Ring {
         // Both before the daemon can complete it.
         if let Some((verifier, mapping)) = self.verifier.as_ref().zip(mapping) {
             verifier.expect(&request, mapping);
+            if verifier.is_ready(&self.connection) {
+                self.memory.promise_to_verify();
+            }
         }
         self.pending[id as usize].store(true, Ordering::Release);
         let submitted = self.submitted.load(Ordering::Relaxed);
@@ -282,7 +284,7 @@ impl Ring {
             returned = returned.wrapping_add(1);
             // Before the id is free for another I/O.
             completion.result = match &self.verifier {
-                Some(verifier) => verifier.finish(&self.connection, completion, checksum),
+                Some(verifier) => verifier.finish(completion, checksum),
                 None => checksum.map_or(completion.result, |_| failure(Errno::PROTO)),
             };
             if self.release(completion.id) {

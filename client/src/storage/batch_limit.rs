@@ -4,10 +4,8 @@ use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::storage::{
-    PARTS_MAX,
-    gather::{BYTES_MAX, ENTRIES_MAX},
-};
+use crate::storage::PARTS_MAX;
+use discovery::gather::{BYTES_MAX, ENTRIES_MAX};
 
 /// As many entries as `PARTS_MAX` requests hold: many small ones, or a few large ones.
 pub(super) const LOAD_MAX: usize = PARTS_MAX * ENTRIES_MAX;

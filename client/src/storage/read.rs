@@ -15,6 +15,7 @@ use common::{
     buf::{BufPool, Destination, ProgramBuf, RegisteredBuf},
     trace::{self, Subject},
 };
+use discovery::gather::NODE_AND_CHUNK;
 use smallvec::SmallVec;
 use types::{id::InodeId, layout::Layout, status::Status};
 
@@ -23,7 +24,7 @@ use self::machine::{CallId, Ended, WaitsFor, Wanted};
 pub(super) use self::requests::Reader;
 use crate::{
     metrics,
-    storage::{Shared, StorageClient, gather::NODE_AND_CHUNK},
+    storage::{Shared, StorageClient},
     stripe,
 };
 

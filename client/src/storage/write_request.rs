@@ -7,6 +7,9 @@ use common::{
     env::Instant,
     trace::{self, Subject, TraceId},
 };
+use discovery::gather::{
+    Entry, Gather, NODE_AND_CHUNK, Sender, UPDATE_BYTES_MAX, Waiting, given_up,
+};
 use futures::FutureExt;
 use net::{Bulk, Parts};
 use tokio::sync::oneshot;
@@ -24,13 +27,7 @@ use types::{
     status::{Outcome, Status, StatusCode},
 };
 
-use crate::{
-    storage::{
-        Shared,
-        gather::{Entry, Gather, NODE_AND_CHUNK, Request, Waiting, given_up, place},
-    },
-    stripe,
-};
+use crate::{storage::Shared, stripe};
 
 /// A change of one chunk, the same in every retry.
 pub(super) struct Job<'a> {
@@ -123,8 +120,7 @@ pub(super) struct UpdateEntry {
 }
 
 impl Entry for UpdateEntry {
-    /// A server without free memory still accepts requests below 64 KiB, and counts whole pages.
-    const TOGETHER_MAX: usize = 48 << 10;
+    const TOGETHER_MAX: usize = UPDATE_BYTES_MAX;
 
     fn bytes(&self) -> usize {
         let length = self.payload.as_ref().map_or(0, |payload| payload.len());
@@ -144,15 +140,16 @@ impl Entry for UpdateEntry {
     }
 }
 
-impl Request for UpdateEntry {
+impl Sender for Shared {
+    type Entry = UpdateEntry;
     const TASK: &'static str = "update";
 
-    fn lanes(shared: &Shared) -> &common::sync::Mutex<Gather<Self>> {
-        &shared.updates
+    fn lanes(&self) -> (&common::env::Env, &common::sync::Mutex<Gather<UpdateEntry>>) {
+        (&self.env, &self.updates)
     }
 
-    fn send(shared: &Shared, node: NodeId, entries: Vec<Self>) -> impl Future<Output = ()> + Send {
-        shared.request_changes(node, entries)
+    fn send(&self, node: NodeId, entries: Vec<UpdateEntry>) -> impl Future<Output = ()> + Send {
+        self.request_changes(node, entries)
     }
 }
 
@@ -231,7 +228,12 @@ impl Shared {
         let (map, caller) = (self.routing.current(), self.caller());
         let called = match stripe::address_of_node(&map, node) {
             Ok(address) => {
-                let hand_on = |reply, _| answer_parts(&waiting, reply);
+                let hand_on = |UpdateReply { results, parts }, _| {
+                    waiting.tell_all(
+                        &parts,
+                        results.into_iter().map(|it| it.map_err(NotDone::answered)),
+                    );
+                };
                 let call = self
                     .endpoint
                     .call_in_parts::<UpdateChunks>(address, &caller, parts, until, hand_on);
@@ -247,16 +249,6 @@ impl Shared {
             let message = format!("a request of {count} updates was answered with fewer results");
             Status::new(StatusCode::Malformed, message)
         });
-        for place in 0..count {
-            waiting.tell(place, Err(NotDone::failed(status.clone())));
-        }
-    }
-}
-
-/// Hands on the results of a reply. A result for an update that the request did not have is ignored.
-fn answer_parts(waiting: &Waiting<Result<UpdateDone, NotDone>>, reply: UpdateReply) {
-    for (index, result) in reply.results.into_iter().enumerate() {
-        let result = result.map_err(NotDone::answered);
-        waiting.tell(place(&reply.parts, index), result);
+        waiting.tell_rest(|| Err(NotDone::failed(status.clone())));
     }
 }

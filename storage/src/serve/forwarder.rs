@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use common::{backoff::Backoff, buf::SharedBuf, env::Instant};
 use engine::{Hashed, ReadVersion};
-use net::Bulk;
 use types::{
     chain::ChainTarget,
     checksum::Checksum,
     chunk::{ChunkId, UpdateTag},
+    id::NodeId,
     rpc::{
         BulkIndex,
-        storage::{Change, ForwardRequest, ForwardUpdate},
+        storage::{Change, ForwardRequest},
     },
     status::{Detail, Status, StatusCode},
     target::{LocalState, PublicState},
@@ -21,6 +21,7 @@ use types::{
 
 use super::reach;
 use crate::{
+    forwards::Outgoing,
     metrics,
     node::Node,
     replica::{
@@ -151,7 +152,7 @@ impl<'a> Forwarder<'a> {
 
     async fn attempt(&mut self, view: &View, to: ChainTarget, whole: bool) -> Attempt {
         match self.prepare(view, to, whole).await {
-            Ok((address, request, payload)) => self.send(to, &address, &request, payload).await,
+            Ok((node, outgoing)) => self.send(to, node, outgoing).await,
             Err(status) if status.code == StatusCode::ChunkCorrupt => {
                 self.node
                     .report_damage(self.target, self.new.chunk, &status);
@@ -166,8 +167,14 @@ impl<'a> Forwarder<'a> {
         view: &View,
         to: ChainTarget,
         whole: bool,
-    ) -> Result<(String, ForwardRequest, Option<SharedBuf>), Status> {
-        let address = address_of(&self.node.routing.current(), to.id)?;
+    ) -> Result<(NodeId, Outgoing), Status> {
+        let map = self.node.routing.current();
+        let address = address_of(&map, to.id)?;
+        let node = map
+            .targets
+            .get(&to.id)
+            .map(|it| it.node)
+            .expect("a target with an address has a node");
         let new = self.new;
         let (change, payload, checksum) = if whole {
             let (content, checksum) = self.pending_content().await?;
@@ -190,7 +197,20 @@ impl<'a> Forwarder<'a> {
             checksum,
             tag: new.tag,
         };
-        Ok((address, request, payload))
+        let (caller, until) = (
+            self.node.caller(),
+            self.deadline.min(self.node.env.now() + ATTEMPT_LIMIT),
+        );
+        Ok((
+            node,
+            Outgoing {
+                address,
+                caller,
+                request,
+                payload,
+                until,
+            },
+        ))
     }
 
     /// The whole pending version, read once.
@@ -210,31 +230,17 @@ impl<'a> Forwarder<'a> {
     }
 
     /// Sends one request. Returns early when the successor changes.
-    async fn send(
-        &self,
-        to: ChainTarget,
-        address: &str,
-        request: &ForwardRequest,
-        payload: Option<SharedBuf>,
-    ) -> Attempt {
-        let caller = self.node.caller();
-        let until = (self.node.env.now() + ATTEMPT_LIMIT).min(self.deadline);
-        let bulk = Bulk {
-            sources: payload.into_iter().collect(),
-            ..Bulk::default()
-        };
-        let call = self
-            .node
-            .endpoint
-            .call::<ForwardUpdate>(address, &caller, request, bulk, until);
+    async fn send(&self, to: ChainTarget, node: NodeId, outgoing: Outgoing) -> Attempt {
+        let version = outgoing.request.chain_version;
+        let call = self.node.forwards.forward(node, outgoing);
         let mut views = self.target.subscribe();
         let moved = views.wait_for(|view| match position_of(self.target, view) {
             ChainPosition::Before(successor) => successor.id != to.id,
             ChainPosition::Tail | ChainPosition::Outside => true,
         });
         tokio::select! {
-            reply = call => match reply.result {
-                Ok(reply) => Attempt::Done(reply, request.chain_version),
+            reply = call => match reply {
+                Ok(reply) => Attempt::Done(reply, version),
                 Err(status) => Attempt::Failed(status),
             },
             _ = moved => Attempt::Moved,

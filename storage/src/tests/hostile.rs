@@ -192,6 +192,9 @@ fn neighbour_cases(version: ChainVersion) -> Vec<Case> {
         .flat_map(|change| (1..4).map(move |number| forward(change, version, number)))
         .map(Case::of::<ForwardUpdate>)
         .collect();
+    cases.push(Case::of::<types::rpc::storage::ForwardAll>(
+        changes.map(|change| forward(change, version, 1)).into(),
+    ));
     let done = ChannelDone {
         tag: foreign_tag(),
         chunk: stranger(1),

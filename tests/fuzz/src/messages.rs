@@ -47,7 +47,7 @@ macro_rules! messages {
 }
 
 messages! {
-    storage::UpdateChunks, storage::ForwardUpdate, storage::ReadChunks, storage::ConfirmVersions,
+    storage::UpdateChunks, storage::ForwardUpdate, storage::ForwardAll, storage::ReadChunks, storage::ConfirmVersions,
     storage::QueryLastChunk, storage::ListChunks, storage::FinishSync, storage::AdoptChannels,
     storage::QueryChunks, storage::ListFiles,
     meta::Lookup, meta::GetAttr, meta::SetAttr, meta::Create, meta::Open, meta::Close, meta::Sync,

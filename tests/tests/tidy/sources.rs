@@ -3,7 +3,7 @@
 use super::files::{self, TextFile};
 
 /// The files that may contain `unsafe`. Clippy checks that each block has a SAFETY comment.
-const UNSAFE_ALLOWED: [&str; 18] = [
+const UNSAFE_ALLOWED: [&str; 19] = [
     "lib/common/src/buf.rs",
     "lib/common/src/buf/",
     "lib/common/src/counts.rs",
@@ -25,6 +25,8 @@ const UNSAFE_ALLOWED: [&str; 18] = [
     "meta/tests/budgets.rs",
     // Functions that C programs call.
     "client/capi/src/",
+    // Lends its memory as the wheel does.
+    "client/files/src/tests/ranges.rs",
     // The memory of Python objects.
     "client/python/src/memory.rs",
     "client/python/src/batches.rs",

@@ -53,6 +53,17 @@ async fn a_read_during_a_truncate_ends_with_the_cut_file() {
 
 #[tokio::test(start_paused = true)]
 async fn each_range_gets_its_bytes_and_ends_with_the_file() {
+    expect_ranges(None).await;
+}
+
+/// ZC1.
+#[tokio::test(start_paused = true)]
+async fn ranges_that_land_get_the_same_bytes() {
+    // SAFETY: the read runs to its end.
+    expect_ranges(Some(unsafe { common::buf::Lending::new() })).await;
+}
+
+async fn expect_ranges(lending: Option<common::buf::Lending>) {
     let (fixture, content) = file().await;
     let handle = fixture.open(Access::Read).await;
     let wanted = [
@@ -72,7 +83,10 @@ async fn each_range_gets_its_bytes_and_ends_with_the_file() {
         offset: *offset as u64,
         into,
     });
-    let read = fixture.files.read_ranges(ranges.collect()).await;
+    let read = match lending {
+        Some(lending) => fixture.files.land_ranges(ranges.collect(), lending).await,
+        None => fixture.files.read_ranges(ranges.collect()).await,
+    };
     for (((offset, length), bytes), read) in wanted.into_iter().zip(memory).zip(read) {
         let expected = content.get(offset..).unwrap_or_default();
         let expected = &expected[..length.min(expected.len())];

@@ -53,7 +53,7 @@ pub(crate) struct Kind {
     /// Whether a read fails if a part of the range was never written.
     pub(crate) forbids_holes: bool,
     /// Whether the program verifies bytes for which a result has a checksum.
-    pub(crate) verifies: bool,
+    pub(crate) verifies: AtomicBool,
     /// Whether the program can find out when this process has ended (`Queue::introduce`).
     pub(crate) is_introduced: AtomicBool,
 }
@@ -325,7 +325,7 @@ impl SingleIo {
             return Ok(Err(Copied::File));
         } else if stalls.is_copied() || !self.kind.is_introduced.load(Ordering::Relaxed) {
             return Ok(Err(Copied::User));
-        } else if !memory.is_sealed() && !self.kind.verifies {
+        } else if !memory.is_sealed() && !self.kind.verifies.load(Ordering::Relaxed) {
             return Ok(Err(Copied::Unsealed));
         }
         let loan = memory.lend(offset, length, stalls.clone())?;

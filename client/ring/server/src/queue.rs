@@ -2,7 +2,10 @@
 
 use std::{
     pin::Pin,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     task::{Context, Poll, ready},
 };
 
@@ -141,10 +144,12 @@ impl Queue {
         }
     }
 
-    /// Takes the next `count` requests. The program cannot change them after this. `keep` makes a record of each.
+    /// Takes the next `count` requests. The program cannot change them after this. `keep` makes a record of each. `verifies` gets the promise
+    /// of the program.
     pub(crate) fn take(
         &mut self,
         count: u32,
+        verifies: &AtomicBool,
         keep: impl Fn(u32, &Request) -> HandoverRecord,
     ) -> Vec<(Request, HandoverRecord)> {
         let first = self.taken;
@@ -157,6 +162,7 @@ impl Queue {
                 (request, kept)
             });
             let requests = requests.collect();
+            verifies.store(memory.verifies(), Ordering::Relaxed);
             memory.publish_taken(self.taken);
             requests
         })
@@ -213,7 +219,9 @@ mod tests {
     use crate::stalls::Stalls;
 
     fn take(queue: &mut Queue, count: u32) -> Vec<Request> {
-        let taken = queue.take(count, |_, _| HandoverRecord::default());
+        let taken = queue.take(count, &AtomicBool::default(), |_, _| {
+            HandoverRecord::default()
+        });
         taken.into_iter().map(|(request, _)| request).collect()
     }
 

@@ -191,10 +191,11 @@ impl RingTask {
     /// Takes requests out of the ring.
     fn take(&mut self, count: u32) -> Vec<(Request, HandoverRecord)> {
         let (handover, ring) = (self.shared.files.handover(), self.left.kept.order());
-        self.queue.take(count, |number, request| match ring {
-            0 => HandoverRecord::default(),
-            _ => handover.keep(RecordKind::RingIo, &IoRecord::new(ring, number, request)),
-        })
+        self.queue
+            .take(count, &self.kind.verifies, |number, request| match ring {
+                0 => HandoverRecord::default(),
+                _ => handover.keep(RecordKind::RingIo, &IoRecord::new(ring, number, request)),
+            })
     }
 
     /// How many of `count` I/Os may start while `running` others are under way, and their share. One I/O of each ring needs no share of
@@ -443,7 +444,7 @@ mod tests {
             direction: Direction::Read,
             priority: 0,
             forbids_holes: false,
-            verifies: false,
+            verifies: false.into(),
             is_introduced: false.into(),
         };
         let options = RingOptions {

@@ -478,7 +478,7 @@ impl Session {
                 direction: options.direction,
                 priority: options.priority,
                 forbids_holes: options.flags & FORBID_HOLES != 0,
-                verifies: options.flags & ring::protocol::layout::VERIFIES != 0,
+                verifies: false.into(),
                 is_introduced: false.into(),
             }),
             queue,

@@ -42,6 +42,8 @@ const SUBMITTED: usize = 0;
 const APPLICATION_SLEEPS: usize = 64;
 /// Written by the application: the number of completions for which it has to be woken.
 const WAKE_AT: usize = 68;
+/// Written by the application: 1 if it compares the bytes of a read with their checksum when the result has one (protocol ZC4).
+const VERIFIES: usize = 72;
 /// Written by the daemon: how many requests it has taken.
 const TAKEN: usize = 128;
 /// Written by the daemon: how many I/Os are complete.
@@ -60,8 +62,6 @@ const COMPLETION_BYTES: usize = 16;
 /// Set in the result of a read whose bytes the application has to verify.
 const UNVERIFIED: i64 = 1 << 62;
 
-/// A flag of a ring: its application compares the bytes of a read with their checksum if the result has one (protocol ZC4).
-pub const VERIFIES: u64 = 1 << 32;
 /// The bytes of a read of up to this length are always copied and verified by the daemon.
 pub const COPIED_MAX: u64 = 64 << 10;
 
@@ -227,6 +227,16 @@ impl RingMemory {
         (Completion { id, result }, checksum)
     }
 
+    /// Whether the application has promised to verify checksums.
+    pub fn verifies(&self) -> bool {
+        self.mapping.word(VERIFIES).load(Relaxed) == 1
+    }
+
+    /// Makes that promise, for the requests that are published afterwards and for all without a result.
+    pub fn promise_to_verify(&self) {
+        self.mapping.word(VERIFIES).store(1, Relaxed);
+    }
+
     /// For how long the application should look for results before it sleeps (protocol BA6).
     pub fn poll_time(&self) -> Duration {
         Duration::from_micros(self.mapping.word(POLL_MICROS).load(Relaxed).into())
@@ -354,6 +364,7 @@ mod tests {
         let unverified = Completion { id: 9, result: 3 };
         memory.write_completion(7, &unverified, Some(4));
         memory.set_poll_time(Duration::from_micros(50));
+        memory.promise_to_verify();
         assert!(!memory.publish_completions(9));
         assert!(memory.application_sleeps(10) && memory.daemon_sleeps(6));
         let mut expected = vec![0; 256 + 4 * 80];
@@ -361,6 +372,7 @@ mod tests {
             (0, 6),
             (64, 1),
             (68, 10),
+            (72, 1),
             (128, 7),
             (132, 9),
             (136, 50),

@@ -6,7 +6,7 @@
 use std::{
     collections::BTreeMap,
     slice,
-    sync::{Arc, atomic::Ordering},
+    sync::{Arc, OnceLock, atomic::Ordering},
 };
 
 use crc_fast::CrcAlgorithm;
@@ -27,7 +27,8 @@ pub(super) struct Verifier {
     options: RingOptions,
     /// The large reads under way, by id.
     reads: Lock<BTreeMap<u32, (Request, Arc<Mapping>)>>,
-    second: Lock<Option<Box<Ring>>>,
+    /// Opened for the first of them. `None` if that has failed: then the daemon verifies and copies all bytes.
+    second: OnceLock<Option<Box<Ring>>>,
 }
 
 impl Verifier {
@@ -41,8 +42,18 @@ impl Verifier {
         Self {
             options,
             reads: Lock::default(),
-            second: Lock::default(),
+            second: OnceLock::new(),
         }
+    }
+
+    /// Whether wrong bytes can be read again.
+    pub(super) fn is_ready(&self, connection: &Arc<Connection>) -> bool {
+        let open = || {
+            Ring::open(connection, &self.options, None)
+                .ok()
+                .map(Box::new)
+        };
+        self.second.get_or_init(open).is_some()
     }
 
     pub(super) fn expect(&self, request: &Request, memory: Arc<Mapping>) {
@@ -50,12 +61,7 @@ impl Verifier {
     }
 
     /// Returns the final result of an I/O. `checksum` is what the daemon has sent with it.
-    pub(super) fn finish(
-        &self,
-        connection: &Arc<Connection>,
-        done: Completion,
-        checksum: Option<u32>,
-    ) -> i64 {
+    pub(super) fn finish(&self, done: Completion, checksum: Option<u32>) -> i64 {
         let read = self.reads.lock().remove(&done.id);
         let Some(expected) = checksum else {
             return done.result;
@@ -76,15 +82,15 @@ impl Verifier {
         memory
             .bytes(offset, length)
             .for_each(|byte| byte.store(0, Ordering::Relaxed));
-        self.read_again(connection, request).unwrap_or_else(failure)
+        self.read_again(request).unwrap_or_else(failure)
     }
 
-    fn read_again(&self, connection: &Arc<Connection>, request: Request) -> Result<i64, Errno> {
-        let mut second = self.second.lock();
-        let ring = match &mut *second {
-            Some(ring) => ring,
-            None => second.insert(Box::new(Ring::open(connection, &self.options, None)?)),
-        };
+    fn read_again(&self, request: Request) -> Result<i64, Errno> {
+        let ring = self
+            .second
+            .get()
+            .and_then(Option::as_ref)
+            .ok_or(Errno::PROTO)?;
         ring.add(request, None)?;
         let mut done = Vec::new();
         while done.is_empty() {

@@ -16,7 +16,11 @@
 use std::{collections::VecDeque, task::Waker, time::Duration};
 
 use common::{env::Instant, trace::TraceId};
-use discovery::{RetryState, is_for_another_replica};
+use discovery::{
+    RetryState,
+    gather::{Entry, Gather, SMALL_MAX},
+    is_for_another_replica,
+};
 use slab::Slab;
 use smallvec::SmallVec;
 use types::{
@@ -33,7 +37,6 @@ use types::{
 use crate::{
     storage::{
         batch_limit::{LOAD_MAX, load_of},
-        gather::{Entry, Gather, SMALL_MAX},
         target_choice::{ReadTicket, TargetChoice},
     },
     stripe,

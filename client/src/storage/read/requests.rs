@@ -11,7 +11,11 @@ use common::{
     sync::Mutex,
     trace,
 };
-use discovery::{Retries, is_silence};
+use discovery::{
+    Retries,
+    gather::{Entry as _, given_up, place},
+    is_silence,
+};
 use net::{Bulk, Parts};
 use smallvec::SmallVec;
 use tokio::sync::Notify;
@@ -31,11 +35,7 @@ use types::{
 use super::machine::{self, Found, Machine, Memory, Output, Purpose, Wait, World};
 use crate::{
     metrics,
-    storage::{
-        Shared,
-        gather::{Entry as _, given_up, place},
-        target_choice::TargetChoice,
-    },
+    storage::{Shared, target_choice::TargetChoice},
     stripe,
 };
 

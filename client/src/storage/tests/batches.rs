@@ -4,11 +4,8 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::storage::{
-    RangeRead, RangeWritten, ReadRange, WriteRange,
-    channel::CHANNELS_MAX,
-    gather::{BYTES_MAX, ENTRIES_MAX},
-};
+use crate::storage::{RangeRead, RangeWritten, ReadRange, WriteRange, channel::CHANNELS_MAX};
+use discovery::gather::{BYTES_MAX, ENTRIES_MAX};
 
 const SMALL: usize = 4096;
 

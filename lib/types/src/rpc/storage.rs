@@ -43,6 +43,8 @@ methods! { Storage:
     MeasureFiles = 12, "storage.measure_files", ListFilesRequest => MeasureFilesReply, by META.and(ADMINS);
     /// Asks a node to send a heartbeat now, because the manager waits for one before it changes a chain (OP16).
     ReportNow = 13, "storage.report_now", () => (), by STORAGE;
+    /// Replica to successor: several small changes, each as with `ForwardUpdate` (BA7).
+    ForwardAll = 14, "storage.forward_all", Vec<ForwardRequest> => ForwardAllReply, by STORAGE;
 }
 
 /// Ranges, updates or pages in one request at most.
@@ -189,6 +191,15 @@ pub struct ForwardReply {
     pub chain_version: ChainVersion,
     /// The checksum of the chunk's content. A version with different checksums is never committed (W10).
     pub checksum: Checksum,
+}
+
+/// One result per change.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ForwardAllReply {
+    /// What `ForwardUpdate` would have answered.
+    pub results: Vec<Result<ForwardReply, Status>>,
+    /// See `UpdateReply::parts`.
+    pub parts: Vec<u16>,
 }
 
 /// Which version a read wants.

@@ -182,6 +182,6 @@ fn small_reads_stay_within_their_budgets() {
 fn large_reads_over_tcp_stay_within_their_budgets() {
     expect_within(
         Reader::new("tcp").costs(1000, 1, MIB),
-        [80.0, f64::MAX, f64::MAX, 0.03],
+        [70.0, f64::MAX, f64::MAX, 0.03],
     );
 }

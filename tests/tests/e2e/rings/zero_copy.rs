@@ -84,7 +84,13 @@ fn of_mount(cluster: &Cluster, name: &str) -> f64 {
 fn expect_no_copy(mount: &Path, admin_address: &str) {
     let (memories, bytes) = (Memories::new(mount), content(8 * MIB + 5));
     let file = memories.store(&mount.join("landed"), &bytes);
-    let copied = || metrics::sum(admin_address, "ring_copied_bytes_total");
+    // A second replica answers into a buffer. How often that happens depends on the load of the machine.
+    let copied = || {
+        let [bytes, hedged] = ["ring_copied_bytes_total", "client_hedged_reads_won_total"]
+            .map(|name| metrics::sum(admin_address, name));
+        assert!(hedged < 12.0, "too few reads are left");
+        bytes - hedged * MIB as f64
+    };
     for memory in memories.both() {
         let before = copied();
         for chunk in 0..8 {
@@ -203,6 +209,25 @@ fn no_read_returns_a_flipped_bit() {
             });
         }
     }
+}
+
+/// ZC4. Without a second ring, the library could not read wrong bytes again.
+#[test]
+fn a_user_without_spare_rings_gets_verified_bytes() {
+    let cluster = Cluster::up(&["--storage", "1", "--transport", "tcp"]);
+    let (memories, bytes) = (Memories::new(&cluster.mount()), content(MIB));
+    let file = memories.store(&cluster.mount().join("file"), &bytes);
+    let options = ring::RingOptions::new(ring::Direction::Read);
+    let _all: Vec<_> =
+        std::iter::from_fn(|| memories.program.session.ring(&options).ok()).collect();
+    let before = of_mount(&cluster, "ring_copied_bytes_total");
+    assert!(
+        memories
+            .read(&memories.own, &file, 0, MIB)
+            .expect("it is there")
+            == bytes
+    );
+    assert!(of_mount(&cluster, "ring_copied_bytes_total") - before >= MIB as f64);
 }
 
 /// ZC5. The node that is suspended answers when it continues, also to a mount whose process was killed.

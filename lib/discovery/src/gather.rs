@@ -1,5 +1,5 @@
 //! Batches the entries of all operations that go to one node at the same time into one request. An entry is a part of a
-//! read, or an update of one chunk.
+//! read, or an update of one chunk on its way to the head or to a successor.
 //!
 //! Batching adds no delay. The first entry starts a request, and all entries that arrive before it is sent go with it.
 //! While other requests to the node are under way, the new request first lets the tasks run that are ready, because
@@ -19,7 +19,7 @@ use std::{
 };
 
 use common::{
-    env::{Instant, yield_to_ready_tasks},
+    env::{Env, Instant, yield_to_ready_tasks},
     sync::Mutex,
     trace::{self, TraceId},
 };
@@ -29,24 +29,24 @@ use types::{
     status::{Status, StatusCode},
 };
 
-use crate::storage::Shared;
-
 /// Entries in one request at most. A storage node reads this many at a time, and a head accepts several such batches
 /// of updates.
-pub(super) const ENTRIES_MAX: usize = 64;
+pub const ENTRIES_MAX: usize = 64;
 /// Bytes in one request at most: as many entries of 4 KiB. A larger entry has a request of its own.
-pub(super) const BYTES_MAX: usize = 256 << 10;
+pub const BYTES_MAX: usize = 256 << 10;
+/// The same for updates. A server without free memory still accepts requests below 64 KiB, and counts whole pages.
+pub const UPDATE_BYTES_MAX: usize = 48 << 10;
 /// Entries up to this size count as small, because a request holds many of them.
-pub(super) const SMALL_MAX: usize = 16 << 10;
+pub const SMALL_MAX: usize = 16 << 10;
 /// How much earlier than necessary an entry may time out because of the others in its request.
 const DEADLINE_SLACK: Duration = Duration::from_millis(20);
 
 /// The numbers that identify what a slow request waits for: the node, and the chunk of a file.
-pub(super) const NODE_AND_CHUNK: &[&str] = &["node", "inode", "chunk"];
+pub const NODE_AND_CHUNK: &[&str] = &["node", "inode", "chunk"];
 
 /// The position in the request of the entry that a result belongs to. Results either name their entries, or there is
 /// one for each entry, in order.
-pub(super) fn place(named: &[u16], index: usize) -> usize {
+pub fn place(named: &[u16], index: usize) -> usize {
     if named.is_empty() {
         return index;
     }
@@ -56,31 +56,46 @@ pub(super) fn place(named: &[u16], index: usize) -> usize {
 }
 
 /// The status of an entry whose request ended without a result for it.
-pub(super) fn given_up() -> Status {
+pub fn given_up() -> Status {
     Status::new(StatusCode::Unreachable, "the request was abandoned")
 }
 
 /// The senders to the operations that wait for the entries of one request, by position.
 #[derive(Debug)]
-pub(super) struct Waiting<T>(Mutex<Vec<Option<oneshot::Sender<T>>>>);
+pub struct Waiting<T>(Mutex<Vec<Option<oneshot::Sender<T>>>>);
 
 impl<T> Waiting<T> {
-    pub(super) fn new(senders: impl Iterator<Item = oneshot::Sender<T>>) -> Self {
+    /// Takes the senders in the order of the entries.
+    pub fn new(senders: impl Iterator<Item = oneshot::Sender<T>>) -> Self {
         Self(Mutex::new(senders.map(Some).collect()))
     }
 
     /// Sends the result of an entry to the operation that waits for it, once. Ignores positions that the request does
     /// not have.
-    pub(super) fn tell(&self, place: usize, answer: T) {
+    pub fn tell(&self, place: usize, answer: T) {
         let sender = self.0.lock().get_mut(place).and_then(Option::take);
         if let Some(sender) = sender {
             drop(sender.send(answer));
         }
     }
 
+    /// Sends the results of a reply, which names their entries as `place` expects it.
+    pub fn tell_all(&self, named: &[u16], answers: impl Iterator<Item = T>) {
+        answers
+            .enumerate()
+            .for_each(|(index, answer)| self.tell(place(named, index), answer));
+    }
+
+    /// Sends a result to all operations that have none yet.
+    pub fn tell_rest(&self, answer: impl Fn() -> T) {
+        for sender in self.0.lock().iter_mut().filter_map(Option::take) {
+            drop(sender.send(answer()));
+        }
+    }
+
     /// Waits until no operation is left that still waits for a result. Then the call is ended, which makes the
     /// transport check its connection. Only for the task that also calls `tell`.
-    pub(super) async fn given_up(&self) {
+    pub async fn given_up(&self) {
         poll_fn(|context| {
             let mut senders = self.0.lock();
             let mut left = senders.iter_mut().flatten().peekable();
@@ -96,7 +111,7 @@ impl<T> Waiting<T> {
 }
 
 /// What a batch has to know of an entry.
-pub(super) trait Entry {
+pub trait Entry {
     /// Bytes of such entries in one request at most.
     const TOGETHER_MAX: usize = BYTES_MAX;
 
@@ -116,52 +131,54 @@ pub(super) trait Entry {
     fn trace(&self) -> Option<TraceId>;
 }
 
-/// An entry that is sent in batches.
-pub(super) trait Request: Entry + Send + Sized + 'static {
+/// Sends entries in batches.
+pub trait Sender: Send + Sync + Sized + 'static {
+    /// What it sends.
+    type Entry: Entry + Send;
     /// The name of the task that sends a batch.
     const TASK: &'static str;
 
-    /// The queues of such entries.
-    fn lanes(shared: &Shared) -> &Mutex<Gather<Self>>;
+    /// The environment of that task, and the queues of the entries.
+    fn lanes(&self) -> (&Env, &Mutex<Gather<Self::Entry>>);
 
     /// Sends one request and hands its results to the operations that wait for them.
-    fn send(shared: &Shared, node: NodeId, entries: Vec<Self>) -> impl Future<Output = ()> + Send;
+    fn send(&self, node: NodeId, entries: Vec<Self::Entry>) -> impl Future<Output = ()> + Send;
+
+    /// Sends an entry to a node, in a request with others.
+    fn gather(self: &Arc<Self>, node: NodeId, entry: Self::Entry) {
+        if self.lanes().1.lock().add(node, entry) {
+            start_request(self, node);
+        }
+    }
 }
 
-impl Shared {
-    /// Sends an entry to a node, in a request with others.
-    pub(super) fn gather<P: Request>(self: &Arc<Self>, node: NodeId, entry: P) {
-        if P::lanes(self).lock().add(node, entry) {
-            self.start_request::<P>(node);
-        }
-    }
+fn start_request<S: Sender>(sender: &Arc<S>, node: NodeId) {
+    sender
+        .lanes()
+        .0
+        .spawn_detached(S::TASK, request(sender.clone(), node));
+}
 
-    fn start_request<P: Request>(self: &Arc<Self>, node: NodeId) {
-        let request = self.clone().request::<P>(node);
-        self.env.spawn_detached(P::TASK, request);
+async fn request<S: Sender>(sender: Arc<S>, node: NodeId) {
+    let (env, lanes) = sender.lanes();
+    if lanes.lock().is_busy(node) {
+        yield_to_ready_tasks().await;
     }
-
-    async fn request<P: Request>(self: Arc<Self>, node: NodeId) {
-        let lanes = P::lanes(&self);
-        if lanes.lock().is_busy(node) {
-            yield_to_ready_tasks().await;
-        }
-        let (entries, more) = lanes.lock().take(node);
-        if more {
-            self.start_request::<P>(node);
-        }
-        if !entries.is_empty() {
-            let mut ids: Vec<_> = entries.iter().filter_map(Entry::trace).collect();
-            let sent = P::send(&self, node, entries);
-            trace::carry_all(&self.env, P::TASK, &mut ids, pin!(sent)).await;
-        }
-        lanes.lock().end(node);
+    let (entries, more) = lanes.lock().take(node);
+    if more {
+        start_request(&sender, node);
     }
+    if !entries.is_empty() {
+        let mut ids: Vec<_> = entries.iter().filter_map(Entry::trace).collect();
+        let sent = sender.send(node, entries);
+        trace::carry_all(env, S::TASK, &mut ids, pin!(sent)).await;
+    }
+    lanes.lock().end(node);
 }
 
 /// Entries that wait to be sent, by node.
 #[derive(Debug)]
-pub(super) struct Gather<P>(BTreeMap<NodeId, Lane<P>>);
+pub struct Gather<P>(BTreeMap<NodeId, Lane<P>>);
 
 #[derive(Debug)]
 struct Lane<P> {
@@ -189,26 +206,26 @@ impl<P> Default for Lane<P> {
 
 impl<P: Entry> Gather<P> {
     /// Adds an entry. Returns true when the caller has to start a request for the node.
-    pub(super) fn add(&mut self, node: NodeId, entry: P) -> bool {
+    pub fn add(&mut self, node: NodeId, entry: P) -> bool {
         let lane = self.0.entry(node).or_default();
         lane.waiting.push_back(entry);
         !std::mem::replace(&mut lane.is_taken_care_of, true)
     }
 
     /// Whether a request of small entries is about to be sent to the node.
-    pub(super) fn is_leaving(&self, node: NodeId) -> bool {
+    pub fn is_leaving(&self, node: NodeId) -> bool {
         let last = self.0.get(&node).and_then(|lane| lane.waiting.back());
         last.is_some_and(|last| last.bytes() <= SMALL_MAX)
     }
 
     /// Whether requests to the node are under way.
-    pub(super) fn is_busy(&self, node: NodeId) -> bool {
+    pub fn is_busy(&self, node: NodeId) -> bool {
         self.0.get(&node).is_some_and(|lane| lane.under_way > 0)
     }
 
     /// Takes the entries of the next request, which is under way until `end`. Also returns whether entries are left,
     /// for which the caller starts another request.
-    pub(super) fn take(&mut self, node: NodeId) -> (Vec<P>, bool) {
+    pub fn take(&mut self, node: NodeId) -> (Vec<P>, bool) {
         let lane = self.0.entry(node).or_default();
         lane.under_way += 1;
         let taken = lane.take();
@@ -217,7 +234,7 @@ impl<P: Entry> Gather<P> {
     }
 
     /// A request has ended.
-    pub(super) fn end(&mut self, node: NodeId) {
+    pub fn end(&mut self, node: NodeId) {
         if let Some(lane) = self.0.get_mut(&node) {
             lane.under_way -= 1;
         }

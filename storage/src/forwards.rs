@@ -1,0 +1,187 @@
+//! Sends changes to successors. Small ones that go to one node at the same time share a request, and each has a result of its own (protocol BA7).
+
+use std::sync::Arc;
+
+use common::{
+    buf::{BUF_ALIGN, SharedBuf},
+    env::{Env, Instant},
+    sync::Mutex,
+    trace::{self, Subject, TraceId},
+};
+use discovery::gather::{Entry, Gather, SMALL_MAX, Sender, UPDATE_BYTES_MAX, Waiting, given_up};
+use futures::future::join_all;
+use net::{Bulk, Endpoint, Parts};
+use tokio::sync::oneshot;
+use types::{
+    access::without_key,
+    id::NodeId,
+    rpc::{
+        BulkIndex, Caller,
+        storage::{ForwardAll, ForwardAllReply, ForwardReply, ForwardRequest, ForwardUpdate},
+    },
+    status::{Status, StatusCode},
+};
+
+type Answer = Result<ForwardReply, Status>;
+
+/// See the module documentation.
+pub(crate) struct Forwards {
+    env: Env,
+    endpoint: Endpoint,
+    lanes: Mutex<Gather<Queued>>,
+}
+
+/// One attempt to forward a change.
+pub(crate) struct Outgoing {
+    pub(crate) address: String,
+    pub(crate) caller: Caller,
+    pub(crate) request: ForwardRequest,
+    pub(crate) payload: Option<SharedBuf>,
+    pub(crate) until: Instant,
+}
+
+/// A change that waits for its request.
+pub(crate) struct Queued {
+    outgoing: Outgoing,
+    trace: Option<TraceId>,
+    done: oneshot::Sender<Answer>,
+}
+
+impl Outgoing {
+    fn bytes(&self) -> usize {
+        self.payload
+            .as_ref()
+            .map_or(0, |it| it.len().next_multiple_of(BUF_ALIGN))
+    }
+}
+
+impl Entry for Queued {
+    const TOGETHER_MAX: usize = UPDATE_BYTES_MAX;
+
+    fn bytes(&self) -> usize {
+        self.outgoing.bytes()
+    }
+
+    fn until(&self) -> Instant {
+        self.outgoing.until
+    }
+
+    fn is_wanted(&self) -> bool {
+        !self.done.is_closed()
+    }
+
+    fn trace(&self) -> Option<TraceId> {
+        self.trace
+    }
+}
+
+impl Forwards {
+    pub(crate) fn new(env: &Env, endpoint: &Endpoint) -> Arc<Self> {
+        Arc::new(Self {
+            env: env.clone(),
+            endpoint: endpoint.clone(),
+            lanes: Mutex::default(),
+        })
+    }
+
+    /// Sends a change to this node once.
+    pub(crate) async fn forward(self: &Arc<Self>, node: NodeId, outgoing: Outgoing) -> Answer {
+        if outgoing.bytes() > SMALL_MAX {
+            return Box::pin(self.send_alone(&outgoing)).await;
+        }
+        let (done, answer) = oneshot::channel();
+        let _step = trace::step(
+            "storage.forward",
+            Subject::Peer(without_key(&outgoing.address).into()),
+        );
+        self.gather(
+            node,
+            Queued {
+                outgoing,
+                trace: trace::current_id(),
+                done,
+            },
+        );
+        answer.await.unwrap_or_else(|_| Err(given_up().unknown()))
+    }
+
+    async fn send_alone(&self, outgoing: &Outgoing) -> Answer {
+        let Outgoing {
+            address,
+            caller,
+            request,
+            payload,
+            until,
+        } = outgoing;
+        let bulk = Bulk {
+            sources: payload.iter().cloned().collect(),
+            ..Bulk::default()
+        };
+        self.endpoint
+            .call::<ForwardUpdate>(address, caller, request, bulk, *until)
+            .await
+            .result
+    }
+
+    async fn send_all(&self, all: &[Outgoing], waiting: &Waiting<Answer>) {
+        let alone =
+            |(place, outgoing)| async move { waiting.tell(place, self.send_alone(outgoing).await) };
+        let [first, _, ..] = all else {
+            return alone((0, &all[0])).await;
+        };
+        let (mut bulk, mut until) = (Bulk::default(), first.until);
+        let numbered = all.iter().map(|outgoing| {
+            let source = BulkIndex(u16::try_from(bulk.sources.len()).unwrap_or(u16::MAX));
+            bulk.sources.extend(outgoing.payload.clone());
+            until = until.min(outgoing.until);
+            ForwardRequest {
+                payload: outgoing.request.payload.map(|_| source),
+                ..outgoing.request.clone()
+            }
+        });
+        let request: Vec<_> = numbered.collect();
+        let parts = Parts {
+            request: &request,
+            count: all.len(),
+            bulk,
+        };
+        let hand_on =
+            |ForwardAllReply { results, parts }, _| waiting.tell_all(&parts, results.into_iter());
+        let called = self.endpoint.call_in_parts::<ForwardAll>(
+            &first.address,
+            &first.caller,
+            parts,
+            until,
+            hand_on,
+        );
+        match called.await {
+            // During a rolling upgrade, the successor may not have this method yet.
+            Err((status, _)) if status.code == StatusCode::Unsupported => {
+                drop(join_all(all.iter().enumerate().map(alone)).await)
+            }
+            Err((status, _)) => waiting.tell_rest(|| Err(status.clone())),
+            // A change without a result ends as `given_up`.
+            Ok(()) => {}
+        }
+    }
+}
+
+impl Sender for Forwards {
+    type Entry = Queued;
+    const TASK: &'static str = "forward";
+
+    fn lanes(&self) -> (&Env, &Mutex<Gather<Queued>>) {
+        (&self.env, &self.lanes)
+    }
+
+    async fn send(&self, _node: NodeId, entries: Vec<Queued>) {
+        let (all, senders): (Vec<_>, Vec<_>) =
+            entries.into_iter().map(|it| (it.outgoing, it.done)).unzip();
+        let waiting = Waiting::new(senders.into_iter());
+        tokio::select! {
+            biased;
+            () = self.send_all(&all, &waiting) => {}
+            () = waiting.given_up() => {}
+        }
+    }
+}
