@@ -35,6 +35,8 @@ pub struct Memory {
     /// verified.
     mapping: OnceLock<Arc<Mapping>>,
     is_wrapped: bool,
+    /// Known to be sealed against shrinking, so that the daemon verifies all bytes.
+    is_sealed: bool,
     /// The connection that has used the memory last, and the number of the memory there: `key << 32 | number`.
     last: AtomicU64,
     /// The number of the memory for each connection.
@@ -85,8 +87,12 @@ impl Memory {
         file: Option<OwnedFd>,
         size: usize,
     ) -> Result<Self, Errno> {
+        let seals = file
+            .as_ref()
+            .and_then(|file| rustix::fs::fcntl_get_seals(file).ok());
         let mapping = map_file(connection, number, file, size)?;
-        let memory = Self::new(id, mapping.base(), size, Some(mapping));
+        let mut memory = Self::new(id, mapping.base(), size, Some(mapping));
+        memory.is_sealed = seals.is_some_and(|seals| seals.contains(rustix::fs::SealFlags::SHRINK));
         memory
             .registrations
             .lock()
@@ -105,6 +111,7 @@ impl Memory {
             base,
             size,
             is_wrapped: mapping.is_none(),
+            is_sealed: false,
             mapping: mapping
                 .map(Arc::new)
                 .map(OnceLock::from)
@@ -165,9 +172,9 @@ impl Memory {
             .ok_or(Errno::INVAL)
     }
 
-    /// A mapping of the memory. There is one after `number_in`.
-    pub(crate) fn mapping(&self) -> Option<Arc<Mapping>> {
-        self.mapping.get().cloned()
+    /// A mapping of the memory, unless the daemon verifies its bytes. To be called after `number_in`.
+    pub(crate) fn to_verify(&self) -> Option<Arc<Mapping>> {
+        self.mapping.get().filter(|_| !self.is_sealed).cloned()
     }
 
     /// Makes the id unknown, so that no other process can open the memory with it. Processes that have opened it keep

@@ -174,7 +174,7 @@ impl Ring {
             file_offset: io.file_offset,
             length: io.length,
         };
-        let mapping = (io.length > COPIED_MAX).then(|| io.memory.mapping());
+        let mapping = (io.length > COPIED_MAX).then(|| io.memory.to_verify());
         self.add(request, mapping.flatten())
     }
 

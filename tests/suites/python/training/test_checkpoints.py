@@ -495,9 +495,10 @@ def test_load_file_returns_what_safetensors_returns(checkpoint, mounted):
     os.truncate(mounted / "blob", (mounted / "blob").stat().st_size - 1)
     with pytest.raises(EOFError, match="is damaged"):
         load_file(checkpoint)
-    (mounted / "blob").write_bytes(b"\xff" * 8 + b"{}")
-    with pytest.raises(ValueError, match="does not have the format"):
-        load_file(checkpoint)
+    for content in b"\xff" * 8 + b"{}", b"":
+        (mounted / "blob").write_bytes(content)
+        with pytest.raises(ValueError, match="does not have the format"):
+            load_file(checkpoint)
 
 
 @pytest.mark.parametrize(("form", "length"), [(SerializationFormat.SAFETENSORS, 100), (SerializationFormat.TORCH_SAVE, 70_000)])

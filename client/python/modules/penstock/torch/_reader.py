@@ -1,8 +1,10 @@
 """Loads a checkpoint or a model with few large requests."""
 
+import errno
 import io
 import math
 import mmap
+import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -234,8 +236,10 @@ def load_file(path: StrPath, device: str | torch.device = "cpu", cluster: StrPat
     files = _files.select(path, cluster)
     file = files.init_path(path)
     version = _files.version(files, file)
-    length = _safetensors.header_length(_files.read_bytes(files, {0: (file, 0, _safetensors.START)})[0])
-    if version is None or length is None or length > version[1]:
+    if version is None:
+        raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(file))
+    length = _safetensors.header_length(_files.read_bytes(files, {0: (file, 0, min(version[1], _safetensors.START))})[0])
+    if length is None or length > version[1]:
         raise ValueError(f"{file} does not have the format safetensors")
     stored = _safetensors.tensors(_files.read_bytes(files, {0: (file, 0, length)})[0], 0)
     tensors, names = {}, sorted(stored, key=lambda name: stored[name].offset)

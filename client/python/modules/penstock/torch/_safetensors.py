@@ -78,7 +78,7 @@ def tensors(header: bytes, offset: int) -> dict[str, Stored]:
     found = {}
     for name, entry in entries.items():
         if entry["dtype"] not in TYPES:
-            raise ValueError(f"cannot load {name}, which has the type {entry['dtype']}; save it with TORCH_SAVE")
+            raise ValueError(f"cannot load {name}, which has the type {entry['dtype']}; use the package safetensors")
         start, end = entry["data_offsets"]
         found[name] = Stored(offset + len(header) + start, TYPES[entry["dtype"]], entry["shape"])
         if min(start, *entry["shape"], 0) < 0 or found[name].length != end - start:
