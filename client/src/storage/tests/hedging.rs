@@ -36,6 +36,19 @@ impl Fixture {
         self.env.now() - started
     }
 
+    /// The clock is paused, so it moves only when the answers have also arrived.
+    async fn until_all_reads_are_served(&self) {
+        let (deadline, mut are_served) = (self.env.now() + 5000 * MS, false);
+        while !are_served {
+            assert!(self.env.now() < deadline, "a replica has not answered");
+            are_served = {
+                let disk = self.disk.lock();
+                disk.read_from.len() == disk.read_requests.len()
+            };
+            self.env.sleep(MS).await;
+        }
+    }
+
     fn asked(&self, node: u32) -> usize {
         let disk = self.disk.lock();
         let asked = disk.read_requests.iter().filter(|(id, _)| id.0 == node);
@@ -140,7 +153,7 @@ async fn only_right_bytes_of_the_first_replica_stay_in_the_memory_of_a_program()
         assert!(found == Found::All && buf.as_ref().is_none_or(|buf| buf[..] == pattern(LENGTH)));
         let was_damaged = loan.was_damaged();
         drop(loan);
-        fixture.env.sleep(5000 * MS).await;
+        fixture.until_all_reads_are_served().await;
         let mut landed = vec![0; LENGTH];
         memory.read(0, &mut landed).unwrap();
         (buf.is_some(), was_damaged, landed)

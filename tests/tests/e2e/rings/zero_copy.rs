@@ -77,6 +77,17 @@ impl Memories {
     }
 }
 
+fn two_replicas(transport: &str) -> Cluster {
+    Cluster::up(&[
+        "--storage",
+        "2",
+        "--replicas",
+        "2",
+        "--transport",
+        transport,
+    ])
+}
+
 fn of_mount(cluster: &Cluster, name: &str) -> f64 {
     metrics::sum(&cluster.service("mount").admin_address, name)
 }
@@ -162,14 +173,7 @@ fn damage(cluster: &Cluster, node: &str, mark: &[u8]) -> usize {
 fn no_read_returns_a_flipped_bit() {
     const CHUNKS: usize = 8;
     for transport in ["tcp", "shm"] {
-        let cluster = Cluster::up(&[
-            "--storage",
-            "2",
-            "--replicas",
-            "2",
-            "--transport",
-            transport,
-        ]);
+        let cluster = two_replicas(transport);
         let (memories, mut bytes) = (Memories::new(&cluster.mount()), content(CHUNKS * MIB));
         bytes
             .chunks_mut(MIB)
@@ -236,14 +240,7 @@ fn a_late_replica_writes_nothing_to_a_range_whose_result_was_returned() {
     // Its pieces are read at the same time, and so from both replicas.
     const LENGTH: usize = 6 * MIB;
     for transport in ["tcp", "shm"] {
-        let cluster = Cluster::up(&[
-            "--storage",
-            "2",
-            "--replicas",
-            "2",
-            "--transport",
-            transport,
-        ]);
+        let cluster = two_replicas(transport);
         let (memories, bytes) = (Memories::new(&cluster.mount()), content(LENGTH));
         let (file, node) = (
             memories.store(&cluster.mount().join("file"), &bytes),
