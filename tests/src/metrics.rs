@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    io::{Read as _, Write as _},
+    io::{self, Write as _},
     net::TcpStream,
     time::Duration,
 };
@@ -22,15 +22,19 @@ pub fn calls(admin_address: &str) -> Calls {
 
 /// All metrics of a process as text.
 pub fn page(admin_address: &str) -> String {
-    let mut stream = TcpStream::connect(admin_address).expect("the admin port is open");
+    get(admin_address, "/metrics").expect("the admin port answers")
+}
+
+/// The answer of an admin port to a request for this path.
+///
+/// # Errors
+/// When the port is not open.
+pub fn get(admin_address: &str, path: &str) -> io::Result<String> {
+    let mut stream = TcpStream::connect(admin_address)?;
     let request =
-        format!("GET /metrics HTTP/1.1\r\nHost: {admin_address}\r\nConnection: close\r\n\r\n");
-    let sent = stream.write_all(request.as_bytes());
-    sent.expect("the admin port takes requests");
-    let mut page = String::new();
-    let read = stream.read_to_string(&mut page);
-    read.expect("the metrics are text");
-    page
+        format!("GET {path} HTTP/1.1\r\nHost: {admin_address}\r\nConnection: close\r\n\r\n");
+    stream.write_all(request.as_bytes())?;
+    io::read_to_string(stream)
 }
 
 /// The sum of the metrics of a process whose names and labels begin with `name`.

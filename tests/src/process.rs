@@ -1,9 +1,15 @@
 //! Processes as the kernel shows them: whether they are alive, their memory, and their processor time.
 
-use std::{fs, process::Child, time::Duration};
+use std::{
+    fs,
+    process::{Child, Command, Stdio},
+    time::Duration,
+};
 
 pub use measure::process::{child_of, is_alive, parent_of};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+
+use crate::wait;
 
 /// A process that is killed when this is dropped.
 #[derive(Debug)]
@@ -28,6 +34,31 @@ pub fn signal(pid: u32, signal: Signal) {
 pub fn kill_group(leader: u32) {
     let pid = i32::try_from(leader).ok().and_then(Pid::from_raw);
     kill_process_group(pid.expect("a pid"), Signal::KILL).expect("our own processes can be killed");
+}
+
+/// Starts strace on a thread, or with the option `-f` on all threads of a process, and waits until it traces them.
+pub fn strace(pid: u32, options: &[&str]) -> Killed {
+    let mut strace = Command::new("strace");
+    strace.args(options).args(["-q", "-p", &pid.to_string()]);
+    let tracer = Killed(
+        strace
+            .stdin(Stdio::null())
+            .spawn()
+            .expect("strace is installed"),
+    );
+    wait::until("strace", Duration::from_secs(20), || {
+        let tasks = fs::read_dir(format!("/proc/{pid}/task"))
+            .expect("it runs")
+            .flatten();
+        let tasks =
+            tasks.filter(|task| options.contains(&"-f") || task.file_name() == *pid.to_string());
+        let mut states =
+            tasks.filter_map(|task| fs::read_to_string(task.path().join("status")).ok());
+        // The kernel's workers for io_uring cannot be traced.
+        let is_ready = states.all(|it| !it.contains("TracerPid:\t0") || it.contains("iou-"));
+        is_ready.then_some(()).ok_or_else(String::new)
+    });
+    tracer
 }
 
 /// The memory that only this process uses, plus its share of memory that it shares with others.

@@ -3,7 +3,7 @@
 use std::{
     fs,
     io::{BufRead as _, BufReader},
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::{Command, Stdio},
     time::Duration,
 };
@@ -100,6 +100,24 @@ fn serving(cluster: &Cluster) -> String {
         }
     });
     super::servers::name_of(cluster, node as u32)
+}
+
+/// Runs `admin backup continue`, and returns where it has seen the log end.
+fn choose(cluster: &Cluster, directory: &Path) -> String {
+    cluster
+        .command(&["admin", "backup", "continue", &directory.to_string_lossy()])
+        .expect_ok("continue");
+    fs::read_to_string(directory.join("CONTINUE")).expect("the command writes it")
+}
+
+/// Starts meta-1 as a child. Also returns its log.
+fn start_by_hand(cluster: &Cluster) -> (Killed, impl Iterator<Item = String> + use<>) {
+    let mut server = Command::new(binary::path());
+    let server = server.args(["meta", "--config"]).stderr(Stdio::piped());
+    let server = server.arg(cluster.dir().join("meta-1/config.toml")).spawn();
+    let mut server = Killed(server.expect("it starts"));
+    let log = BufReader::new(server.0.stderr.take().expect("it is a pipe"));
+    (server, log.lines().map_while(Result::ok))
 }
 
 fn until_refused(cluster: &Cluster, reason: &str) {
@@ -220,9 +238,7 @@ fn an_existing_store_moves_to_the_chains_and_a_backup_replaces_them_only_on_comm
         .command(&["admin", "backup", "restore", &backup, "--to", &directory])
         .expect_ok("restore");
     until_refused(&cluster, "backup continue");
-    cluster
-        .command(&["admin", "backup", "continue", &directory])
-        .expect_ok("continue");
+    choose(&cluster, directory.as_ref());
     cluster.start("meta-1");
     assert_eq!(count(&cluster), 50);
     cluster.kill("meta-1");
@@ -237,16 +253,12 @@ fn a_store_that_is_chosen_while_another_server_runs_never_replaces_the_namespace
     cluster.kill("meta-1");
     make(&cluster, "first");
     let directory = data(&cluster, "meta-1");
-    cluster
-        .command(&["admin", "backup", "continue", &directory.to_string_lossy()])
-        .expect_ok("continue");
+    choose(&cluster, &directory);
     cluster.start("meta-1");
     assert!(!directory.join("CONTINUE").exists());
     // Neither does it if the other one has ended before this one starts.
     cluster.kill("meta-1");
-    cluster
-        .command(&["admin", "backup", "continue", &directory.to_string_lossy()])
-        .expect_ok("continue");
+    choose(&cluster, &directory);
     make(&cluster, "second");
     cluster.kill("meta-2");
     cluster.start("meta-1");
@@ -261,15 +273,8 @@ fn a_chosen_store_never_replaces_what_another_server_has_stored_during_a_pause()
     make(&cluster, "first");
     cluster.kill("meta-1");
     let directory = data(&cluster, "meta-1");
-    cluster
-        .command(&["admin", "backup", "continue", &directory.to_string_lossy()])
-        .expect_ok("continue");
-    let mut chosen = Command::new(binary::path());
-    let chosen = chosen.args(["meta", "--config"]).stderr(Stdio::piped());
-    let chosen = chosen.arg(cluster.dir().join("meta-1/config.toml")).spawn();
-    let mut chosen = Killed(chosen.expect("it starts"));
-    let log = BufReader::new(chosen.0.stderr.take().expect("it is a pipe"));
-    let mut log = log.lines().map_while(Result::ok);
+    choose(&cluster, &directory);
+    let (chosen, mut log) = start_by_hand(&cluster);
     assert!(log.any(|line| line.contains("this store replaces")));
     process::signal(chosen.0.id(), Signal::STOP);
     cluster.start("meta-2");
@@ -284,6 +289,54 @@ fn a_chosen_store_never_replaces_what_another_server_has_stored_during_a_pause()
     fs::remove_dir_all(data(&cluster, "meta-2")).expect("it can be removed");
     cluster.start("meta-2");
     assert_eq!(count(&cluster), 100);
+}
+
+#[test]
+fn a_chosen_store_that_is_killed_before_or_after_its_record_replaces_the_namespace_once() {
+    let cluster = Cluster::up(&["--storage", "1", "--kv", "chains"]);
+    let (directory, other) = (data(&cluster, "meta-1"), cluster.dir().join("other"));
+    let backup = cluster.dir().join("backup").display().to_string();
+    make(&cluster, "first");
+    let command = |words: &[&str]| cluster.command(&[&["admin", "backup"], words].concat());
+    command(&["create", &backup]).expect_ok("create");
+    make(&cluster, "second");
+    cluster.kill("meta-1");
+    fs::remove_dir_all(&directory).expect("it can be removed");
+    for to in [&directory, &other] {
+        command(&["restore", &backup, "--to", &to.to_string_lossy()]).expect_ok("restore");
+    }
+    let choice = choose(&cluster, &directory);
+
+    // The check takes 3 s. The first sync after it comes between the seal of the old log and the record.
+    let admin = cluster.service("meta-1").admin_address;
+    let (mut chosen, mut log) = start_by_hand(&cluster);
+    wait::until("the check", PAUSE_MAX, || {
+        let said = metrics::get(&admin, "/healthz").unwrap_or_default();
+        said.contains("checking that no other")
+            .then_some(())
+            .ok_or(said)
+    });
+    let kill = ["-f", "-o/dev/null", "-einject=fdatasync:signal=KILL"];
+    let _tracer = process::strace(chosen.0.id(), &kill);
+    assert!(log.any(|line| line.contains("this store replaces")));
+    chosen.0.wait().expect("it was started");
+    let sealed = choose(&cluster, &other);
+    let name_of_log = |end: &str| end.split(" has ").next().map(str::to_owned);
+    assert!(
+        sealed != choice && name_of_log(&sealed) == name_of_log(&choice),
+        "{choice} {sealed}"
+    );
+    cluster.start("meta-1");
+    assert_eq!(count(&cluster), 50);
+
+    // This is what a kill just after the record leaves.
+    make(&cluster, "third");
+    cluster.kill("meta-1");
+    fs::write(directory.join("CONTINUE"), choice).expect("it can be written");
+    cluster.start("meta-1");
+    assert_eq!(count(&cluster), 100);
+    let log = fs::read_to_string(cluster.dir().join("logs/meta-1.log")).expect("it has a log");
+    assert!(!log.contains("does not replace"), "{log}");
 }
 
 /// NL7.

@@ -1,20 +1,11 @@
 //! What a read through a ring costs in the mount and in the storage node, in the steady state (protocol BA3 and BA4). The program allocates nothing
 //! for a small read, and its system calls are counted with the others.
 
-use std::{
-    fs::{self, File},
-    process::{Command, Stdio},
-    time::Duration,
-};
+use std::fs::{self, File};
 
 use ring::Io;
 use rustix::process::Signal;
-use tests::{
-    cluster::Cluster,
-    metrics,
-    process::{self, Killed},
-    run, wait,
-};
+use tests::{cluster::Cluster, metrics, process, run};
 
 use super::{MIB, Program, content};
 
@@ -113,36 +104,12 @@ impl Reader {
             self.cluster.pid("storage-1"),
         ];
         let tracers = traced.map(|pid| {
-            let (mut strace, output) = (
-                Command::new("strace"),
-                self.cluster.dir().join(format!("calls-{pid}")),
-            );
-            strace.args(if pid == thread {
-                &["-cq"][..]
-            } else {
-                &["-cqf"]
-            });
-            let strace = strace.args(["-p", &pid.to_string(), "-o"]).arg(&output);
-            let tracer = Killed(
-                strace
-                    .stdin(Stdio::null())
-                    .spawn()
-                    .expect("strace is installed"),
-            );
-            wait::until("strace", Duration::from_secs(20), || {
-                let tasks = fs::read_dir(format!("/proc/{pid}/task"))
-                    .expect("it runs")
-                    .flatten();
-                let tasks =
-                    tasks.filter(|task| pid != thread || task.file_name() == *pid.to_string());
-                let mut states =
-                    tasks.filter_map(|task| fs::read_to_string(task.path().join("status")).ok());
-                // The kernel's workers for io_uring cannot be traced.
-                let is_ready =
-                    states.all(|it| !it.contains("TracerPid:\t0") || it.contains("iou-"));
-                is_ready.then_some(()).ok_or_else(String::new)
-            });
-            (tracer, output)
+            let output = self.cluster.dir().join(format!("calls-{pid}"));
+            let options = ["-f", "-c", "-o", &output.to_string_lossy()];
+            (
+                process::strace(pid, &options[usize::from(pid == thread)..]),
+                output.clone(),
+            )
         });
         work();
         tracers
