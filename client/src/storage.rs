@@ -28,7 +28,7 @@ use std::{
 };
 
 use common::{
-    env::{Env, Instant},
+    env::{Env, Instant, PerThread},
     sync::Mutex,
 };
 use discovery::{OPERATION_LIMIT, Retries, RoutingCache, gather::Gather};
@@ -120,6 +120,8 @@ struct Shared {
     hedging: Hedging,
     reader: Reader,
     updates: Mutex<Gather<UpdateEntry>>,
+    /// For the reads of each I/O thread, with a state machine and connections of its own (protocol BA5).
+    readers: PerThread<StorageClient>,
 }
 
 impl StorageClient {
@@ -144,6 +146,7 @@ impl StorageClient {
             choice,
             hedging: Hedging::new(options.hedge_percent, options.hedge_delay_min),
             updates: Mutex::default(),
+            readers: PerThread::default(),
             options,
         };
         Self {
@@ -160,6 +163,29 @@ impl StorageClient {
             shared: self.shared.clone(),
             until: Some(deadline),
         }
+    }
+
+    /// What reads use that begin on this thread. It must make no updates, because the numbers of its channels are not those of this client.
+    fn for_reads(&self) -> &Arc<Shared> {
+        let Shared {
+            env,
+            endpoint,
+            routing,
+            client,
+            options,
+            readers,
+            ..
+        } = &*self.shared;
+        let make = || {
+            Self::new(
+                env,
+                endpoint.for_one_thread(),
+                routing.clone(),
+                *client,
+                options.clone(),
+            )
+        };
+        &readers.get(make).unwrap_or(self).shared
     }
 
     fn deadline(&self) -> Instant {

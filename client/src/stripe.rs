@@ -135,6 +135,19 @@ pub(crate) fn only_chunk(
     chunks.next().is_none().then_some(first)
 }
 
+/// The same for a range that has to be a part of one chunk.
+pub(crate) fn one_chunk(
+    inode: InodeId,
+    layout: &Layout,
+    offset: u64,
+    length: usize,
+) -> Result<ChunkRange, Status> {
+    only_chunk(inode, layout, offset, length).ok_or_else(|| {
+        let message = format!("{length} bytes at {offset} are not a part of one chunk");
+        Status::new(StatusCode::InvalidArgument, message)
+    })
+}
+
 /// Refuses an invalid layout, because layouts come from the network.
 pub(crate) fn check_layout(layout: &Layout) -> Result<(), Status> {
     if layout.is_valid() {

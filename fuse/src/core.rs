@@ -46,6 +46,9 @@ use crate::{
     top::Top,
 };
 
+/// The default for large hosts. Each thread has a connection to each storage node.
+const RING_THREADS_MAX: usize = 8;
+
 /// File capabilities (capabilities(7)).
 const CAPABILITY: &[u8] = b"security.capability";
 
@@ -99,6 +102,7 @@ impl Core {
             point,
             users,
             common::env::Polling::new(files.env(), options.poll_us),
+            common::env::IoThreads::new(options.ring_threads, RING_THREADS_MAX),
         );
         Self {
             rings: rings

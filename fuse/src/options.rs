@@ -37,6 +37,8 @@ pub struct MountOptions {
     pub prefetch_mib: u32,
     /// For how many microseconds rings look for work before they sleep; -1 chooses by the number of processors.
     pub poll_us: i32,
+    /// The most threads for rings that read; 0 chooses by the number of processors.
+    pub ring_threads: u32,
 }
 
 /// What checks the permissions of programs before the metadata server does (protocol F5).
@@ -95,6 +97,7 @@ impl Default for MountOptions {
             readahead_kib: 4096,
             prefetch_mib: 128,
             poll_us: -1,
+            ring_threads: 0,
         }
     }
 }
@@ -126,7 +129,7 @@ pub enum OptionError {
 }
 
 /// Every option: name, what it takes after `=`, what it does.
-const OPTIONS: [(&str, Option<&str>, &str); 26] = [
+const OPTIONS: [(&str, Option<&str>, &str); 27] = [
     ("ro", None, "read-only (default with a read-only key)"),
     ("rw", None, "files can be changed, if the key allows it"),
     (
@@ -223,6 +226,11 @@ const OPTIONS: [(&str, Option<&str>, &str); 26] = [
         "poll_us",
         Some("microseconds"),
         "how long rings look for work before they sleep (50 with 16 or more processors, else 0)",
+    ),
+    (
+        "ring_threads",
+        Some("a number"),
+        "threads for rings that read, up to 64 (one for each processor, up to 8)",
     ),
     ("defaults", None, "accepted"),
 ];
@@ -323,6 +331,7 @@ impl MountOptions {
             "requests" => self.requests_max = usize::try_from(number).ok().filter(|n| *n > 0)?,
             "readahead" => self.readahead_kib = number,
             "prefetch" => self.prefetch_mib = number,
+            "ring_threads" => self.ring_threads = number,
             "poll_us" => self.poll_us = i32::try_from(number).ok()?,
             _ => {}
         }

@@ -53,6 +53,8 @@ pub struct StorageConfig {
     pub buffer_bytes: u64,
     /// Microseconds for which a thread looks for work after a read before it sleeps; -1: 50 on hosts with 16 or more processors, else 0.
     pub poll_us: i32,
+    /// Threads for the small reads of rings, up to 64; 0: one for each processor.
+    pub read_threads: u32,
     /// What is logged, for example "info" or "storage=debug,info".
     pub log: String,
     /// "text" or "json".
@@ -81,6 +83,7 @@ impl Default for StorageConfig {
             resync_bytes_per_second: 0,
             buffer_bytes: 64 << 20,
             poll_us: -1,
+            read_threads: 0,
             log: "info".to_owned(),
             log_format: LogFormat::Text,
         }

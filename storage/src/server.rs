@@ -108,7 +108,8 @@ impl Role for StorageConfig {
                 ..NetConfig::default()
             };
             let protection = KeyStore::new(&self.key, &self.data).protection(Afterwards::Plain)?;
-            let transports = Transports::for_servers().protected(Some(protection));
+            let mut transports = Transports::for_servers().protected(Some(protection));
+            transports.threads = Some(common::env::IoThreads::new(self.read_threads, usize::MAX));
             let mut config = self;
             if let Some(rdma) = &transports.rdma
                 && rdma.addresses(&env).await.is_ok()

@@ -78,12 +78,17 @@ pub fn cpu_time(pid: u32) -> Duration {
 
 /// How often the threads that a process has now have waited for something.
 pub fn wake_ups(pid: u32) -> u64 {
+    wake_ups_of(pid, "")
+}
+
+/// The same for the threads whose names begin with `name`.
+pub fn wake_ups_of(pid: u32, name: &str) -> u64 {
     let threads = fs::read_dir(format!("/proc/{pid}/task"))
         .into_iter()
         .flatten();
     let of_thread = |thread: fs::DirEntry| {
         let status = fs::read_to_string(thread.path().join("status")).ok()?;
-        let mut lines = status.lines();
+        let mut lines = status.strip_prefix(&format!("Name:\t{name}"))?.lines();
         let count = lines.find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"))?;
         count.trim().parse::<u64>().ok()
     };

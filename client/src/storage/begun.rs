@@ -2,7 +2,7 @@
 //!
 //! **Otherwise data could be lost**: an update that a storage node still has to run could overwrite what the next process writes.
 //! So the next process first sends each update again under its tag, until the outcome is known. It takes effect once (protocol
-//! W2).
+//! W2). Bytes in the memory of a program may have changed, so such an update is cancelled instead, and its ring repeats the write.
 
 use std::{io, time::Duration};
 
@@ -118,7 +118,7 @@ impl StorageClient {
         let load = |location: Location| -> io::Result<_> {
             let pool = shared.endpoint.buffers();
             let bytes = shared.options.handover.load(pool, location, usize::MAX)?;
-            Ok(bytes.freeze())
+            Ok(common::buf::Payload::Buffer(bytes.freeze()))
         };
         let payload = content.payload.map(load).transpose();
         let payload = payload.map_err(|error| {
@@ -152,7 +152,9 @@ impl super::Shared {
         if !handover.is_kept() {
             return HandoverRecord::default();
         }
-        let payload = job.payload.as_ref();
+        let cancellation = job.program().map(|_| job.cancellation());
+        let job = cancellation.as_ref().unwrap_or(job);
+        let payload = job.buffer();
         let begun = Begun {
             layout: job.layout.clone(),
             chunk: job.chunk,

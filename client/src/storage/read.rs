@@ -119,16 +119,7 @@ impl StorageClient {
         offset: u64,
         into: ProgramBuf,
     ) -> Result<(Found, Option<RegisteredBuf>), Status> {
-        let Some(chunk) = stripe::only_chunk(inode, layout, offset, into.len()) else {
-            let message = format!(
-                "{} bytes at {offset} are not a part of one chunk",
-                into.len()
-            );
-            return Err(Status::new(
-                types::status::StatusCode::InvalidArgument,
-                message,
-            ));
-        };
+        let chunk = stripe::one_chunk(inode, layout, offset, into.len())?;
         let part = Wanted {
             layout: layout.clone(),
             chunk,
@@ -200,7 +191,7 @@ impl StorageClient {
     }
 
     fn begin(&self, parts: Parts) -> Call {
-        let (shared, missing) = (self.shared.clone(), parts.len());
+        let (shared, missing) = (self.for_reads().clone(), parts.len());
         let (deadline, trace) = (self.deadline(), trace::current_id());
         let id = shared.step(shared.env.now(), |machine, world| {
             machine.begin(world, parts, deadline, trace)

@@ -7,10 +7,14 @@
 
 use std::{collections::VecDeque, fmt, sync::Arc};
 
-use common::{buf::SharedBuf, env::Instant};
+use common::{
+    buf::{Payload, ProgramBuf, SharedBuf},
+    env::Instant,
+};
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use types::{
     capability::Right,
+    checksum::Checksum,
     chunk::{ChunkId, Update, UpdateTag},
     id::InodeId,
     layout::{ChunkRange, Layout},
@@ -128,6 +132,31 @@ impl StorageClient {
         };
         let done = self.write_many(vec![range]).next().await;
         done.expect("one range has one end").result
+    }
+
+    /// Does the same for a range of one chunk, from sealed memory of a program (protocol ZC6). If the bytes change meanwhile or may not be read,
+    /// this fails, and the loan says that the write is withdrawn. It has then run completely or not at all.
+    ///
+    /// # Errors
+    /// As `write`, and `InvalidArgument` if the range is not inside of one chunk.
+    pub async fn write_from(
+        &self,
+        inode: InodeId,
+        layout: &Layout,
+        offset: u64,
+        from: ProgramBuf,
+    ) -> Result<(), Status> {
+        let length = from.len();
+        let chunk = stripe::one_chunk(inode, layout, offset, length).map_err(Status::refused)?;
+        let Some(checksum) = from.load(0..length, Checksum::of) else {
+            return Err(withdraw(&from).refused());
+        };
+        let job = Job::write_with(layout, chunk, checksum, Payload::Program(from));
+        self.shared
+            .update(&job, None, None, self.deadline())
+            .await?;
+        metrics::bytes_written(length);
+        Ok(())
     }
 
     /// Writes as much of `data` at `offset` as belongs to one chunk, if `guard` holds there. Returns how many bytes that
@@ -330,6 +359,12 @@ fn check_range(layout: &Layout, offset: u64, length: usize) -> Result<(), Status
         .map_err(Status::refused)
 }
 
+fn withdraw(from: &ProgramBuf) -> Status {
+    from.withdraw();
+    let why = "the memory of the program has changed during a write, or cannot be read now";
+    Status::new(StatusCode::Cancelled, why)
+}
+
 fn channels_in_use() -> Status {
     let why = "too many updates of this client are under way, for this chain or in total";
     Status::new(StatusCode::DeadlineExceeded, why).refused()
@@ -386,7 +421,16 @@ impl Shared {
         let kept = self.keep(job, tag, append.as_deref());
         let may_have_run = false;
         let repeated = self.repeat(job, tag, may_have_run, limit, deadline);
-        let (result, is_known) = repeated.await;
+        let (mut result, mut is_known) = repeated.await;
+        if let Some(from) = job.program().filter(|from| !is_known && from.was_damaged()) {
+            let cancellation = job.cancellation();
+            (result, is_known) =
+                Box::pin(self.repeat(&cancellation, tag, true, None, deadline)).await;
+            // The write may have run before, and so may have made the file longer.
+            result = result
+                .and_then(|_| Err(withdraw(from)))
+                .map_err(Status::unknown);
+        }
         if let (Ok(_), Some(append), Update::Write { length, .. }) = (&result, append, job.update) {
             append.add(length);
         }
@@ -441,6 +485,12 @@ impl Shared {
             let retries = retries.get_or_insert_with(|| self.retries("storage.update", deadline));
             let waited = match not_done {
                 NotDone::Refused(status) => return (Err(status), true),
+                // A repetition would not have the same bytes.
+                NotDone::NotRun(status) | NotDone::Unknown(status)
+                    if job.program().is_some_and(ProgramBuf::was_damaged) =>
+                {
+                    return (Err(status.unknown()), false);
+                }
                 NotDone::NotRun(status) => retries.wait(status, map.version).await,
                 NotDone::Unknown(status) => {
                     may_have_run = true;

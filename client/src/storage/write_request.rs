@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use common::{
-    buf::{BUF_ALIGN, SharedBuf},
+    buf::{BUF_ALIGN, Payload, ProgramBuf, SharedBuf},
     env::Instant,
     trace::{self, Subject, TraceId},
 };
@@ -34,7 +34,7 @@ pub(super) struct Job<'a> {
     pub(super) layout: &'a Layout,
     pub(super) chunk: ChunkId,
     pub(super) update: Update,
-    pub(super) payload: Option<SharedBuf>,
+    pub(super) payload: Option<Payload>,
     pub(super) checksum: Checksum,
     pub(super) guard: Guard,
 }
@@ -53,6 +53,21 @@ impl<'a> Job<'a> {
 
     /// Writes one range of a chunk.
     pub(super) fn write(layout: &'a Layout, range: ChunkRange, payload: SharedBuf) -> Self {
+        Self::write_with(
+            layout,
+            range,
+            Checksum::of(&payload),
+            Payload::Buffer(payload),
+        )
+    }
+
+    /// The same for bytes whose checksum is known.
+    pub(super) fn write_with(
+        layout: &'a Layout,
+        range: ChunkRange,
+        checksum: Checksum,
+        payload: Payload,
+    ) -> Self {
         Self {
             layout,
             chunk: range.chunk,
@@ -60,10 +75,32 @@ impl<'a> Job<'a> {
                 offset: range.offset,
                 length: range.length,
             },
-            checksum: Checksum::of(&payload),
+            checksum,
             payload: Some(payload),
             guard: Guard::None,
         }
+    }
+
+    /// Its bytes, if they are in a buffer.
+    pub(super) fn buffer(&self) -> Option<&SharedBuf> {
+        match self.payload.as_ref()? {
+            Payload::Buffer(buf) => Some(buf),
+            Payload::Program(_) => None,
+        }
+    }
+
+    /// Its bytes, if they are in the memory of a program.
+    pub(super) fn program(&self) -> Option<&ProgramBuf> {
+        match self.payload.as_ref()? {
+            Payload::Buffer(_) => None,
+            Payload::Program(buf) => Some(buf),
+        }
+    }
+
+    /// An update that changes nothing. Once it has run under the tag of this one, this one has either run or never will (protocol ZC6).
+    pub(super) fn cancellation(&self) -> Self {
+        let length = self.layout.chunk_size;
+        Self::without_payload(self.layout, self.chunk, Update::Truncate { length })
     }
 
     /// The chain of the chunk. This takes longer the wider the stripe of the file is.
@@ -170,32 +207,69 @@ impl Shared {
             Ok((chain, head, stripe::node_of(map, head)?))
         };
         let (chain, head, node) = route().map_err(NotDone::NotRun)?;
+        let item = UpdateItem {
+            chain: chain.id,
+            chain_version: chain.version,
+            chunk: job.chunk,
+            chunk_size: job.layout.chunk_size,
+            update: job.update,
+            payload: None,
+            checksum: job.checksum,
+            tag,
+            guard: job.guard,
+            capability,
+        };
+        let until = deadline.min(self.env.now() + self.options.write_attempt);
+        let chunk = [node.0.into(), job.chunk.inode.0, job.chunk.index.into()];
+        let _step = trace::step("storage.update", Subject::Numbers(NODE_AND_CHUNK, chunk));
+        let is_head = |map: &RoutingInfo| stripe::is_head(map, chain.id, head);
+        if let Some(from) = job.program() {
+            let address = stripe::address_of_node(map, node).map_err(NotDone::NotRun)?;
+            // In a box, because all other updates would need the memory.
+            let result = Box::pin(self.send_from(address, item, from, until));
+            return self.while_it_holds(is_head, result).await;
+        }
         let (done, result) = oneshot::channel();
         let entry = UpdateEntry {
-            item: UpdateItem {
-                chain: chain.id,
-                chain_version: chain.version,
-                chunk: job.chunk,
-                chunk_size: job.layout.chunk_size,
-                update: job.update,
-                payload: None,
-                checksum: job.checksum,
-                tag,
-                guard: job.guard,
-                capability,
-            },
-            payload: job.payload.clone(),
-            until: deadline.min(self.env.now() + self.options.write_attempt),
+            item,
+            payload: job.buffer().cloned(),
+            until,
             trace: trace::current_id(),
             done,
         };
-        let chunk = [node.0.into(), job.chunk.inode.0, job.chunk.index.into()];
-        let _step = trace::step("storage.update", Subject::Numbers(NODE_AND_CHUNK, chunk));
         self.gather(node, entry);
         let result =
             result.map(|result| result.unwrap_or_else(|_| Err(NotDone::Unknown(given_up()))));
-        let is_head = |map: &RoutingInfo| stripe::is_head(map, chain.id, head);
         self.while_it_holds(is_head, result).await
+    }
+
+    /// Sends an update from the memory of a program, in a request of its own.
+    async fn send_from(
+        &self,
+        address: &str,
+        item: UpdateItem,
+        from: &ProgramBuf,
+        until: Instant,
+    ) -> Result<UpdateDone, NotDone> {
+        let payload = Some(BulkIndex(0));
+        let updates = vec![UpdateItem { payload, ..item }];
+        let (request, caller) = (UpdateRequest { updates }, self.caller());
+        let reply = self.endpoint.call_from::<UpdateChunks>(
+            address,
+            &caller,
+            &request,
+            from.clone(),
+            until,
+        );
+        let result = reply.await.result?.results.pop();
+        let result = result.ok_or_else(|| too_few_results(1))?;
+        if result
+            .as_ref()
+            .is_err_and(|status| status.code == StatusCode::ChecksumMismatch)
+        {
+            from.note_damaged();
+        }
+        result.map_err(NotDone::answered)
     }
 
     /// Sends updates to a node and hands each result to the operation that waits for it.
@@ -245,10 +319,12 @@ impl Shared {
             }
             Err(status) => Err(status.refused()),
         };
-        let status = called.err().unwrap_or_else(|| {
-            let message = format!("a request of {count} updates was answered with fewer results");
-            Status::new(StatusCode::Malformed, message)
-        });
+        let status = called.err().unwrap_or_else(|| too_few_results(count));
         waiting.tell_rest(|| Err(NotDone::failed(status.clone())));
     }
+}
+
+fn too_few_results(count: usize) -> Status {
+    let message = format!("a request of {count} updates was answered with fewer results");
+    Status::new(StatusCode::Malformed, message)
 }

@@ -31,8 +31,8 @@ use self::slab::{Extent, FreeExtents, RegionState, Slab};
 pub use self::{
     foreign::{ForeignBuf, Lender},
     program::{
-        BorrowedLoan, Destination, Lending, Loan, ProgramBuf, ProgramMemory, ShutOut, Unwatched,
-        Watch,
+        BorrowedLoan, Destination, Lending, Loan, Payload, ProgramBuf, ProgramMemory, ShutOut,
+        Unwatched, Watch,
     },
     shared::SharedMemory,
 };

@@ -12,6 +12,7 @@
 )]
 
 mod first_poll;
+mod io_threads;
 mod polling;
 
 use std::{
@@ -33,7 +34,10 @@ use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 pub use tokio::time::Instant;
 
-pub use self::polling::Polling;
+pub use self::{
+    io_threads::{IoThreads, PerThread},
+    polling::Polling,
+};
 use crate::{counts::Count, line_limit::LineLimit, sync::Mutex};
 
 /// Nanoseconds since 1970-01-01 UTC. For display, never for decisions between processes.
@@ -321,8 +325,19 @@ impl Env {
             .map_err(|_| Elapsed)
     }
 
-    /// Starts a task. `name` describes its purpose in logs and debuggers.
+    /// Starts a task on the shared runtime. `name` describes its purpose in logs and debuggers.
     pub fn spawn<F>(&self, name: &'static str, future: F) -> Task<F::Output>
+    where
+        F: Future + Send + 'static,
+        F::Output: Send + 'static,
+    {
+        let shared = io_threads::shared_runtime();
+        let _entered = shared.as_ref().map(tokio::runtime::Handle::enter);
+        self.start(name, Box::pin(future))
+    }
+
+    /// The same, but on one of the [`IoThreads`] the task stays on that thread.
+    pub fn spawn_here<F>(&self, name: &'static str, future: F) -> Task<F::Output>
     where
         F: Future + Send + 'static,
         F::Output: Send + 'static,
@@ -350,7 +365,7 @@ impl Env {
         }
     }
 
-    /// Starts a task that no code will abort or wait for. It runs in the runtime, like one of `spawn`. But during the
+    /// Starts a task that no code will abort or wait for. It runs in the runtime, like one of `spawn_here`. But during the
     /// first part of a task of `start_here`, this thread also runs the first part of the new task, after the other one.
     /// So the conditions of `start_here` apply.
     pub fn spawn_detached<F>(&self, name: &'static str, future: F)
@@ -371,6 +386,7 @@ impl Env {
             None => first_poll::counted(&self.shared.not_begun, future),
         };
         let handle = tokio::spawn(future);
+        io_threads::note_work();
         Task { name, handle }
     }
 

@@ -55,7 +55,7 @@ impl Default for NetConfig {
             server_reply_bytes_max: 256 << 20,
             buffers_max: 512,
             outstanding_max: 1024,
-            connections_max: 4096,
+            connections_max: 16384,
             queue_frames_max: 256,
             queue_bytes_max: 64 << 20,
             bulk_threshold_bytes: 64 << 10,

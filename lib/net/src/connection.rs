@@ -45,6 +45,8 @@ pub struct Transports {
     pub rdma: Option<Rdma>,
     /// How the process proves who it is. `None` in a cluster that everyone can use who reaches it.
     pub protection: Option<Protection>,
+    /// At a server: the threads for the connections that clients use for the reads of rings (protocol BA5).
+    pub threads: Option<common::env::IoThreads>,
     /// The cluster that the process belongs to.
     pub(crate) cluster: ClusterMark,
 }
@@ -191,18 +193,26 @@ pub(crate) struct Outgoing {
     /// The caller, then the request.
     pub(crate) body: Vec<u8>,
     pub(crate) bulk: Bulk,
-    /// The only destination, if it is in the memory of a program. `bulk` has none then.
-    pub(crate) program: Option<(ProgramBuf, Landing)>,
+    /// The only buffer, if it is in the memory of a program. `bulk` has none then.
+    pub(crate) program: Option<OfProgram>,
     /// Takes the results that come before the reply. Its capacity is the number of parts of the request.
     pub(crate) results: Option<mpsc::Sender<RawResults>>,
 }
 
-/// How bytes get into the memory of a program (protocol ZC2).
-pub(crate) enum Landing {
-    /// They are received there.
-    Pushed,
-    /// The server writes them to this position, until it is shut out.
-    Written(Position, ShutOut),
+/// A buffer of a call in the memory of a program (protocol ZC2, ZC6).
+pub(crate) struct OfProgram {
+    pub(crate) buf: ProgramBuf,
+    /// Otherwise it is a destination.
+    pub(crate) is_source: bool,
+    pub(crate) route: Route,
+}
+
+/// How bytes travel between a server and the memory of a program.
+pub(crate) enum Route {
+    /// In frames, which are sent from there or received there.
+    Frames,
+    /// The server accesses this position, until it is shut out.
+    Direct(Position, ShutOut),
 }
 
 /// Results of some parts of a request whose other parts still run.
@@ -241,8 +251,8 @@ impl RawReply {
 pub(crate) trait Connection: Send + Sync {
     /// Sends a request and waits for its reply. The module documentation has the contract.
     async fn call(&self, request: Outgoing) -> RawReply;
-    /// How a call can put its bytes into the memory of a program. `None` if it needs a buffer.
-    async fn landing(&self, into: &ProgramBuf) -> Option<Landing>;
+    /// How a call can use the memory of a program. `None` if it needs a buffer.
+    async fn route(&self, program: &OfProgram) -> Option<Route>;
     /// Whether another connection may use a better transport. Calls use this one until there is another.
     fn is_replaceable(&self) -> bool {
         false

@@ -31,9 +31,11 @@ use crate::{
     buf::Bulk,
     config::NetConfig,
     connection::{
-        Landing, Outgoing, RawReply, RawResults, ServeError, Server, Transports,
+        Connection, OfProgram, Outgoing, RawReply, RawResults, Route, ServeError, Server,
+        Transports,
         framed::{self, Context},
     },
+    frame::Lane,
     metrics,
     pool::Pool,
     protection::{Protection, client_id},
@@ -119,7 +121,7 @@ struct Inner {
     transports: Transports,
     pool: Pool,
     /// See `take_unanswered`.
-    unanswered: Mutex<BTreeSet<String>>,
+    unanswered: Arc<Mutex<BTreeSet<String>>>,
 }
 
 /// The most addresses that `take_unanswered` returns.
@@ -138,12 +140,46 @@ impl Endpoint {
     pub fn new(env: &Env, transports: Transports, buffers: BufPool, config: NetConfig) -> Self {
         let config = Arc::new(config);
         Self(Arc::new(Inner {
-            unanswered: Mutex::default(),
+            unanswered: Arc::default(),
             env: env.clone(),
-            pool: Pool::new(env.clone(), config.clone(), transports.clone(), &buffers),
+            pool: Pool::new(
+                env.clone(),
+                config.clone(),
+                transports.clone(),
+                &buffers,
+                Lane::Calls,
+            ),
             buffers,
             config,
             transports,
+        }))
+    }
+
+    /// The same endpoint with connections of its own, for one of the `IoThreads`. Their tasks run on the thread that makes the calls, and a
+    /// storage node gives them one of its threads too (protocol BA5).
+    #[must_use]
+    pub fn for_one_thread(&self) -> Self {
+        let Inner {
+            env,
+            buffers,
+            config,
+            transports,
+            unanswered,
+            ..
+        } = &*self.0;
+        Self(Arc::new(Inner {
+            env: env.clone(),
+            buffers: buffers.clone(),
+            config: config.clone(),
+            transports: transports.clone(),
+            pool: Pool::new(
+                env.clone(),
+                config.clone(),
+                transports.clone(),
+                buffers,
+                Lane::Thread,
+            ),
+            unanswered: unanswered.clone(),
         }))
     }
 
@@ -200,11 +236,24 @@ impl Endpoint {
         into: ProgramBuf,
         deadline: Instant,
     ) -> Reply<M::Response> {
-        let outgoing = Outgoing {
-            program: Some((into, Landing::Pushed)),
-            ..outgoing_of::<M>(caller, request, Bulk::default(), deadline)
-        };
-        self.call_with::<M>(address, outgoing).await
+        let outgoing = outgoing_of::<M>(caller, request, Bulk::default(), deadline);
+        self.call_with::<M>(address, with_program(outgoing, into, false))
+            .await
+    }
+
+    /// Like `call`, with one source in sealed memory of a program (protocol ZC6). If the loan refuses an access, the call fails or the server
+    /// gets zeros. So the request has to have a checksum of the bytes.
+    pub async fn call_from<M: Rpc>(
+        &self,
+        address: &str,
+        caller: &Caller,
+        request: &M::Request,
+        from: ProgramBuf,
+        deadline: Instant,
+    ) -> Reply<M::Response> {
+        let outgoing = outgoing_of::<M>(caller, request, Bulk::default(), deadline);
+        self.call_with::<M>(address, with_program(outgoing, from, true))
+            .await
     }
 
     async fn call_with<M: Rpc>(&self, address: &str, outgoing: Outgoing) -> Reply<M::Response> {
@@ -336,28 +385,14 @@ impl Endpoint {
         outgoing.trace = trace::current_id();
         let peer = self.0.pool.peer(address);
         let _step = trace::step(outgoing.name, Subject::Peer(peer.name.clone()));
-        let program = outgoing.program.take().map(|(into, _)| into);
-        let longest = program
-            .as_ref()
-            .map_or(outgoing.bulk.longest(), ProgramBuf::len);
+        let program = outgoing.program.as_ref();
+        let longest = program.map_or(outgoing.bulk.longest(), |it| it.buf.len());
         let connection = self.0.pool.get(&peer, longest, outgoing.deadline).await;
         let reply = match connection {
-            Ok(connection) => {
-                if let Some(into) = program {
-                    // The first registration with a card can take long.
-                    let landing = self
-                        .0
-                        .env
-                        .timeout_at(outgoing.deadline, connection.landing(&into));
-                    match landing.await.ok().flatten() {
-                        Some(landing) => outgoing.program = Some((into, landing)),
-                        None => {
-                            outgoing.bulk = Bulk::destination(self.0.buffers.allocate(into.len()))
-                        }
-                    }
-                }
-                connection.call(outgoing).await
-            }
+            Ok(connection) => match self.route(&*connection, &mut outgoing).await {
+                Ok(()) => connection.call(outgoing).await,
+                Err(status) => RawReply::unsent(status, Vec::new()),
+            },
             Err(status) => RawReply::unsent(status, outgoing.bulk.destinations),
         };
         match &reply.result {
@@ -368,6 +403,37 @@ impl Endpoint {
             }
         }
         reply
+    }
+
+    /// Replaces the memory of a program by a buffer, if the connection cannot use it.
+    async fn route(
+        &self,
+        connection: &dyn Connection,
+        outgoing: &mut Outgoing,
+    ) -> Result<(), Status> {
+        let Some(program) = outgoing.program.take() else {
+            return Ok(());
+        };
+        // The first registration with a card can take long.
+        let route = self
+            .0
+            .env
+            .timeout_at(outgoing.deadline, connection.route(&program));
+        let refused = || {
+            Status::new(
+                StatusCode::Cancelled,
+                "the memory of the program cannot be read now",
+            )
+        };
+        match route.await.ok().flatten() {
+            Some(route) => outgoing.program = Some(OfProgram { route, ..program }),
+            None if program.is_source => {
+                outgoing.bulk =
+                    Bulk::source(program.buf.copy(&self.0.buffers).ok_or_else(refused)?);
+            }
+            None => outgoing.bulk = Bulk::destination(self.0.buffers.allocate(program.buf.len())),
+        }
+        Ok(())
     }
 
     fn note_unanswered(&self, address: &str, code: StatusCode) {
@@ -433,7 +499,8 @@ impl Endpoint {
             protection: self.0.transports.protection.clone(),
         };
         let host = without_key(listen.strip_prefix("tcp://").unwrap_or(listen));
-        framed::listen(context, host, self.0.buffers.clone(), accept, shutdown).await
+        let (buffers, threads) = (self.0.buffers.clone(), self.0.transports.threads.clone());
+        framed::listen(context, host, buffers, threads, accept, shutdown).await
     }
 }
 
@@ -449,6 +516,19 @@ fn outgoing_of<M: Rpc>(
     let buffers = bulk.sources.len() + bulk.destinations.len();
     let body = codec::encode_body_with(&(caller, request), buffers * BYTES_PER_BUFFER);
     Outgoing::new(M::NAME, M::SERVICE as u16, M::METHOD, body, bulk, deadline)
+}
+
+fn with_program(outgoing: Outgoing, buf: ProgramBuf, is_source: bool) -> Outgoing {
+    let route = Route::Frames;
+    let program = Some(OfProgram {
+        buf,
+        is_source,
+        route,
+    });
+    Outgoing {
+        program,
+        ..outgoing
+    }
 }
 
 fn outgoing(caller: &Caller, request: &EncodedRequest, bulk: Bulk, deadline: Instant) -> Outgoing {

@@ -346,6 +346,8 @@ pub(crate) enum Lane {
     Calls = 0,
     /// Large payloads: nothing is read ahead, so that no payload byte is copied.
     Bulk = 1,
+    /// Like `Calls`, for the reads of one thread of a mount. A server may give it one of its own threads (protocol BA5).
+    Thread = 2,
 }
 
 /// Where a client waits for a server of the same host, so that both can use shared memory (`transport::shm`).
@@ -481,11 +483,10 @@ impl Hello {
         let hello = Self {
             version_min: u16::from_le_bytes(take(bytes, 0)),
             version_max: u16::from_le_bytes(take(bytes, 2)),
-            lane: if bytes[4] == Lane::Bulk as u8 {
-                Lane::Bulk
-            } else {
-                Lane::Calls
-            },
+            lane: [Lane::Bulk, Lane::Thread]
+                .into_iter()
+                .find(|lane| *lane as u8 == bytes[4])
+                .unwrap_or(Lane::Calls),
             outstanding_max: u32::from_le_bytes(take(bytes, 8)),
             cluster: u32::from_le_bytes(take(bytes, 12)),
             meeting: Meeting::decode(offer).filter(|_| !is_rdma),

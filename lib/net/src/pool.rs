@@ -63,6 +63,8 @@ struct ConnectOptions {
     transports: Transports,
     /// The buffers of calls, if servers of this host can be given access to them.
     memory: Option<Arc<SharedMemory>>,
+    /// The lane for small calls.
+    first: Lane,
 }
 
 pub(crate) struct Peer {
@@ -94,6 +96,7 @@ impl Pool {
         config: Arc<NetConfig>,
         transports: Transports,
         buffers: &BufPool,
+        first: Lane,
     ) -> Self {
         // A mount has its buffers in such memory for the next process, whatever its transports are.
         let memory = buffers.memory().filter(|_| transports.shared_memory);
@@ -103,6 +106,7 @@ impl Pool {
                 config,
                 transports,
                 memory: memory.cloned(),
+                first,
             }),
             peers: Mutex::default(),
         }
@@ -182,11 +186,6 @@ impl Pool {
     }
 }
 
-/// The traffic of a slot.
-fn lane(index: usize) -> Lane {
-    if index == 0 { Lane::Calls } else { Lane::Bulk }
-}
-
 enum SlotAnswer {
     Open(Arc<dyn Connection>),
     Failed(Status),
@@ -204,6 +203,19 @@ impl Peer {
 }
 
 impl ConnectOptions {
+    /// The traffic of a slot.
+    fn lane(&self, index: usize) -> Lane {
+        if index == 0 { self.first } else { Lane::Bulk }
+    }
+
+    /// The tasks of a connection run where it was made.
+    fn spawn(&self, connecting: impl Future<Output = ()> + Send + 'static) {
+        drop(match self.first {
+            Lane::Thread => self.env.spawn_here("connect", connecting),
+            Lane::Calls | Lane::Bulk => self.env.spawn("connect", connecting),
+        });
+    }
+
     /// What a call finds in a slot. Starts an attempt to connect when one is due.
     fn look(self: &Arc<Self>, peer: &Arc<Peer>, index: usize) -> SlotAnswer {
         let mut slot = peer.slots[index].lock();
@@ -228,11 +240,11 @@ impl ConnectOptions {
         drop(slot);
         let (shared, peer) = (self.clone(), peer.clone());
         let connecting = async move {
-            let result = shared.connect(&peer.address, lane(index)).await;
+            let result = shared.connect(&peer.address, shared.lane(index)).await;
             shared.settle(&mut peer.slots[index].lock(), &result);
             sender.send_replace(Some(result));
         };
-        drop(self.env.spawn("connect", connecting));
+        self.spawn(connecting);
         SlotAnswer::Wait(receiver)
     }
 
@@ -240,7 +252,7 @@ impl ConnectOptions {
     fn replace(self: &Arc<Self>, peer: &Arc<Peer>, index: usize) {
         let (shared, peer) = (self.clone(), peer.clone());
         let connecting = async move {
-            let result = shared.connect(&peer.address, lane(index)).await;
+            let result = shared.connect(&peer.address, shared.lane(index)).await;
             let mut slot = peer.slots[index].lock();
             slot.is_replacing = false;
             let before = match (&mut slot.state, result) {
@@ -250,7 +262,7 @@ impl ConnectOptions {
             drop(slot);
             drop(before);
         };
-        drop(self.env.spawn("connect", connecting));
+        self.spawn(connecting);
     }
 
     fn settle(&self, slot: &mut Slot, result: &Result<Arc<dyn Connection>, Status>) {

@@ -54,6 +54,11 @@ pub(crate) trait WriteHalf: Send + Sync {
 
     /// Waits until something can be sent, or until the connection has ended.
     async fn writable(&self) -> io::Result<()>;
+
+    /// The stream of TCP below, for the runtime of the caller. The peer notices nothing. Both halves must not be used any more.
+    fn move_here(self: Box<Self>) -> io::Result<tokio::net::TcpStream> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
 }
 
 /// Writes all of a message that precedes the frames of a connection.
@@ -79,7 +84,7 @@ pub(crate) trait OwnMemory: Send + Sync {
     /// What the server needs to access a buffer, which begins at `offset` of a region. `None` when it cannot.
     fn position(&self, region: &RegionHandle<'_>, offset: usize) -> Option<Position>;
 
-    /// What the server needs to write to the memory of a program, and what makes it stop. `None` when it cannot.
+    /// What the server needs to access the memory of a program, and what makes it stop. `None` when it cannot.
     async fn lend(&self, _env: &Env, _into: &ProgramBuf) -> Option<(Position, ShutOut)> {
         None
     }

@@ -38,7 +38,8 @@ mod failures;
 
 pub(crate) use bulk::{
     a_late_push_of_a_cancelled_call_changes_no_buffer, a_push_outside_is_refused_and_nothing_else,
-    a_reply_follows_the_pushes_before_it,
+    a_reply_follows_the_pushes_before_it, a_thread_has_connections_of_its_own,
+    bytes_are_sent_from_the_memory_of_a_program_only_while_that_is_allowed,
     bytes_land_in_the_memory_of_a_program_only_during_its_loan, pushes_land_at_their_offsets,
     results_come_while_other_parts_go_on, sources_arrive_equal_and_aligned,
 };

@@ -60,6 +60,8 @@ every_transport! {
     results_come_while_other_parts_go_on
     a_late_push_of_a_cancelled_call_changes_no_buffer
     bytes_land_in_the_memory_of_a_program_only_during_its_loan
+    bytes_are_sent_from_the_memory_of_a_program_only_while_that_is_allowed
+    a_thread_has_connections_of_its_own
     a_killed_server_makes_its_calls_unreachable
     calls_reach_a_server_that_came_back
     a_stopping_server_answers_what_is_under_way

@@ -7,7 +7,7 @@ use types::{
     id::InodeId,
     rpc::storage::{
         ListFiles, ListFilesRequest, MeasureFiles, QueryChunks, QueryChunksRequest, QueryLastChunk,
-        QueryLastChunkRequest, ReadMode,
+        QueryLastChunkRequest, ReadMode, UpdateItem,
     },
     status::{Detail, StatusCode},
     version::{ChainVersion, ChunkVersion},
@@ -56,6 +56,25 @@ async fn a_retry_is_answered_and_not_run() {
     cluster.update(1, item(2, b"c"), b"c", SOON).await.unwrap();
     let stale = cluster.update(1, item(1, b"a"), b"a", SOON).await;
     assert_eq!(stale.unwrap_err().code, StatusCode::ChannelStale);
+}
+
+/// ZC6.
+#[tokio::test]
+async fn an_update_that_changes_nothing_cancels_a_late_write_with_its_tag() {
+    let cluster = Cluster::start(2).await;
+    for seq in 1..=2 {
+        let before = cluster.meta(2, chunk(0));
+        let late = cluster.write_item(chunk(0), 0, b"late", tag(3, seq));
+        let cancellation = UpdateItem {
+            update: Update::Truncate { length: CHUNK_SIZE },
+            payload: None,
+            ..late.clone()
+        };
+        cluster.update(1, cancellation, b"", SOON).await.unwrap();
+        cluster.update(1, late, b"late", SOON).await.unwrap();
+        assert_eq!(cluster.meta(2, chunk(0)), before);
+        cluster.write(1, chunk(0), 0, b"next").await.unwrap();
+    }
 }
 
 #[tokio::test]

@@ -3,7 +3,10 @@
 use std::{sync::atomic::Ordering, time::Duration};
 
 use client::{AppendRecord, Reply, Since};
-use common::{backoff::Backoff, buf::SharedBuf};
+use common::{
+    backoff::Backoff,
+    buf::{Payload, ProgramBuf, SharedBuf},
+};
 use futures::future::BoxFuture;
 use handover::{HandoverRecord, Kind};
 use types::{
@@ -341,6 +344,39 @@ impl FileSystem {
         data: SharedBuf,
         options: WriteOptions,
     ) -> BoxFuture<'a, Result<usize, Status>> {
+        self.write_payload(handle, offset, Payload::Buffer(data), options)
+    }
+
+    /// Does the same for a range of one chunk, from sealed memory of a program. See `StorageClient::write_from`.
+    ///
+    /// # Errors
+    /// As `write`.
+    pub fn write_from(
+        &self,
+        handle: HandleId,
+        offset: u64,
+        from: ProgramBuf,
+        is_durable: bool,
+    ) -> BoxFuture<'_, Result<usize, Status>> {
+        let appends = false;
+        self.write_payload(
+            handle,
+            offset,
+            Payload::Program(from),
+            WriteOptions {
+                appends,
+                is_durable,
+            },
+        )
+    }
+
+    fn write_payload(
+        &self,
+        handle: HandleId,
+        offset: u64,
+        data: Payload,
+        options: WriteOptions,
+    ) -> BoxFuture<'_, Result<usize, Status>> {
         Box::pin(async move {
             let handle = self.ctx.writable(handle)?;
             if data.is_empty() {
@@ -348,9 +384,11 @@ impl FileSystem {
             }
             // Otherwise older data could overwrite these bytes later.
             self.parts.writes.write_back(&handle.file).await?;
-            let written = match options.appends {
-                true => self.append(&handle, offset, data).await?,
-                false => self.write_at(&handle, offset, data).await?,
+            let written = match data {
+                Payload::Buffer(data) if options.appends => {
+                    self.append(&handle, offset, data).await?
+                }
+                data => self.write_at(&handle, offset, data).await?,
             };
             // `disconnect` may have given up waiting for this write. Then its length is not reported.
             self.ctx.check_connected()?;
@@ -365,7 +403,7 @@ impl FileSystem {
         &self,
         handle: &FileHandle,
         offset: u64,
-        data: SharedBuf,
+        data: Payload,
     ) -> Result<usize, Status> {
         let (file, length) = (&handle.file, data.len());
         let write = self.parts.sessions.begin_write(handle).await?;
@@ -375,8 +413,14 @@ impl FileSystem {
         let began = file.truncate_version();
         let changes_holes = file.changes_holes(offset);
         let (storage, before) = (self.ctx.storage()?, file.length());
-        let written = storage.write(file.inode, &file.layout, offset, data);
-        let written = written.await;
+        let written = match data {
+            Payload::Buffer(data) => storage.write(file.inode, &file.layout, offset, data).await,
+            Payload::Program(from) => {
+                storage
+                    .write_from(file.inode, &file.layout, offset, from)
+                    .await
+            }
+        };
         let range = offset..offset.saturating_add(length as u64);
         self.parts
             .space
@@ -500,7 +544,7 @@ impl FileSystem {
         })
     }
 
-    /// RecentInodes a file, and releases the locks that were taken through this handle only. The metadata server gets the
+    /// Closes a file, and releases the locks that were taken through this handle only. The metadata server gets the
     /// request in the background, after the writes that are under way; `flush` beforehand returns errors.
     pub fn close(&self, handle: HandleId) {
         self.parts

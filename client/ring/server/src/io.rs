@@ -16,7 +16,7 @@ use std::{
 };
 
 use client::Found;
-use common::{sync::Mutex, trace};
+use common::{buf::Loan, sync::Mutex, trace};
 use discovery::OPERATION_LIMIT;
 use files::{Landed, Needs, WriteOptions};
 use futures::{StreamExt as _, stream::FuturesUnordered};
@@ -36,8 +36,7 @@ use crate::{
 
 /// The longest small I/O. For these, a wake-up costs more than the rest.
 const SMALL_BYTES: u64 = COPIED_MAX;
-/// The size of a piece is that of a chunk, within these bounds. Writing a part of a chunk costs the storage node more
-/// than writing all of it.
+/// The size of a piece is that of a chunk, up to the second of these. Small chunks are grouped into pieces of the first size.
 const PIECE_MIN: u64 = 1 << 20;
 const PIECE_MAX: u64 = 4 << 20;
 /// The pieces of one I/O that run at the same time: enough for every chain of a stripe.
@@ -244,10 +243,10 @@ impl SingleIo {
 
     /// Where the piece ends that begins at `start`. Pieces end at multiples of their size in the file.
     fn end_of_piece(&self, start: u64) -> u64 {
-        let size = match (u64::from(self.io.file.open.chunk_size), self.kind.direction) {
-            // Only a part of one chunk can land in the memory of the program.
-            (chunk, Direction::Read) if chunk > SMALL_BYTES => chunk.min(PIECE_MAX),
-            (chunk, _) => chunk.clamp(PIECE_MIN, PIECE_MAX),
+        let size = match u64::from(self.io.file.open.chunk_size) {
+            // A transport uses the memory of the program only for a part of one chunk.
+            chunk if chunk > SMALL_BYTES => chunk.min(PIECE_MAX),
+            _ => PIECE_MIN,
         };
         let left = size - (self.io.file_offset + start) % size;
         self.io.length.min(start + left)
@@ -311,6 +310,24 @@ impl SingleIo {
         Ok(Done::verified(bytes.len()))
     }
 
+    /// Lends a piece to the transport, or says why it has to be copied.
+    fn lend(&self, start: u64, length: usize) -> Result<Result<Loan, Copied>, Errno> {
+        let (Io { file, memory, .. }, kind) = (&self.io, &self.kind);
+        let is_read = kind.direction == Direction::Read;
+        Ok(if length as u64 <= SMALL_BYTES {
+            Err(Copied::Small)
+        } else if u64::from(file.open.chunk_size) <= SMALL_BYTES {
+            Err(Copied::File)
+        } else if kind.stalls.is_copied() || is_read && !kind.is_introduced.load(Ordering::Relaxed)
+        {
+            Err(Copied::User)
+        } else if memory.is_sealed() || is_read && kind.verifies.load(Ordering::Relaxed) {
+            Ok(memory.lend(self.io.memory_offset + start, length, kind.stalls.clone())?)
+        } else {
+            Err(Copied::Unsealed)
+        })
+    }
+
     /// Lets the transport put a piece into the memory of the program, or says why not. Nothing writes to it after this has returned (protocol ZC5).
     async fn land(
         &self,
@@ -319,16 +336,10 @@ impl SingleIo {
     ) -> Result<Result<(Landed, Option<Checksum>), Copied>, Failure> {
         let (Io { file, memory, .. }, stalls) = (&self.io, &self.kind.stalls);
         let offset = self.io.memory_offset + start;
-        if length as u64 <= SMALL_BYTES {
-            return Ok(Err(Copied::Small));
-        } else if u64::from(file.open.chunk_size) <= SMALL_BYTES {
-            return Ok(Err(Copied::File));
-        } else if stalls.is_copied() || !self.kind.is_introduced.load(Ordering::Relaxed) {
-            return Ok(Err(Copied::User));
-        } else if !memory.is_sealed() && !self.kind.verifies.load(Ordering::Relaxed) {
-            return Ok(Err(Copied::Unsealed));
-        }
-        let loan = memory.lend(offset, length, stalls.clone())?;
+        let loan = match self.lend(start, length)? {
+            Ok(loan) => loan,
+            Err(reason) => return Ok(Err(reason)),
+        };
         let landed =
             self.shared
                 .files
@@ -348,16 +359,37 @@ impl SingleIo {
     async fn write(&self, part: Range<u64>) -> Result<Done, Failure> {
         let (files, handle) = (&self.shared.files, self.io.file.open.handle);
         let length = usize::try_from(part.end - part.start).map_err(|_| Errno::INVAL)?;
+        let (start, stalls) = (self.io.memory_offset + part.start, &self.kind.stalls);
+        let (offset, is_durable) = (
+            self.io.file_offset + part.start,
+            self.io.file.is_synchronous,
+        );
+        let reason = match self.lend(part.start, length)? {
+            Ok(loan) => {
+                let written = files
+                    .write_from(handle, offset, loan.buf(), is_durable)
+                    .await;
+                metrics::copied(Copied::Transport, loan.copied_bytes());
+                let is_withdrawn = loan.is_withdrawn();
+                drop(loan);
+                stalls.until_allowed().await;
+                stalls.watch(|| self.io.memory.unmap(start, length));
+                if !is_withdrawn {
+                    return Ok(Done::verified(written?));
+                }
+                stalls.note_damaged();
+                Copied::User
+            }
+            Err(reason) => reason,
+        };
         let mut bytes = files.buffers().allocate(length);
-        let (offset, stalls) = (self.io.memory_offset + part.start, &self.kind.stalls);
         stalls.until_allowed().await;
-        stalls.watch(|| self.io.memory.read(offset, &mut bytes))?;
-        metrics::copied(Copied::Write, length);
+        stalls.watch(|| self.io.memory.read(start, &mut bytes))?;
+        metrics::copied(reason, length);
         let options = WriteOptions {
             appends: false,
-            is_durable: self.io.file.is_synchronous,
+            is_durable,
         };
-        let offset = self.io.file_offset + part.start;
         let written = files.write(handle, offset, bytes.freeze(), options).await?;
         Ok(Done::verified(written))
     }

@@ -1,6 +1,6 @@
 //! Shared memory of programs.
 //!
-//! Large reads land in it directly if they can (protocol ZC2). Other bytes are copied once between the memory and a buffer of the daemon. A
+//! Large I/Os use it directly if they can (protocol ZC2, ZC6). Other bytes are copied once between the memory and a buffer of the daemon. A
 //! program that changes them during an I/O damages only its own data.
 
 pub(crate) mod ids;

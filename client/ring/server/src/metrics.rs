@@ -15,9 +15,9 @@ const PAUSES: &str = "ring_pauses_total";
 /// Why bytes of an I/O are copied (protocol ZC7).
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Copied {
-    /// A read of up to 64 KiB.
+    /// An I/O of up to 64 KiB.
     Small,
-    /// The program can cut its memory, and does not verify these bytes.
+    /// The program can cut its memory, and this is a write or bytes that it does not verify.
     Unsealed,
     /// The user has blocked a thread, or its bytes were wrong a moment ago.
     User,
@@ -25,8 +25,6 @@ pub(crate) enum Copied {
     Transport,
     /// A hole, the end of the file, buffered data, a data set, small chunks, or a change by another client.
     File,
-    /// A write.
-    Write,
 }
 
 /// `count` I/Os have taken this long.
@@ -37,8 +35,8 @@ pub(crate) fn ios(direction: Direction, took: Duration, count: usize) {
 }
 
 pub(crate) fn copied(reason: Copied, bytes: usize) {
-    const REASONS: [&str; 6] = ["small", "unsealed", "user", "transport", "file", "write"];
-    static KNOWN: LazyLock<[Counter; 6]> =
+    const REASONS: [&str; 5] = ["small", "unsealed", "user", "transport", "file"];
+    static KNOWN: LazyLock<[Counter; 5]> =
         LazyLock::new(|| REASONS.map(|it| counter!(COPIED_BYTES, "reason" => it)));
     KNOWN[reason as usize].increment(bytes as u64);
 }

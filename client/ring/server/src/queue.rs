@@ -72,6 +72,14 @@ impl Queue {
         queue
     }
 
+    /// Lets the runtime of the caller handle the events of the socket. Otherwise they would come through another thread, which is only slower.
+    pub(crate) fn move_here(&mut self) {
+        let copy = std::os::fd::AsFd::as_fd(&self.socket).try_clone_to_owned();
+        if let Ok(moved) = copy.and_then(|copy| UnixStream::from_std(copy.into())) {
+            self.socket = moved;
+        }
+    }
+
     fn access<T>(&self, access: impl FnOnce(&RingMemory) -> T) -> T {
         self.stalls.watch(|| access(&self.memory))
     }

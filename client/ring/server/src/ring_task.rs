@@ -81,8 +81,21 @@ type Ios = Running<BoxFuture<'static, ()>>;
 type Patience = Option<BoxFuture<'static, ()>>;
 
 impl RingTask {
+    /// Runs a ring that reads on an I/O thread (protocol BA5). Writes wait for disks and for other tasks, so they would gain nothing there.
+    pub(crate) async fn serve(mut self, ended: ShutdownSignal) {
+        if self.kind.direction == Direction::Write {
+            return self.run(ended).await;
+        }
+        let threads = self.shared.threads.clone();
+        let moved = async move {
+            self.queue.move_here();
+            self.run(ended).await;
+        };
+        threads.run(moved).await;
+    }
+
     /// Serves the ring until its program closes it, or `ended` is triggered. Then I/Os under way are completed.
-    pub(crate) async fn run(mut self, mut ended: ShutdownSignal) {
+    async fn run(mut self, mut ended: ShutdownSignal) {
         let (mut running, mut patience) = (Running::new(), None);
         self.queue.set_poll_time(self.shared.polling.time());
         if self.kind.direction == Direction::Read {
@@ -430,6 +443,7 @@ mod tests {
         let shared = Arc::new(RingSessions::new(
             files(env),
             common::env::Polling::default(),
+            common::env::IoThreads::new(1, 1),
         ));
         let stalls = shared.stalls.of(env, USER);
         let memory = RingMemory::open(file.as_fd(), ENTRIES).unwrap();

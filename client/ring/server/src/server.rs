@@ -9,7 +9,7 @@ use std::{
 
 use common::{
     descriptors,
-    env::Polling,
+    env::{IoThreads, Polling},
     shutdown::{Shutdown, ShutdownSignal},
     sync::Mutex,
 };
@@ -56,11 +56,12 @@ impl RingServer {
         point: &Path,
         users: Users,
         polling: Polling,
+        threads: IoThreads,
     ) -> io::Result<Self> {
         let listener = Listener::new(files.handover(), point, users)?;
         let socket = listener.path.clone();
         let (shared, shutdown) = (
-            Arc::new(RingSessions::new(files.clone(), polling)),
+            Arc::new(RingSessions::new(files.clone(), polling, threads)),
             Shutdown::new(),
         );
         let (alive, ended) = mpsc::channel(1);

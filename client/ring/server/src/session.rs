@@ -493,7 +493,7 @@ impl Session {
         };
         let (ended, alive) = (self.ended.signal(), self.alive.clone());
         let _task = self.shared.files.env().spawn("ring", async move {
-            task.run(ended).await;
+            task.serve(ended).await;
             drop(alive);
         });
         Ok(())

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use common::{
-    env::Polling,
+    env::{IoThreads, Polling},
     line_limit::{LineDecision, LineLimit},
     sync::Mutex,
 };
@@ -23,6 +23,8 @@ type Sessions = BTreeMap<[u8; 16], (u32, Arc<Tables>)>;
 pub(crate) struct RingSessions {
     pub(crate) files: FileSystem,
     pub(crate) polling: Polling,
+    /// For the rings that read.
+    pub(crate) threads: IoThreads,
     pub(crate) budget: Arc<Budget>,
     pub(crate) quotas: Arc<Quotas>,
     pub(crate) stalls: Stalls,
@@ -33,10 +35,11 @@ pub(crate) struct RingSessions {
 }
 
 impl RingSessions {
-    pub(crate) fn new(files: FileSystem, polling: Polling) -> Self {
+    pub(crate) fn new(files: FileSystem, polling: Polling, threads: IoThreads) -> Self {
         Self {
             files,
             polling,
+            threads,
             budget: Arc::default(),
             quotas: Arc::default(),
             stalls: Stalls::default(),

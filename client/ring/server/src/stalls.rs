@@ -38,7 +38,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 const WATCHED: Duration = Duration::from_secs(120);
 /// So many copies are timed together. Each may block the thread before the first of them is noticed.
 const TOGETHER: usize = 32;
-/// How long the reads of a user are copied after one had to be repeated.
+/// How long the I/Os of a user are copied after one had to be repeated.
 const COPIED_AFTER_DAMAGE: Duration = Duration::from_secs(1);
 
 /// The accounts of all users.
@@ -59,7 +59,7 @@ pub(crate) struct UserStalls {
     /// When all pauses would be over without the allowance.
     owed_until: Mutex<u64>,
     paused_until: AtomicU64,
-    /// Until when reads of the user are copied (protocol ZC3, ZC4).
+    /// Until when I/Os of the user are copied (protocol ZC3, ZC4).
     copied_until: AtomicU64,
     ended: Shutdown,
 }
@@ -163,13 +163,13 @@ impl UserStalls {
         }
     }
 
-    /// Notes that bytes were wrong that a transport had put into memory of the user. They had to be read again, and the user may have caused that.
+    /// Notes that bytes were wrong that a transport had put into memory of the user or taken from it. The I/O had to be repeated, and the user may have caused that.
     pub(crate) fn note_damaged(&self) {
         let until = self.now().saturating_add(nanoseconds(COPIED_AFTER_DAMAGE));
         self.copied_until.fetch_max(until, Relaxed);
     }
 
-    /// Whether transports must not write to the memory of the user now.
+    /// Whether transports must not use the memory of the user now.
     pub(crate) fn is_copied(&self) -> bool {
         let until = self.copied_until.load(Relaxed);
         until > 0 && self.now() < until
@@ -193,7 +193,7 @@ impl UserStalls {
     }
 }
 
-/// A transport cannot wait for the end of a pause. If it is refused, the bytes are read again into a buffer.
+/// A transport cannot wait for the end of a pause. If it is refused, the I/O is repeated through a buffer.
 impl Watch for UserStalls {
     fn run(&self, access: &mut dyn FnMut()) {
         if !self.is_paused() {

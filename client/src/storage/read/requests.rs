@@ -118,7 +118,9 @@ impl Shared {
                 Output::Request(node) => self
                     .env
                     .spawn_detached("read", self.clone().read_from(node)),
-                Output::Wait(wait) => drop(self.env.spawn("read-retry", self.clone().wait(*wait))),
+                Output::Wait(wait) => {
+                    drop(self.env.spawn_here("read-retry", self.clone().wait(*wait)))
+                }
                 Output::Wake(waker) => waker.wake(),
                 Output::Retried(code) => discovery::retried("storage.read", code),
                 Output::HedgeWon => {

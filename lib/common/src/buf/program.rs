@@ -1,10 +1,10 @@
-//! Memory of a program, at the mount (protocol ZC1 to ZC5).
+//! Memory of a program, at the mount (protocol ZC1 to ZC6).
 //!
 //! At any time, a program can change this memory, make its file shorter, or keep the locks of the file. A missing page would kill a process
 //! that touches it. So **this process uses its own instructions only if the file is sealed against shrinking.** Otherwise the kernel
 //! copies the bytes, and reports a missing page as an error. The file is not read or written either, because write(2) waits for a lock.
 //!
-//! A range can be lent to a transport, which puts the bytes of a read there. Invariant: **after the `Loan` was
+//! A range can be lent to a transport, which puts the bytes of a read there or takes those of a write from there. Invariant: **after the `Loan` was
 //! dropped, nothing writes to the range,** however late a server answers.
 
 use std::{
@@ -24,7 +24,7 @@ use rustix::{
 
 use types::checksum::Checksum;
 
-use super::{RegionHandle, RegisteredBuf, slab::RegionState};
+use super::{BufPool, RegionHandle, RegisteredBuf, SharedBuf, slab::RegionState};
 use crate::sync::Mutex;
 
 /// Where the bytes of a read are wanted.
@@ -34,6 +34,30 @@ pub enum Destination {
     Buffer(RegisteredBuf),
     /// In memory of a program.
     Program(ProgramBuf),
+}
+
+/// Where the bytes of a write are.
+#[derive(Clone, Debug)]
+pub enum Payload {
+    /// In memory of this process.
+    Buffer(SharedBuf),
+    /// In sealed memory of a program, which can change them at any time.
+    Program(ProgramBuf),
+}
+
+impl Payload {
+    /// The size in bytes.
+    pub fn len(&self) -> usize {
+        match self {
+            Self::Buffer(buf) => buf.len(),
+            Self::Program(buf) => buf.len(),
+        }
+    }
+
+    /// Whether it has no bytes.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
 }
 
 /// See the module documentation.
@@ -112,7 +136,7 @@ impl ProgramMemory {
         self.mapping.unmap_pages(offset, length);
     }
 
-    /// Lends a range for one read. A network card gets it only if the whole memory `may_be_pinned`. `None` if the range is not
+    /// Lends a range for one I/O. A network card gets it only if the whole memory `may_be_pinned`. `None` if the range is not
     /// inside of it.
     pub fn lend(
         self: &Arc<Self>,
@@ -190,7 +214,7 @@ pub trait Watch: Send + Sync {
 }
 
 /// Makes sure that a device no longer writes to a range. It returns when that is so.
-pub type ShutOut = Box<dyn FnOnce() + Send>;
+pub type ShutOut = Box<dyn FnOnce() + Send + Sync>;
 
 struct Lent {
     memory: Arc<ProgramMemory>,
@@ -205,6 +229,8 @@ struct Lent {
 struct LentState {
     has_ended: bool,
     was_damaged: bool,
+    copied_bytes: usize,
+    is_withdrawn: bool,
     unverified: Option<Checksum>,
     /// Set while a device may write to the range.
     device: Option<ShutOut>,
@@ -215,7 +241,7 @@ struct LentState {
 pub struct Loan(ProgramBuf);
 
 impl Loan {
-    /// The range, for a read.
+    /// The range, for an I/O.
     pub fn buf(&self) -> ProgramBuf {
         self.0.clone()
     }
@@ -225,9 +251,19 @@ impl Loan {
         self.0.0.state.lock().unverified
     }
 
-    /// Whether bytes that should have arrived here were wrong or missing. The program may have caused that.
+    /// See `ProgramBuf::was_damaged`.
     pub fn was_damaged(&self) -> bool {
-        self.0.0.state.lock().was_damaged
+        self.0.was_damaged()
+    }
+
+    /// How many bytes transports had to copy for a write.
+    pub fn copied_bytes(&self) -> usize {
+        self.0.0.state.lock().copied_bytes
+    }
+
+    /// See `ProgramBuf::withdraw`.
+    pub fn is_withdrawn(&self) -> bool {
+        self.0.0.state.lock().is_withdrawn
     }
 }
 
@@ -322,18 +358,51 @@ impl ProgramBuf {
             state.unverified = Some(expected);
             return !state.was_damaged;
         }
-        let verified = self.access(&(0..length), |memory, start| {
-            let start = memory.sealed(start, length)?;
+        if self.load(0..length, Checksum::of) == Some(expected) {
+            return true;
+        }
+        self.note_damaged();
+        self.access(&(0..length), |memory, start| {
+            // SAFETY: as in `ProgramMemory::write`.
+            memory
+                .sealed(start, length)
+                .map(|start| unsafe { start.write_bytes(0, length) })
+        });
+        false
+    }
+
+    /// Lets `look` see a part of the range. `None` if that is refused, or the memory is not sealed. **The bytes can change meanwhile,** so `look`
+    /// may only copy them, pass them to the kernel or compute their checksum. It must not wait.
+    pub fn load<T>(&self, part: Range<usize>, mut look: impl FnMut(&[u8]) -> T) -> Option<T> {
+        self.access(&part, |memory, start| {
+            let start = memory.sealed(start, part.len())?;
             // SAFETY: the range is mapped and has pages. The program can change it, but the reference is only used to load bytes, and no branch or
             // address depends on them.
-            if Checksum::of(unsafe { slice::from_raw_parts(start, length) }) == expected {
-                return Some(());
-            }
-            // SAFETY: as in `ProgramMemory::write`.
-            unsafe { start.write_bytes(0, length) };
-            None
-        });
-        verified.is_some()
+            Some(look(unsafe { slice::from_raw_parts(start, part.len()) }))
+        })
+    }
+
+    /// A copy of the range, for a transport that cannot send from it. `None` as for `load`.
+    pub fn copy(&self, pool: &BufPool) -> Option<SharedBuf> {
+        let mut copy = pool.allocate(self.len());
+        self.load(0..self.len(), |bytes| copy.copy_from_slice(bytes))?;
+        self.0.state.lock().copied_bytes += copy.len();
+        Some(copy.freeze())
+    }
+
+    /// Whether an access was refused, or bytes did not match their checksum. The program may have caused that.
+    pub fn was_damaged(&self) -> bool {
+        self.0.state.lock().was_damaged
+    }
+
+    /// Notes that bytes did not match their checksum.
+    pub fn note_damaged(&self) {
+        self.0.state.lock().was_damaged = true;
+    }
+
+    /// Notes that a write from this range was given up, and that no attempt of it can run any more. It can be made again from a copy.
+    pub fn withdraw(&self) {
+        self.0.state.lock().is_withdrawn = true;
     }
 
     /// The whole memory, for its registration with a device, and the position of the range in it. `None` if it must not be pinned.

@@ -3,7 +3,7 @@
 
 use std::{num::NonZero, sync::Arc, thread, time::Duration};
 
-use super::{Env, Instant, WallClock};
+use super::{Env, Instant, PerThread, WallClock};
 use crate::sync::Mutex;
 
 /// With fewer processors, a thread that polls takes one away from those that have work.
@@ -18,8 +18,15 @@ pub struct Polling(Option<Arc<Shared>>);
 struct Shared {
     env: Env,
     time: Duration,
-    /// Set while a task polls.
+    /// Set while a task of the shared runtime polls.
     until: Mutex<Option<Instant>>,
+    on_threads: PerThread<Mutex<Option<Instant>>>,
+}
+
+impl Shared {
+    fn until(&self) -> &Mutex<Option<Instant>> {
+        self.on_threads.get(Mutex::default).unwrap_or(&self.until)
+    }
 }
 
 impl Polling {
@@ -39,6 +46,7 @@ impl Polling {
                 env: env.clone(),
                 time,
                 until: Mutex::default(),
+                on_threads: PerThread::default(),
             })
         }))
     }
@@ -48,22 +56,22 @@ impl Polling {
         self.0.as_ref().map_or(Duration::ZERO, |shared| shared.time)
     }
 
-    /// Notes that more work will probably arrive soon. One thread of the runtime then does not sleep for `time`.
+    /// Notes that more work will probably arrive soon. One thread of this runtime then does not sleep for `time`.
     pub fn expect_work(&self) {
         let Some(shared) = self.0.clone() else {
             return;
         };
         if shared
-            .until
+            .until()
             .lock()
             .replace(shared.env.now() + shared.time)
             .is_some()
         {
             return;
         }
-        drop(shared.env.clone().spawn("polling", async move {
+        drop(shared.env.clone().spawn_here("polling", async move {
             while shared
-                .until
+                .until()
                 .lock()
                 .take_if(|until| *until <= shared.env.now())
                 .is_none()

@@ -32,8 +32,8 @@ use crate::{
     buf::Push,
     config::NetConfig,
     connection::{
-        Accept, Arrived, BulkAccess, Connection, Landing, Outgoing, RawReply, RawResults, ReplyTo,
-        ServeError, Server, check_reply, unreachable,
+        Accept, Arrived, BulkAccess, Connection, OfProgram, Outgoing, RawReply, RawResults,
+        ReplyTo, Route, ServeError, Server, check_reply, unreachable,
     },
     frame::FrameError,
     protection::{Identified, Protection},
@@ -306,7 +306,7 @@ impl Connection for MemConnection {
     async fn call(&self, request: Outgoing) -> RawReply {
         let deadline = request.deadline;
         let lengths = request.bulk.destinations.iter().map(|buf| buf.len());
-        let program = request.program.map(|(into, _)| into);
+        let program = request.program.map(|program| program.buf);
         let lengths: Vec<usize> = lengths.chain(program.iter().map(ProgramBuf::len)).collect();
         let destinations = request.bulk.destinations.into_iter().map(Some);
         let slot: Slot = Arc::new(Mutex::new(Some(destinations.collect())));
@@ -374,8 +374,8 @@ impl Connection for MemConnection {
         }
     }
 
-    async fn landing(&self, _into: &ProgramBuf) -> Option<Landing> {
-        Some(Landing::Pushed)
+    async fn route(&self, program: &OfProgram) -> Option<Route> {
+        (!program.is_source).then_some(Route::Frames)
     }
 
     fn is_open(&self) -> bool {

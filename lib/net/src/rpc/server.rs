@@ -290,7 +290,7 @@ pub(crate) fn dispatch(env: &Env, handler: Arc<dyn Handler>) -> Accept {
     let env = env.clone();
     Arc::new(move |arrived| {
         // Nothing waits for the task itself. A server that stops waits for the permits in `admission`.
-        drop(env.spawn("request", run(env.clone(), handler.clone(), arrived)));
+        drop(env.spawn_here("request", run(env.clone(), handler.clone(), arrived)));
     })
 }
 

@@ -66,6 +66,18 @@ impl WriteHalf for OwnedWriteHalf {
     async fn writable(&self) -> io::Result<()> {
         Self::writable(self).await
     }
+
+    fn move_here(self: Box<Self>) -> io::Result<TcpStream> {
+        let moved = duplicate((*self).as_ref())?;
+        // Dropping it would shut the socket down.
+        self.forget();
+        Ok(moved)
+    }
+}
+
+/// The same socket, whose events the runtime of the caller handles.
+pub(super) fn duplicate(stream: &TcpStream) -> io::Result<TcpStream> {
+    TcpStream::from_std(stream.as_fd().try_clone_to_owned()?.into())
 }
 
 pub(crate) fn split(stream: TcpStream) -> (Box<dyn ReadHalf>, Box<dyn WriteHalf>) {

@@ -48,6 +48,7 @@ pub(crate) struct TlsSocket {
     state: Mutex<State>,
 }
 
+#[derive(Default)]
 struct State {
     /// `None` when both sides continue in plain text.
     session: Option<Connection>,
@@ -86,6 +87,12 @@ impl TlsSocket {
                 count => received += count,
             }
         }
+    }
+
+    /// Continues the session on the result of `WriteHalf::move_here`. Only possible before anything was read ahead.
+    pub(crate) fn continue_on(&self, stream: TcpStream) -> Arc<Self> {
+        let state = Mutex::new(std::mem::take(&mut *self.state.lock()));
+        Arc::new(Self { stream, state })
     }
 
     fn with<T: Default>(&self, work: impl FnOnce(&mut Connection) -> T) -> T {
@@ -351,6 +358,10 @@ impl WriteHalf for TlsWriting {
 
     async fn writable(&self) -> io::Result<()> {
         self.0.stream.writable().await
+    }
+
+    fn move_here(self: Box<Self>) -> io::Result<TcpStream> {
+        tcp::duplicate(&self.0.stream)
     }
 }
 

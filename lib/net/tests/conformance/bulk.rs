@@ -1,8 +1,11 @@
 //! Claims about bulk data.
 
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicU32, Ordering::Relaxed},
+};
 
-use common::testing::sealed_memory;
+use common::{buf::Watch, env::IoThreads, testing::sealed_memory};
 
 use super::{
     Bulk, BulkIndex, Checksum, Duration, Echo, Fill, FillInParts, FillLate, Fixture, Measure,
@@ -301,4 +304,76 @@ pub(crate) async fn bytes_land_in_the_memory_of_a_program_only_during_its_loan(s
             client.call_into::<Fill>(&address, &caller, &ranges, loan.buf(), fixture.deadline());
         assert!(call.await.result.is_ok() && has(landed));
     }
+}
+
+/// Allows so many accesses.
+struct Allows(AtomicU32);
+
+impl Watch for Allows {
+    fn run(&self, access: &mut dyn FnMut()) {
+        if self
+            .0
+            .fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1))
+            .is_ok()
+        {
+            access();
+        }
+    }
+}
+
+/// ZC6. A frame that has begun is completed with zeros, and the next call is not affected.
+pub(crate) async fn bytes_are_sent_from_the_memory_of_a_program_only_while_that_is_allowed(
+    subject: Subject,
+) {
+    // More than a socket takes at once.
+    const LENGTH: usize = 12 << 20;
+    let (fixture, caller) = (Fixture::new(subject), caller());
+    let (server, client) = (fixture.endpoint(), fixture.endpoint());
+    let address = fixture.serve(&server).await.address();
+    let (memory, _file) = sealed_memory(LENGTH + 4096);
+    let bytes: Vec<u8> = (1..=250).cycle().take(LENGTH).collect();
+    memory.write(100, &bytes).expect("it is inside");
+    let transport = client.transport_to(&address, fixture.deadline()).await;
+    let is_copied = matches!(transport, Ok("shm" | "mem"));
+    for allowed in [u32::MAX, 0, 1, u32::MAX] {
+        let loan = memory.lend(100..100 + LENGTH, true, Arc::new(Allows(allowed.into())));
+        let loan = loan.expect("it is inside");
+        let call =
+            client.call_from::<Measure>(&address, &caller, &1, loan.buf(), fixture.deadline());
+        let result = call.await.result;
+        assert_eq!(result.is_err(), is_copied && allowed == 0, "{result:?}");
+        assert!(result.iter().flatten().all(|it| it.length == LENGTH as u64));
+        let is_right = result.is_ok_and(|found| found[0].checksum == Checksum::of(&bytes));
+        assert_eq!(is_right, !loan.was_damaged(), "{allowed}");
+        // A card needs no permission, because it never waits for a page.
+        let is_refused = allowed == 0 && transport != Ok("rdma");
+        assert!(allowed == 1 || is_right != is_refused, "{allowed}");
+        assert_eq!(
+            loan.copied_bytes(),
+            if is_copied && is_right { LENGTH } else { 0 }
+        );
+    }
+}
+
+/// BA5. The server moves such a connection to one of its threads, in the middle of the handshake.
+pub(crate) async fn a_thread_has_connections_of_its_own(mut subject: Subject) {
+    subject.transports.threads = Some(IoThreads::new(2, 2));
+    let fixture = Fixture::new(subject);
+    let (server, shared) = (fixture.endpoint(), fixture.endpoint());
+    let served = fixture.serve(&server).await;
+    let (address, ranges) = (served.address(), vec![range(0, 0, 5000, 7)]);
+    let clients = [
+        shared.for_one_thread(),
+        shared.for_one_thread(),
+        shared.for_one_thread(),
+        shared,
+    ];
+    for client in clients.iter().cycle().take(8) {
+        let bulk = Bulk::destination(marked(client, 5000));
+        let reply = fixture.call::<Fill>(client, &address, &ranges, bulk).await;
+        assert!(reply.result.is_ok() && reply.destinations[0][..] == [7; 5000]);
+    }
+    served.kill().await;
+    let late = fixture.ask::<Echo>(&clients[0], &address, &vec![1]).await;
+    assert_eq!(code(&late), Some(StatusCode::Unreachable));
 }

@@ -3,6 +3,9 @@
 //! The calling thread submits operations to the kernel. Permits limit their number. One task handles completions
 //! (`ring`). Operations run concurrently and do not wait for each other. The ring owns every buffer from submission to
 //! completion, so a cancelled caller has no effect.
+//!
+//! Each I/O thread has another ring for its reads, whose completions it handles itself (protocol BA5). The permits are
+//! those of the disk.
 
 mod registered;
 mod ring;
@@ -12,7 +15,7 @@ use std::{fs::File, io, sync::Arc};
 use async_trait::async_trait;
 use common::{
     buf::{RegisteredBuf, SharedBuf},
-    env::{Env, Task},
+    env::{Env, PerThread, Task},
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
@@ -35,8 +38,31 @@ pub struct UringDevice {
     /// Reads wait here first. So a write or a sync never waits behind a long queue of them (protocol BA4).
     reads: Semaphore,
     reads_max: u32,
+    shared: Reaped,
+    /// `None` if the kernel has refused another ring.
+    of_threads: PerThread<Option<Reaped>>,
+}
+
+/// A ring with the task that handles its completions.
+#[derive(Debug)]
+struct Reaped {
     ring: Arc<Ring>,
     reaper: Task<()>,
+}
+
+impl Reaped {
+    fn new(env: &Env, ring: Ring) -> io::Result<Self> {
+        let ring = Arc::new(ring);
+        let completions = ring::completions(ring.clone())?;
+        let reaper = env.spawn_here("disk-uring", ring::reap(completions));
+        Ok(Self { ring, reaper })
+    }
+
+    /// Waits for operations in flight.
+    fn close(&self) {
+        self.ring.close();
+        self.reaper.abort();
+    }
 }
 
 impl UringDevice {
@@ -45,9 +71,6 @@ impl UringDevice {
     /// # Errors
     /// When the kernel lacks io_uring or does not allow it.
     pub(crate) fn new(env: &Env, files: Arc<Files>, depth: u32) -> io::Result<Self> {
-        let ring = Arc::new(Ring::new(depth)?);
-        let completions = ring::completions(ring.clone())?;
-        let reaper = env.spawn("disk-uring", ring::reap(completions));
         let reads_max = depth - depth / 4;
         Ok(Self {
             env: env.clone(),
@@ -56,15 +79,30 @@ impl UringDevice {
             depth,
             reads: Semaphore::new(reads_max as usize),
             reads_max,
-            ring,
-            reaper,
+            shared: Reaped::new(env, Ring::new(depth)?)?,
+            of_threads: PerThread::default(),
         })
+    }
+
+    fn rings(&self) -> impl Iterator<Item = &Reaped> {
+        self.of_threads.all().flatten().chain([&self.shared])
+    }
+
+    fn ring_for_reads(&self) -> &Ring {
+        let make = || {
+            let made = Ring::new(self.depth)
+                .and_then(|ring| Reaped::new(&self.env, ring.without_regions()));
+            made.inspect_err(|error| tracing::warn!(%error, "a thread gets no io_uring of its own"))
+                .ok()
+        };
+        let own = self.of_threads.get(make).and_then(Option::as_ref);
+        &own.unwrap_or(&self.shared).ring
     }
 
     /// Keeps a file open, and thereby locked, until the kernel has completed all submitted operations, even if this
     /// process is killed.
     pub(crate) fn hold_until_written(&self, file: &File) {
-        self.ring.hold_until_written(file);
+        self.shared.ring.hold_until_written(file);
     }
 
     async fn blocking<T: Send + 'static>(
@@ -130,7 +168,7 @@ impl UringDevice {
                     Err(error) => results.set(index, Err(error)),
                 }
             }
-            self.ring.push(operations.drain(..))?;
+            self.ring_for_reads().push(operations.drain(..))?;
         }
         // The last use of a removed file has to be that of an operation.
         drop((results, last));
@@ -156,7 +194,7 @@ impl UringDevice {
         operation: Operation,
         done: oneshot::Receiver<io::Result<T>>,
     ) -> io::Result<T> {
-        self.ring.push([operation])?;
+        self.shared.ring.push([operation])?;
         done.await.map_err(|_| closed())?
     }
 }
@@ -178,7 +216,7 @@ impl Device for UringDevice {
     async fn remove(&self, id: FileId) -> io::Result<()> {
         let removed = self.blocking(move |files| files.remove(id)).await;
         // The space of a removed file is freed only after the ring has released the file.
-        self.ring.release_files();
+        self.rings().for_each(|it| it.ring.release_files());
         removed
     }
 
@@ -213,11 +251,11 @@ impl Device for UringDevice {
     }
 
     fn hold(&self) {
-        self.ring.hold();
+        self.shared.ring.hold();
     }
 
     fn release(&self) {
-        self.ring.release();
+        self.shared.ring.release();
     }
 
     async fn available_bytes(&self) -> io::Result<u64> {
@@ -229,15 +267,13 @@ impl Device for UringDevice {
         let all = self.permits.acquire_many(self.depth).await;
         self.permits.close();
         drop(all);
-        self.ring.close();
-        self.reaper.abort();
+        self.rings().for_each(Reaped::close);
     }
 }
 
 impl Drop for UringDevice {
     fn drop(&mut self) {
         // Waits for operations in flight. After this, no write of this process can change the files.
-        self.ring.close();
-        self.reaper.abort();
+        self.rings().for_each(Reaped::close);
     }
 }

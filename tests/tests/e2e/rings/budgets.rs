@@ -63,8 +63,9 @@ impl Reader {
         }
     }
 
-    /// For each read: allocations, readings of the clock, system calls, and the share of the bytes that the mount has copied.
-    fn costs(&self, rounds: usize, batch: usize, length: usize) -> [f64; 4] {
+    /// For each read: allocations, readings of the clock, system calls, and the share of the bytes that the mount has copied. `None` if this is not the steady
+    /// state: a thread of the mount has lost its processor during an access to the memory, so it watches each access for a while (protocol U8).
+    fn costs(&self, rounds: usize, batch: usize, length: usize) -> Option<[f64; 4]> {
         let services = ["mount", "storage-1"].map(|name| self.cluster.service(name).admin_address);
         let names = [
             "process_allocations_total",
@@ -86,14 +87,14 @@ impl Reader {
         // Without what it costs to ask for the counts.
         let [allocations, clock, copied] =
             [0, 1, 2].map(|it| (after[it] - before[it] - (before[it] - first[it])) / reads);
-        let calls = self.system_calls(|| self.read(rounds / 10, batch, length)) / (reads / 10.0);
+        let calls = self.system_calls(|| self.read(rounds / 10, batch, length))? / (reads / 10.0);
         let costs = [allocations, clock, calls, copied / length as f64];
         run::note(&format!("{batch} times {length} bytes: {costs:.2?}"));
-        costs
+        Some(costs)
     }
 
     /// Of this thread, the mount and the storage node.
-    fn system_calls(&self, work: impl FnOnce()) -> f64 {
+    fn system_calls(&self, work: impl FnOnce()) -> Option<f64> {
         let thread = rustix::thread::gettid()
             .as_raw_nonzero()
             .get()
@@ -120,10 +121,15 @@ impl Reader {
             let table = fs::read_to_string(output).expect("strace has written its table");
             let total = table.lines().find(|line| line.ends_with("total"));
             let calls = total.and_then(|line| line.split_whitespace().nth(3)?.parse::<f64>().ok());
-            calls.expect("the table has a total")
+            (!table.contains("getrusage")).then(|| calls.expect("the table has a total"))
         });
-        counts.iter().sum()
+        counts.into_iter().sum()
     }
+}
+
+fn steady_costs(transport: &str, rounds: usize, batch: usize, length: usize) -> [f64; 4] {
+    let costs = (0..10).find_map(|_| Reader::new(transport).costs(rounds, batch, length));
+    costs.expect("the machine is not always busy")
 }
 
 fn expect_within(costs: [f64; 4], budgets: [f64; 4]) {
@@ -139,8 +145,8 @@ fn expect_within(costs: [f64; 4], budgets: [f64; 4]) {
 
 #[test]
 fn small_reads_stay_within_their_budgets() {
-    let reader = Reader::new("shm");
-    let (batch, alone) = (reader.costs(1000, 64, 4096), reader.costs(3000, 1, 4096));
+    let batch = steady_costs("shm", 1000, 64, 4096);
+    let alone = steady_costs("shm", 3000, 1, 4096);
     expect_within(batch, [1.0, 0.65, 0.5, 1.0]);
     expect_within(alone, [53.0, 37.0, 19.0, 1.0]);
 }
@@ -148,7 +154,37 @@ fn small_reads_stay_within_their_budgets() {
 #[test]
 fn large_reads_over_tcp_stay_within_their_budgets() {
     expect_within(
-        Reader::new("tcp").costs(1000, 1, MIB),
+        steady_costs("tcp", 1000, 1, MIB),
         [70.0, f64::MAX, f64::MAX, 0.03],
     );
+}
+
+/// BA5.
+#[test]
+fn the_reads_of_a_ring_wake_one_thread_of_the_mount_and_one_of_the_node() {
+    const READS: u64 = 5000;
+    for transport in ["shm", "tcp"] {
+        let reader = Reader::new(transport);
+        let pids = [
+            reader.cluster.serving_pid(),
+            reader.cluster.pid("storage-1"),
+        ];
+        let second = Program::new(&reader.cluster.mount());
+        let file = File::open(reader.cluster.mount().join("file")).expect("it exists");
+        let of_second = second.register(&file);
+        let rings = [(&reader.program, &reader.file), (&second, &of_second)];
+        for ((program, file), own) in rings.into_iter().zip(["io-0", "io-1"]) {
+            let counts = || pids.map(|pid| [own, ""].map(|name| process::wake_ups_of(pid, name)));
+            let before = counts();
+            (0..READS)
+                .for_each(|number| assert!(program.read(file, number % 4096 * 4096, 4096).is_ok()));
+            for ([own_before, all_before], [own, all]) in before.into_iter().zip(counts()) {
+                let (own, all) = (own - own_before, all - all_before);
+                assert!(
+                    own > READS / 10 && all - own < READS / 10,
+                    "{transport}: {own} of {all}"
+                );
+            }
+        }
+    }
 }

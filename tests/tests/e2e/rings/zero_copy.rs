@@ -1,22 +1,31 @@
-//! Large reads land in the memory of the program, and are right whatever disks, replicas and the program do (protocol ZC2 to ZC7).
+//! Large I/Os use the memory of the program, and are right whatever disks, replicas and the program do (protocol ZC2 to ZC7).
 
 use std::{
     fs::{self, File},
+    io::Read as _,
     os::unix::fs::{FileExt as _, symlink},
     path::Path,
+    process::{Command, Stdio},
     sync::atomic::{AtomicBool, Ordering},
     thread,
     time::Duration,
 };
 
-use ring::{Errno, Memory};
+use ring::{Errno, Io, Memory};
 use rustix::{
     fs::{FallocateFlags, SeekFrom, fallocate, seek},
     process::Signal,
 };
-use tests::{cluster::Cluster, metrics, process, run, wait};
+use tests::{
+    cluster::Cluster,
+    metrics,
+    process::{self, Killed},
+    run,
+    second_mount::SecondMount,
+    wait,
+};
 
-use super::{MEMORY, MIB, Program, content, minus, perform};
+use super::{MEMORY, MIB, Program, content, create, deadline, minus, perform};
 
 /// Memory of both kinds: that of the mount, and a file that the program has registered itself.
 struct Memories {
@@ -78,23 +87,47 @@ impl Memories {
 }
 
 fn two_replicas(transport: &str) -> Cluster {
-    Cluster::up(&[
+    let options = [
         "--storage",
         "2",
         "--replicas",
         "2",
         "--transport",
         transport,
-    ])
+    ];
+    if transport != "rdma" {
+        return Cluster::up(&options);
+    }
+    // The first start only writes the configuration. Leases must be longer than usual, because the processor is emulated.
+    let cluster = Cluster::prepare();
+    let _is_not_ready = cluster.dev_up(&[&options[..], &["--timeout", "1"]].concat());
+    cluster.dev(&["down"]).expect_ok("dev down");
+    cluster.configure("mgmtd-1", "lease_ms", "6000");
+    cluster.dev_up(&["--timeout", "200"]).expect_ok("dev up");
+    cluster
 }
 
 fn of_mount(cluster: &Cluster, name: &str) -> f64 {
     metrics::sum(&cluster.service("mount").admin_address, name)
 }
 
-fn expect_no_copy(mount: &Path, admin_address: &str) {
-    let (memories, bytes) = (Memories::new(mount), content(8 * MIB + 5));
-    let file = memories.store(&mount.join("landed"), &bytes);
+fn expect_no_copy(cluster: &Cluster, memories: &Memories) {
+    let admin_address = &cluster.service("mount").admin_address;
+    let (bytes, opened) = (
+        content(8 * MIB + 5),
+        create(&cluster.mount().join("landed")),
+    );
+    let (file, before) = (
+        memories.program.register(&opened),
+        of_mount(cluster, "ring_copied_bytes_total"),
+    );
+    // ZC6. Only the last bytes are copied.
+    assert_eq!(
+        usize::try_from(memories.program.write(&file, 0, &bytes)),
+        Ok(bytes.len())
+    );
+    assert!(of_mount(cluster, "ring_copied_bytes_total") - before <= 5.0);
+    opened.sync_all().expect("it can be synced");
     // A second replica answers into a buffer. How often that happens depends on the load of the machine.
     let copied = || {
         let [bytes, hedged] = ["ring_copied_bytes_total", "client_hedged_reads_won_total"]
@@ -128,17 +161,27 @@ fn expect_no_copy(mount: &Path, admin_address: &str) {
 }
 
 #[test]
-fn large_reads_over_tcp_are_not_copied() {
+fn large_ios_over_tcp_are_not_copied() {
     let cluster = Cluster::up(&["--storage", "1", "--transport", "tcp"]);
-    expect_no_copy(&cluster.mount(), &cluster.service("mount").admin_address);
+    expect_no_copy(&cluster, &Memories::new(&cluster.mount()));
 }
 
 #[test]
-#[ignore = "needs a cluster with RDMA cards; the suite `rdma` runs it"]
-fn large_reads_over_rdma_are_not_copied() {
-    let [mount, address] = ["RDMA_MOUNT", "RDMA_MOUNT_ADMIN"]
-        .map(|name| std::env::var(name).expect("the suite sets it"));
-    expect_no_copy(Path::new(&mount), &address);
+#[ignore = "needs RDMA cards; the suite `rdma` runs it"]
+fn large_ios_over_rdma_are_not_copied_and_are_right() {
+    let cluster = two_replicas("rdma");
+    let memories = Memories::new(&cluster.mount());
+    expect_no_copy(&cluster, &memories);
+    expect_no_flipped_bit(&cluster, &memories);
+    expect_equal_replicas(&cluster, &memories);
+    let opened = |transport| {
+        of_mount(
+            &cluster,
+            &format!("net_connections_opened_total{{transport=\"{transport}\""),
+        )
+    };
+    assert!(opened("rdma") > 0.0);
+    expect_no_late_write(&cluster, &memories);
 }
 
 /// Flips a bit in each block of a node that begins with `mark`. Returns their number.
@@ -169,49 +212,52 @@ fn damage(cluster: &Cluster, node: &str, mark: &[u8]) -> usize {
 }
 
 /// ZC4.
+fn expect_no_flipped_bit(cluster: &Cluster, memories: &Memories) {
+    const CHUNKS: usize = 8;
+    let mut bytes = content(CHUNKS * MIB);
+    bytes
+        .chunks_mut(MIB)
+        .for_each(|chunk| chunk[..12].copy_from_slice(b"to be marked"));
+    // A whole block, a part of one, and a whole chunk.
+    let paths = [(0, 4096), (50, 100), (0, MIB)]
+        .into_iter()
+        .flat_map(|range| memories.both().map(|memory| (range, memory)));
+    let stored = |(number, path)| {
+        (
+            path,
+            memories.store(&cluster.mount().join(format!("{number}")), &bytes),
+        )
+    };
+    let files: Vec<_> = paths.enumerate().map(stored).collect();
+    assert!(damage(cluster, "storage-1", b"to be marked") >= files.len() * CHUNKS);
+    let noticed = || {
+        metrics::sum(
+            &cluster.service("storage-1").admin_address,
+            "penstock_storage_damaged_chunks_total",
+        )
+    };
+    for (((offset, length), memory), file) in &files {
+        let before = noticed();
+        // Until reads have met the damaged replica, and it knows.
+        wait::until("a damaged chunk", Duration::from_secs(60), || {
+            for start in (0..CHUNKS).map(|chunk| chunk * MIB + offset) {
+                let read = memories.read(memory, file, start, *length);
+                assert!(
+                    read.expect("one replica is good") == bytes[start..][..*length],
+                    "{length} at {start}"
+                );
+            }
+            (noticed() > before)
+                .then_some(())
+                .ok_or_else(|| format!("{length} bytes"))
+        });
+    }
+}
+
 #[test]
 fn no_read_returns_a_flipped_bit() {
-    const CHUNKS: usize = 8;
-    for transport in ["tcp", "shm"] {
-        let cluster = two_replicas(transport);
-        let (memories, mut bytes) = (Memories::new(&cluster.mount()), content(CHUNKS * MIB));
-        bytes
-            .chunks_mut(MIB)
-            .for_each(|chunk| chunk[..12].copy_from_slice(b"to be marked"));
-        // A whole block, a part of one, and a whole chunk.
-        let paths = [(0, 4096), (50, 100), (0, MIB)]
-            .into_iter()
-            .flat_map(|range| memories.both().map(|memory| (range, memory)));
-        let stored = |(number, path)| {
-            (
-                path,
-                memories.store(&cluster.mount().join(format!("{number}")), &bytes),
-            )
-        };
-        let files: Vec<_> = paths.enumerate().map(stored).collect();
-        assert!(damage(&cluster, "storage-1", b"to be marked") >= files.len() * CHUNKS);
-        let noticed = || {
-            metrics::sum(
-                &cluster.service("storage-1").admin_address,
-                "penstock_storage_damaged_chunks_total",
-            )
-        };
-        for (((offset, length), memory), file) in &files {
-            let before = noticed();
-            // Until reads have met the damaged replica, and it knows.
-            wait::until("a damaged chunk", Duration::from_secs(60), || {
-                for start in (0..CHUNKS).map(|chunk| chunk * MIB + offset) {
-                    let read = memories.read(memory, file, start, *length);
-                    assert!(
-                        read.expect("one replica is good") == bytes[start..][..*length],
-                        "{transport}: {length} at {start}"
-                    );
-                }
-                (noticed() > before)
-                    .then_some(())
-                    .ok_or_else(|| format!("{transport}: {length} bytes"))
-            });
-        }
+    for cluster in ["tcp", "shm"].into_iter().map(two_replicas) {
+        expect_no_flipped_bit(&cluster, &Memories::new(&cluster.mount()));
     }
 }
 
@@ -234,60 +280,210 @@ fn a_user_without_spare_rings_gets_verified_bytes() {
     assert!(of_mount(&cluster, "ring_copied_bytes_total") - before >= MIB as f64);
 }
 
-/// ZC5. The node that is suspended answers when it continues, also to a mount whose process was killed.
-#[test]
-fn a_late_replica_writes_nothing_to_a_range_whose_result_was_returned() {
+/// What happens to the mount while a read waits for a suspended node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Mount {
+    Lives,
+    IsReplaced,
+    Dies,
+}
+
+/// Traces a thread of a process for 6 s. If the process is killed meanwhile, it exists until then, like one whose threads wait in the kernel.
+fn hold_back_the_end_of(pid: u32) -> Killed {
+    const SEIZE: &str = "import ctypes, os, sys, time
+thread = next(int(it) for it in os.listdir(f'/proc/{sys.argv[1]}/task') if it != sys.argv[1])
+print(ctypes.CDLL(None).ptrace(0x4206, thread, None, None), flush=True)
+time.sleep(6)";
+    let mut python = Command::new("python3");
+    let tracer = python
+        .args(["-c", SEIZE, &pid.to_string()])
+        .stdout(Stdio::piped());
+    let (mut tracer, mut result) = (Killed(tracer.spawn().expect("python3 is installed")), [0]);
+    let said = tracer.0.stdout.as_mut().expect("it is a pipe");
+    said.read_exact(&mut result)
+        .expect("it says whether it traces");
+    assert_eq!(&result, b"0");
+    tracer
+}
+
+/// ZC5. The node that is suspended answers when it continues, also to a mount whose process was killed. The mount is dead afterwards.
+fn expect_no_late_write(cluster: &Cluster, memories: &Memories) {
     // Its pieces are read at the same time, and so from both replicas.
     const LENGTH: usize = 6 * MIB;
-    for transport in ["tcp", "shm"] {
-        let cluster = two_replicas(transport);
-        let (memories, bytes) = (Memories::new(&cluster.mount()), content(LENGTH));
-        let (file, node) = (
-            memories.store(&cluster.mount().join("file"), &bytes),
-            cluster.pid("storage-1"),
-        );
-        for (memory, kills) in memories.both().into_iter().zip([false, true]) {
-            let read = || {
-                assert!(
-                    memories
-                        .read(memory, &file, 0, LENGTH)
-                        .expect("a replica answers")
-                        == bytes
-                )
-            };
-            wait::until("a late replica", Duration::from_secs(120), || {
-                process::signal(node, Signal::CONT);
-                cluster.wait_all_serving();
-                // They earn the right to ask second replicas.
-                (0..20).for_each(|_| read());
-                let hedged = of_mount(&cluster, "client_hedged_reads_won_total");
-                process::signal(node, Signal::STOP);
-                read();
-                (of_mount(&cluster, "client_hedged_reads_won_total") > hedged)
-                    .then_some(())
-                    .ok_or_else(String::new)
-            });
-            memory.write(3, &vec![9; LENGTH]).expect("it fits");
-            if kills {
-                process::signal(cluster.serving_pid(), Signal::KILL);
-            }
-            process::signal(node, Signal::CONT);
-            cluster.wait_all_serving();
-            for _ in 0..20 {
-                let read = perform(
-                    &memories.program.reads,
-                    memory,
-                    (LENGTH + MIB) as u64,
-                    &file,
-                    0,
-                    MIB,
-                );
-                assert_eq!(usize::try_from(read), Ok(MIB));
-            }
-            let mut kept = vec![0; LENGTH];
-            memory.read(3, &mut kept).expect("it fits");
-            assert!(kept.iter().all(|byte| *byte == 9), "{transport}");
+    let (bytes, ring) = (content(LENGTH), &memories.program.reads);
+    let (file, node) = (
+        memories.store(&cluster.mount().join("late"), &bytes),
+        cluster.pid("storage-1"),
+    );
+    let [sealed, own] = memories.both();
+    for (memory, fate) in [
+        (sealed, Mount::Lives),
+        (own, Mount::IsReplaced),
+        (sealed, Mount::Dies),
+    ] {
+        let (holder, serving) = (cluster.pid("mount"), cluster.serving_pid());
+        for _ in 0..10 {
+            assert!(
+                memories
+                    .read(memory, &file, 0, LENGTH)
+                    .expect("it is there")
+                    == bytes
+            );
         }
+        let tracer = (fate != Mount::Lives).then(|| hold_back_the_end_of(serving));
+        // For a moment, the other node is suspended too, so that no read ends before the mount does.
+        let both = [node, cluster.pid("storage-2")];
+        both.into_iter()
+            .for_each(|node| process::signal(node, Signal::STOP));
+        let io = Io {
+            memory,
+            memory_offset: 3,
+            file: &file,
+            file_offset: 0,
+            length: LENGTH as u64,
+        };
+        let (mut done, count) = (Vec::new(), 8);
+        (0..count).for_each(|_| _ = ring.prepare(&io).expect("it is valid"));
+        let waited = ring.wait(
+            &mut done,
+            count,
+            count,
+            Some(deadline(Duration::from_millis(200))),
+        );
+        assert!(waited.is_ok() && done.is_empty());
+        match fate {
+            Mount::Lives => {}
+            Mount::IsReplaced => process::signal(serving, Signal::KILL),
+            Mount::Dies => process::kill_group(holder),
+        }
+        process::signal(both[1], Signal::CONT);
+        ring.wait(&mut done, count, count, None)
+            .expect("each read has a result");
+        let has_thread =
+            |_| fs::read_dir(format!("/proc/{serving}/task")).is_ok_and(|it| it.count() > 1);
+        assert!(
+            !tracer.as_ref().is_some_and(has_thread),
+            "{fate:?}: the old process still exists"
+        );
+        let is_whole = |done: &ring::Completion| usize::try_from(done.result) == Ok(LENGTH);
+        assert_eq!(done.iter().all(is_whole), fate != Mount::Dies, "{done:?}");
+        memory.write(3, &vec![9; LENGTH]).expect("it fits");
+        process::signal(node, Signal::CONT);
+        cluster.wait_all_serving();
+        // Data takes the same way through the node as its late answers.
+        let other = SecondMount::new(cluster);
+        assert!((0..3).all(|_| fs::read(other.path().join("late")).is_ok_and(|it| it == bytes)));
+        let mut kept = vec![0; LENGTH];
+        memory.read(3, &mut kept).expect("it fits");
+        assert!(kept.iter().all(|byte| *byte == 9), "{fate:?}");
+    }
+}
+
+#[test]
+fn a_late_replica_writes_nothing_to_a_range_whose_result_was_returned() {
+    for cluster in ["tcp", "shm"].into_iter().map(two_replicas) {
+        expect_no_late_write(&cluster, &Memories::new(&cluster.mount()));
+    }
+}
+
+/// ZC6. The program changes one byte of each chunk while it is written.
+fn expect_equal_replicas(cluster: &Cluster, memories: &Memories) {
+    let Program { memory, writes, .. } = &memories.program;
+    let (mut bytes, opened) = (content(2 * MIB), create(&cluster.mount().join("changed")));
+    let (file, is_over) = (memories.program.register(&opened), AtomicBool::new(false));
+    memory.write(0, &bytes).expect("it fits");
+    let repeated = || of_mount(cluster, "ring_copied_bytes_total{reason=\"user\"");
+    let mut results = Vec::new();
+    thread::scope(|scope| {
+        scope.spawn(|| {
+            for byte in (0..=255)
+                .cycle()
+                .take_while(|_| !is_over.load(Ordering::Relaxed))
+            {
+                [MIB - 1, 2 * MIB - 1]
+                    .into_iter()
+                    .for_each(|at| memory.write(at, &[byte]).expect("it fits"));
+                wait::pause(Duration::from_micros(100));
+            }
+        });
+        let before = repeated();
+        while results.len() < 200 && repeated() <= before {
+            results.push(perform(writes, memory, 0, &file, 0, 2 * MIB));
+        }
+        is_over.store(true, Ordering::Relaxed);
+    });
+    assert!(results.len() < 200, "no write was repeated");
+    assert!(
+        results.iter().all(|it| usize::try_from(*it) == Ok(2 * MIB)),
+        "{results:?}"
+    );
+    // Reads take turns between the replicas.
+    let read = || {
+        memories
+            .read(memory, &file, 0, 2 * MIB)
+            .expect("it is there")
+    };
+    let first = read();
+    [MIB - 1, 2 * MIB - 1]
+        .into_iter()
+        .for_each(|at| bytes[at] = first[at]);
+    assert!(first == bytes && (0..10).all(|_| read() == bytes));
+}
+
+/// ZC6. The node has the request of a mount that is killed. The program changes its bytes, which the next process then writes.
+fn expect_no_old_write(cluster: &Cluster, memories: &Memories) {
+    let Program { memory, writes, .. } = &memories.program;
+    let opened = create(&cluster.mount().join("killed"));
+    let (file, mut done) = (memories.program.register(&opened), Vec::new());
+    let nodes = ["storage-1", "storage-2"].map(|name| cluster.pid(name));
+    for round in 1..=3 {
+        // Now the connections are open, and the bytes are not copied any more.
+        wait::until(
+            "a write that is sent directly",
+            Duration::from_secs(60),
+            || {
+                let copied = || of_mount(cluster, "ring_copied_bytes_total{reason=\"user\"");
+                let before = copied();
+                (0..2).for_each(|_| assert!(memories.program.write(&file, 0, &vec![0; MIB]) > 0));
+                (copied() <= before).then_some(()).ok_or_else(String::new)
+            },
+        );
+        let serving = cluster.serving_pid();
+        memory.write(0, &vec![99; MIB]).expect("it fits");
+        nodes
+            .into_iter()
+            .for_each(|node| process::signal(node, Signal::STOP));
+        let io = Io {
+            memory,
+            memory_offset: 0,
+            file: &file,
+            file_offset: 0,
+            length: MIB as u64,
+        };
+        writes.prepare(&io).expect("it is valid");
+        writes
+            .wait(&mut done, 1, 1, Some(deadline(Duration::from_millis(200))))
+            .expect("the mount lives");
+        process::signal(serving, Signal::KILL);
+        memory.write(0, &vec![round; MIB]).expect("it fits");
+        nodes
+            .into_iter()
+            .for_each(|node| process::signal(node, Signal::CONT));
+        writes.wait(&mut done, 1, 1, None).expect("the mount lives");
+        assert_eq!(
+            done.drain(..).map(|it| it.result).collect::<Vec<_>>(),
+            [1 << 20]
+        );
+        assert!((0..4).all(|_| memories.read(memory, &file, 0, MIB) == Ok(vec![round; MIB])));
+    }
+}
+
+#[test]
+fn a_program_that_changes_its_memory_during_writes_leaves_the_replicas_equal() {
+    for cluster in ["tcp", "shm"].into_iter().map(two_replicas) {
+        let memories = Memories::new(&cluster.mount());
+        expect_equal_replicas(&cluster, &memories);
+        expect_no_old_write(&cluster, &memories);
     }
 }
 

@@ -53,6 +53,8 @@ pub(super) struct Call {
     is_filled_directly: bool,
     /// The sources that the server reads directly. They must not change before the reply.
     sources: Vec<SharedBuf>,
+    /// The same in the memory of a program, which has to stay registered with the card.
+    source_of_program: Option<ProgramBuf>,
     results: Option<mpsc::Sender<RawResults>>,
     done: oneshot::Sender<RawReply>,
     is_abandoned: bool,
@@ -81,6 +83,7 @@ impl Call {
             program,
             is_filled_directly: false,
             sources: Vec::new(),
+            source_of_program: None,
             results,
             done,
             is_abandoned: false,
@@ -89,7 +92,13 @@ impl Call {
     }
 
     /// The same call with buffers that the server accesses directly.
-    pub(super) fn accessed(mut self, sources: Vec<SharedBuf>, destinations: bool) -> Self {
+    pub(super) fn accessed(
+        mut self,
+        sources: Vec<SharedBuf>,
+        of_program: Option<ProgramBuf>,
+        destinations: bool,
+    ) -> Self {
+        self.source_of_program = of_program;
         self.sources = sources;
         self.is_filled_directly = destinations;
         self
@@ -97,13 +106,17 @@ impl Call {
 
     /// Whether the server may access buffers of the call.
     fn is_accessed(&self) -> bool {
-        self.is_filled_directly || !self.sources.is_empty()
+        self.is_filled_directly || !self.sources.is_empty() || self.source_of_program.is_some()
     }
 
     fn bytes(&self) -> usize {
         let sources = self.sources.iter().map(|source| source.len());
         let destinations = self.destinations.iter().map(|one| one.length);
-        let program = self.program.iter().map(ProgramBuf::len);
+        let program = self
+            .program
+            .iter()
+            .chain(&self.source_of_program)
+            .map(ProgramBuf::len);
         sources.chain(destinations).chain(program).sum()
     }
 

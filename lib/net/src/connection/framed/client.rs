@@ -36,7 +36,7 @@ use super::{
 };
 use crate::{
     config::NetConfig,
-    connection::{Connection, Landing, Outgoing, RawReply, unreachable},
+    connection::{Connection, OfProgram, Outgoing, RawReply, Route, unreachable},
     frame::{
         self, FLAG_DESTINATIONS_IN_MEMORY, FLAG_IN_PARTS, FLAG_SOURCES_IN_MEMORY, FrameError,
         Header, Kind, Lane, Position,
@@ -161,13 +161,13 @@ fn start(
     let stall = context.config.stall();
     shared
         .link
-        .adopt(context.env.spawn("client-writer", async move {
+        .adopt(context.env.spawn_here("client-writer", async move {
             let reason = writing.link.write_frames(stall).await;
             writing.close(&reason);
         }));
     shared
         .link
-        .adopt(context.env.spawn("client-reader", async move {
+        .adopt(context.env.spawn_here("client-reader", async move {
             let reason = read_replies(&reading, &mut reader).await;
             reading.close(&reason);
         }));
@@ -314,15 +314,13 @@ impl Connection for FramedConnection {
                 return RawReply::unsent(status, destinations);
             }
         };
-        let (program, landing) = request.program.unzip();
-        if let Some((into, Landing::Written(_, shut_out))) = program.as_ref().zip(landing)
-            && !into.give_to_device(shut_out)
-        {
+        let Some([destination, source]) = request.program.map_or(Some([None, None]), hand_over)
+        else {
             let status = Status::new(StatusCode::Cancelled, "the read has ended");
             return RawReply::unsent(status, destinations);
-        }
-        let (call, receiver) = Call::new(destinations, program, results);
-        let call = call.accessed(sources, is_filled_directly);
+        };
+        let (call, receiver) = Call::new(destinations, destination, results);
+        let call = call.accessed(sources, source, is_filled_directly);
         let under_way = match self.register(id, call, now) {
             Ok(under_way) => under_way,
             Err(destinations) => return RawReply::unsent(self.shared.broken(), destinations),
@@ -354,12 +352,12 @@ impl Connection for FramedConnection {
         }
     }
 
-    async fn landing(&self, into: &ProgramBuf) -> Option<Landing> {
+    async fn route(&self, program: &OfProgram) -> Option<Route> {
         let Some(memory) = &self.shared.memory else {
-            return self.can_land.then_some(Landing::Pushed);
+            return (program.is_source || self.can_land).then_some(Route::Frames);
         };
-        let (position, shut_out) = memory.lend(&self.env, into).await?;
-        Some(Landing::Written(position, shut_out))
+        let (position, shut_out) = memory.lend(&self.env, &program.buf).await?;
+        Some(Route::Direct(position, shut_out))
     }
 
     fn is_open(&self) -> bool {
@@ -425,6 +423,25 @@ impl FramedConnection {
     }
 }
 
+/// What a call keeps of the memory of a program: its destination, or a source that the server reads directly. `None` if the loan has ended.
+fn hand_over(
+    OfProgram {
+        buf,
+        is_source,
+        route,
+    }: OfProgram,
+) -> Option<[Option<ProgramBuf>; 2]> {
+    match (is_source, route) {
+        (true, Route::Frames) => Some([None, None]),
+        // A late server need not be shut out: it changes nothing here, and other bytes do not match the checksum.
+        (true, Route::Direct(..)) => Some([None, Some(buf)]),
+        (false, Route::Frames) => Some([Some(buf), None]),
+        (false, Route::Direct(_, shut_out)) => {
+            buf.give_to_device(shut_out).then_some([Some(buf), None])
+        }
+    }
+}
+
 /// A request that can be sent.
 struct Prepared {
     frame: OutFrame,
@@ -446,10 +463,30 @@ fn prepare(
 ) -> Result<Prepared, FrameError> {
     let sources = std::mem::take(&mut request.bulk.sources);
     let mut body = std::mem::take(&mut request.body);
-    let count = destinations.len() + usize::from(request.program.is_some());
+    let program = |is_source| {
+        request
+            .program
+            .as_ref()
+            .filter(|it| it.is_source == is_source)
+    };
+    let position = |region: RegionHandle<'_>, offset| memory?.position(&region, offset);
+    let of_program = |program: &OfProgram| match program.route {
+        Route::Frames => (None, program.buf.len()),
+        Route::Direct(position, _) => (Some(position), program.buf.len()),
+    };
+    let of_sources = sources
+        .iter()
+        .map(|buf| (position(buf.region(), buf.region_offset()), buf.len()))
+        .chain(program(true).map(of_program));
+    let of_destinations = destinations
+        .iter()
+        .map(|buf| (position(buf.region(), buf.region_offset()), buf.len()))
+        .chain(program(false).map(of_program));
+    let source_count = sources.len() + usize::from(program(true).is_some());
+    let count = destinations.len() + usize::from(program(false).is_some());
     let too_many = |_| FrameError::TooLarge {
         what: "a bulk table",
-        found: (sources.len() + count) as u64,
+        found: (source_count + count) as u64,
         max: u64::from(config.buffers_max),
     };
     let mut header = Header::new(Kind::Request);
@@ -457,26 +494,19 @@ fn prepare(
     header.service = request.service;
     header.method = request.method;
     header.method_version = request.method_version;
-    header.source_count = u16::try_from(sources.len()).map_err(too_many)?;
+    header.source_count = u16::try_from(source_count).map_err(too_many)?;
     header.destination_count = u16::try_from(count).map_err(too_many)?;
     header.body_length = u32::try_from(body.len()).unwrap_or(u32::MAX);
-    header.payload_length = sources.iter().map(|source| source.len() as u64).sum();
+    header.payload_length = sources
+        .iter()
+        .map(|source| source.len())
+        .chain(program(true).map(|it| it.buf.len()))
+        .sum::<usize>() as u64;
     header.deadline_ms = remaining_ms(request.deadline, now);
     header.trace = request.trace.map_or(0, TraceId::number);
     header.check(config)?;
-    let position = |region: RegionHandle<'_>, offset| memory?.position(&region, offset);
-    let of_sources = sources
-        .iter()
-        .map(|buf| (position(buf.region(), buf.region_offset()), buf.len()));
     let are_read_directly = append_table(&mut body, of_sources)?;
-    let of_buffers = destinations
-        .iter()
-        .map(|buf| (position(buf.region(), buf.region_offset()), buf.len()));
-    let of_program = request.program.iter().map(|(into, landing)| match landing {
-        Landing::Pushed => (None, into.len()),
-        Landing::Written(position, _) => (Some(*position), into.len()),
-    });
-    let is_filled_directly = append_table(&mut body, of_buffers.chain(of_program))?;
+    let is_filled_directly = append_table(&mut body, of_destinations)?;
     let flag = |is_set, flag| if is_set { flag } else { 0 };
     header.flags = flag(in_parts, FLAG_IN_PARTS)
         | flag(are_read_directly, FLAG_SOURCES_IN_MEMORY)
@@ -487,7 +517,11 @@ fn prepare(
         false => (sources, Vec::new()),
     };
     Ok(Prepared {
-        frame: OutFrame::new(&header, body, payload),
+        frame: OutFrame::new(&header, body, payload).ending_with(
+            program(true)
+                .filter(|_| !are_read_directly)
+                .map(|it| it.buf.clone()),
+        ),
         sources,
         is_filled_directly,
     })

@@ -181,6 +181,25 @@ pub(super) struct Introduced {
     pub(super) identified: Option<Identified>,
 }
 
+impl Introduced {
+    /// Waits for the Hello of the client.
+    pub(super) async fn hello(&mut self) -> Result<Hello, CloseReason> {
+        let header = self.begun.reader.header().await?;
+        if header.kind != Kind::Hello {
+            return Err(no_hello());
+        }
+        Ok(Hello::decode(
+            &read_body(&mut self.begun.reader, &header).await?,
+        )?)
+    }
+
+    /// See `Begun::move_here`.
+    pub(super) fn move_here(self, context: &Context) -> Result<Self, CloseReason> {
+        let begun = self.begun.move_here(context)?;
+        Ok(Self { begun, ..self })
+    }
+}
+
 /// Finds out who has connected.
 pub(super) async fn introduce(
     context: &Context,
@@ -196,22 +215,18 @@ pub(super) async fn introduce(
     })
 }
 
-/// Greets a client, and answers with the version to use.
+/// Answers the Hello of a client with the version to use.
 pub(super) async fn greet_client(
     context: &Context,
     memories: &PeerMemories,
     introduced: Introduced,
+    hello: Hello,
 ) -> Result<Greeted<Arc<dyn ClientMemory>>, CloseReason> {
     let Introduced {
-        mut begun,
+        begun,
         path,
         identified,
     } = introduced;
-    let header = begun.reader.header().await?;
-    if header.kind != Kind::Hello {
-        return Err(no_hello());
-    }
-    let hello = Hello::decode(&read_body(&mut begun.reader, &header).await?)?;
     if cluster_mark::differ(hello.cluster, context.cluster.get()) {
         // The client finds the difference by itself, and tries again until its own cluster answers.
         let answer = client_hello(context, hello.lane);

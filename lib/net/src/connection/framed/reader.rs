@@ -56,7 +56,7 @@ impl FrameReader {
 
     pub(super) fn set_lane(&mut self, lane: Lane) {
         let capacity = match lane {
-            Lane::Calls => AHEAD,
+            Lane::Calls | Lane::Thread => AHEAD,
             Lane::Bulk => HEADER_LENGTH,
         };
         self.staged.resize(capacity.max(self.end), 0);

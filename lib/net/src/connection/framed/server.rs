@@ -22,7 +22,7 @@ use std::{
 use bytes::Bytes;
 use common::{
     buf::{BUF_ALIGN, BufPool, SharedBuf},
-    env::Instant,
+    env::{Instant, IoThreads},
     line_limit::LineDecision,
     shutdown::{Shutdown, ShutdownSignal},
     trace::TraceId,
@@ -53,7 +53,7 @@ use crate::{
     connection::{Accept, Arrived, ServeError, Server},
     frame::{
         BulkTable, FLAG_DESTINATIONS_IN_MEMORY, FLAG_IN_PARTS, FLAG_SOURCES_IN_MEMORY, FrameError,
-        Header, Kind,
+        Header, Hello, Kind, Lane,
     },
     metrics,
     protection::List,
@@ -94,6 +94,7 @@ pub(crate) async fn listen(
     context: Context,
     host: &str,
     buffers: BufPool,
+    threads: Option<IoThreads>,
     accept: Accept,
     shutdown: ShutdownSignal,
 ) -> Result<Server, ServeError> {
@@ -113,6 +114,7 @@ pub(crate) async fn listen(
     let kill = Shutdown::new();
     let server = Arc::new(FrameServer {
         buffers,
+        threads,
         accept,
         connections: Arc::new(Connections::new(&context)),
         memories: PeerMemories::default(),
@@ -143,6 +145,7 @@ fn with_key(host: &str, context: &Context) -> String {
 struct FrameServer {
     context: Context,
     buffers: BufPool,
+    threads: Option<IoThreads>,
     accept: Accept,
     connections: Arc<Connections>,
     /// What clients of this host have passed.
@@ -232,8 +235,7 @@ impl FrameServer {
         let server = self.clone();
         let task = self.context.env.spawn("server-connection", async move {
             metrics::connection_opened();
-            let open = Open(server, id);
-            open.0.run(id, introduced, peer).await;
+            Open(server, id).serve(introduced, peer).await;
         });
         entries.insert(id, self.connections.entry(task, owner));
         drop(entries);
@@ -285,15 +287,31 @@ impl FrameServer {
         self.connections.entries.lock().get(&id)?.peer.clone()
     }
 
-    /// Serves a connection from the handshake to its end.
-    async fn run(self: &Arc<Self>, id: u64, introduced: Introduced, peer: Arc<str>) {
+    /// Runs a step of a handshake that has begun at `began`.
+    async fn in_time<T>(
+        &self,
+        began: Instant,
+        step: impl Future<Output = Result<T, CloseReason>>,
+    ) -> Result<T, CloseReason> {
         let ms = self.context.config.handshake_ms_max;
-        let greeting = greeting::greet_client(&self.context, &self.memories, introduced);
-        let limit = Duration::from_millis(ms);
-        let greeted = match self.context.env.timeout(limit, greeting).await {
-            Ok(greeted) => greeted,
-            Err(_) => Err(CloseReason::Handshake { ms }),
-        };
+        let ended = self
+            .context
+            .env
+            .timeout_at(began + Duration::from_millis(ms), step);
+        ended.await.unwrap_or(Err(CloseReason::Handshake { ms }))
+    }
+
+    /// Serves a connection from the Hello of its client to its end.
+    async fn run(
+        self: &Arc<Self>,
+        id: u64,
+        introduced: Introduced,
+        hello: Hello,
+        began: Instant,
+        peer: Arc<str>,
+    ) {
+        let greeting = greeting::greet_client(&self.context, &self.memories, introduced, hello);
+        let greeted = self.in_time(began, greeting).await;
         let Greeted {
             mut reader,
             socket,
@@ -334,7 +352,7 @@ impl FrameServer {
         let (server, writing) = (self.clone(), peer.clone());
         let stall = self.context.config.stall();
         peer.link
-            .adopt(self.context.env.spawn("server-writer", async move {
+            .adopt(self.context.env.spawn_here("server-writer", async move {
                 let reason = writing.link.write_frames(stall).await;
                 writing.link.close(&reason);
                 server.end_reader(id);
@@ -654,6 +672,33 @@ impl FrameServer {
 
 /// Removes a connection from the list when its task ends, also when the task is aborted.
 struct Open(Arc<FrameServer>, u64);
+
+impl Open {
+    /// Serves the connection, on an I/O thread if its client asks for that (protocol BA5).
+    async fn serve(self, mut introduced: Introduced, peer: Arc<str>) {
+        let began = self.0.context.env.now();
+        let hello = match self.0.in_time(began, introduced.hello()).await {
+            Ok(hello) => hello,
+            Err(reason) => return record_close(&self.0.context.env, &peer, &reason),
+        };
+        let Some(threads) = self
+            .0
+            .threads
+            .clone()
+            .filter(|_| hello.lane == Lane::Thread)
+        else {
+            return self.0.run(self.1, introduced, hello, began, peer).await;
+        };
+        let moved = async move {
+            let Self(server, id) = &self;
+            match introduced.move_here(&server.context) {
+                Ok(introduced) => server.run(*id, introduced, hello, began, peer).await,
+                Err(reason) => record_close(&server.context.env, &peer, &reason),
+            }
+        };
+        Box::pin(threads.run(moved)).await;
+    }
+}
 
 impl Drop for Open {
     fn drop(&mut self) {

@@ -6,7 +6,10 @@ use std::{
     time::Duration,
 };
 
-use common::{buf::SharedBuf, env::Env};
+use common::{
+    buf::{ProgramBuf, SharedBuf},
+    env::Env,
+};
 use tokio::{sync::oneshot, task::coop::consume_budget};
 
 use super::{CloseReason, budget::Progress};
@@ -21,11 +24,16 @@ const SLICES_MAX: usize = 132;
 /// The most frames that are taken from the queue at once.
 const FRAME_BATCH: usize = 32;
 
+/// What is sent instead of bytes of a program that may not be read any more. The frame has begun, and other calls need the connection.
+static ZEROS: [u8; 16 << 10] = [0; _];
+
 /// A frame to be written.
 pub(super) struct OutFrame {
     header: [u8; HEADER_LENGTH],
     body: Vec<u8>,
     payload: Vec<SharedBuf>,
+    /// The end of the payload, in the memory of a program.
+    program: Option<ProgramBuf>,
     /// The permission to send the payload; given back when the frame has been written.
     pub(super) permit: Option<PushPermit>,
     written: Option<oneshot::Sender<()>>,
@@ -39,10 +47,17 @@ impl OutFrame {
             header: header.encode(),
             body,
             payload,
+            program: None,
             permit: None,
             written: None,
             is_sent_at_once: false,
         }
+    }
+
+    /// The frame with more payload, which is read only when the socket takes it (protocol ZC6).
+    pub(super) fn ending_with(mut self, program: Option<ProgramBuf>) -> Self {
+        self.program = program;
+        self
     }
 
     /// The frame with a permission that the sender already has.
@@ -63,7 +78,7 @@ impl OutFrame {
         self
     }
 
-    /// A part of the frame; `None` after the last one. A part may be empty.
+    /// A part of the frame; `None` after the last one before `program`. A part may be empty.
     fn part(&self, index: usize) -> Option<&[u8]> {
         match index {
             0 => Some(&self.header),
@@ -73,7 +88,10 @@ impl OutFrame {
     }
 
     pub(super) fn payload_length(&self) -> usize {
-        self.payload.iter().map(|payload| payload.len()).sum()
+        let lengths = self.payload.iter().map(|payload| payload.len());
+        lengths
+            .chain(self.program.iter().map(ProgramBuf::len))
+            .sum()
     }
 
     /// The bytes of the whole frame.
@@ -129,11 +147,12 @@ impl Writer {
         progress.begin();
         loop {
             let mut slices = [IoSlice::new(&[]); SLICES_MAX];
-            let count = gather(&self.batch, self.cursor, &mut slices);
-            if count == 0 {
-                break;
-            }
-            match self.socket.try_write_vectored(&slices[..count]) {
+            let written = match gather(&self.batch, self.cursor, &mut slices) {
+                (0, None) => break,
+                (count, None) => self.socket.try_write_vectored(&slices[..count]),
+                (count, Some((from, offset))) => self.write_from(&slices[..count], from, offset),
+            };
+            match written {
                 Ok(0) => {
                     self.failure = Some(io::ErrorKind::WriteZero.into());
                     return false;
@@ -157,6 +176,22 @@ impl Writer {
             let _gone = written.send(()).is_err();
         }
         true
+    }
+
+    /// Writes `before`, and bytes of a program from `offset` on.
+    fn write_from(
+        &self,
+        before: &[IoSlice<'_>],
+        from: &ProgramBuf,
+        offset: usize,
+    ) -> io::Result<usize> {
+        let write = |rest: &[u8]| {
+            let mut slices = [IoSlice::new(rest); SLICES_MAX + 1];
+            slices[..before.len()].copy_from_slice(before);
+            self.socket.try_write_vectored(&slices[..=before.len()])
+        };
+        let written = from.load(offset..from.len(), write);
+        written.unwrap_or_else(|| write(&ZEROS[..ZEROS.len().min(from.len() - offset)]))
     }
 
     /// Writes the rest of the batch.
@@ -197,19 +232,20 @@ struct Cursor {
     offset: usize,
 }
 
-/// Fills `slices` with the bytes from `cursor` on. Returns the number of slices.
+/// Fills `slices` with the bytes from `cursor` on. Returns the number of slices, and the memory of a program that follows them, with the offset of its next
+/// byte.
 fn gather<'a>(
     frames: &'a [OutFrame],
     mut cursor: Cursor,
     slices: &mut [IoSlice<'a>; SLICES_MAX],
-) -> usize {
+) -> (usize, Option<(&'a ProgramBuf, usize)>) {
     let mut count = 0;
     while let Some(frame) = frames.get(cursor.frame) {
         while let Some(part) = frame.part(cursor.part) {
             let rest = &part[cursor.offset..];
             if !rest.is_empty() {
                 if count == SLICES_MAX {
-                    return count;
+                    return (count, None);
                 }
                 slices[count] = IoSlice::new(rest);
                 count += 1;
@@ -217,12 +253,15 @@ fn gather<'a>(
             cursor.part += 1;
             cursor.offset = 0;
         }
+        if let Some(program) = frame.program.as_ref().filter(|it| cursor.offset < it.len()) {
+            return (count, Some((program, cursor.offset)));
+        }
         cursor = Cursor {
             frame: cursor.frame + 1,
             ..Cursor::default()
         };
     }
-    count
+    (count, None)
 }
 
 /// The cursor after `written` more bytes.
@@ -238,6 +277,12 @@ fn advance(frames: &[OutFrame], mut cursor: Cursor, mut written: usize) -> Curso
             cursor.part += 1;
             cursor.offset = 0;
         }
+        let rest = frame.program.as_ref().map_or(0, ProgramBuf::len) - cursor.offset;
+        if written < rest {
+            cursor.offset += written;
+            return cursor;
+        }
+        written -= rest;
         cursor = Cursor {
             frame: cursor.frame + 1,
             ..Cursor::default()

@@ -483,7 +483,7 @@ impl Card {
         self.register(region, Access::LOCAL_WRITE | remote)
     }
 
-    /// The registration of the memory of a program, into which servers may write. It is tried once for each memory.
+    /// The registration of the memory of a program, which servers may read and write. It is tried once for each memory.
     pub(super) async fn program_region(
         self: &Arc<Self>,
         env: &Env,
@@ -497,11 +497,11 @@ impl Card {
         let registered = env.blocking(move || {
             let (region, _) = into.region()?;
             let Ok(registered) = region.registration(card.id, |owner| {
-                let access = Access::LOCAL_WRITE | Access::REMOTE_WRITE;
+                let access = Access::LOCAL_WRITE | Access::REMOTE_READ | Access::REMOTE_WRITE;
                 // SAFETY: `owner` keeps the memory mapped, and its bytes may change at any time anyway.
                 let made = unsafe { MemoryRegion::register(&card.domain, region.start, region.length, access, owner) };
                 let made = made.inspect_err(|error| {
-                    tracing::warn!(device = card.name, %error, "reads into the memory of a program are copied");
+                    tracing::warn!(device = card.name, %error, "I/Os with the memory of a program are copied");
                 });
                 Ok::<_, std::convert::Infallible>(Arc::new(made.ok()))
             });

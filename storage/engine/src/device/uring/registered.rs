@@ -198,6 +198,11 @@ impl Registered {
         }
     }
 
+    /// Must be called before the first operation.
+    pub(super) fn register_no_regions(&mut self) {
+        self.regions = None;
+    }
+
     /// Makes the ring hold a file for as long as the ring exists. If the process is killed, the kernel frees the ring's
     /// table only after all its operations have ended. Kernels before 5.19 lack such a table and hold nothing.
     pub(super) fn keep(&self, ring: &IoUring, file: &File) {

@@ -301,6 +301,12 @@ impl Ring {
         })
     }
 
+    /// The same ring without registered memory. Many rings would each keep some, also after it was freed.
+    pub(super) fn without_regions(mut self) -> Self {
+        self.kernel.get_mut().registered.register_no_regions();
+        self
+    }
+
     /// See `UringDevice::hold_until_written`.
     pub(super) fn hold_until_written(&self, file: &File) {
         let kernel = self.kernel.lock();

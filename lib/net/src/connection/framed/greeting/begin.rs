@@ -137,6 +137,17 @@ impl Begun {
         }
     }
 
+    /// The same connection for the runtime of the caller, after the Hello of the client.
+    pub(super) fn move_here(self, context: &Context) -> Result<Self, CloseReason> {
+        let stream = self.socket.move_here()?;
+        let Some(tls) = self.tls else {
+            return Self::without_tls(context, stream);
+        };
+        let tls = tls.continue_on(stream);
+        let (reading, socket) = tls.split();
+        Ok(Self::new(context, self.peer, reading, socket, Some(tls)))
+    }
+
     /// The halves for everything after the Hellos.
     pub(super) fn go_on(self, ends_encryption: bool) -> (FrameReader, Box<dyn WriteHalf>) {
         match self.tls {

@@ -131,7 +131,7 @@ fn start(
         drop(socket);
     };
     let run = rdma.clone().run(context.env.clone(), Box::pin(peer_gone));
-    drop(context.env.spawn("rdma", run));
+    drop(context.env.spawn_here("rdma", run));
     let (receiving, sending) = rdma.split();
     (FrameReader::new(context, receiving), sending)
 }
