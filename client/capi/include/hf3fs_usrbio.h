@@ -129,7 +129,8 @@ int hf3fs_iorcreate4(struct hf3fs_ior *ior, const char *hf3fs_mount_point, int e
 int hf3fs_iorwrap(struct hf3fs_ior *ior, void *buf, const char *hf3fs_mount_point, size_t size, bool for_read,
                   int io_depth, int priority, int timeout, uint64_t flags);
 
-/* Removes a ring. Requests that have been started continue, and their results are lost. */
+/* Removes a ring. Requests that have been started continue, and their results are lost. Only a result says that
+ * a write is done. */
 void hf3fs_iordestroy(struct hf3fs_ior *ior);
 
 /* Registers an open file, so that rings can use it. Returns a number from 0 downwards that hf3fs_prep_io accepts like the

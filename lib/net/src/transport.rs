@@ -40,9 +40,10 @@ pub(crate) trait ReadHalf: Send {
         false
     }
 
-    /// Like `read`, into a part of the memory of a program. `None` if that is refused: the bytes are still in the stream then.
-    async fn land(&mut self, _into: &ProgramBuf, _part: Range<usize>) -> io::Result<Option<usize>> {
-        Ok(None)
+    /// Receives bytes into a part of the memory of a program, and removes them from `part`, also if the future is dropped. Ends when the part
+    /// is empty, at the end of the stream, or when the memory refuses them. The rest is still in the stream then.
+    async fn land(&mut self, _into: &ProgramBuf, _part: &mut Range<usize>) -> io::Result<()> {
+        Ok(())
     }
 }
 

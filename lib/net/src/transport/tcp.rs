@@ -39,7 +39,7 @@ impl ReadHalf for OwnedReadHalf {
         true
     }
 
-    async fn land(&mut self, into: &ProgramBuf, part: Range<usize>) -> io::Result<Option<usize>> {
+    async fn land(&mut self, into: &ProgramBuf, part: &mut Range<usize>) -> io::Result<()> {
         land(self.as_ref(), into, part).await
     }
 }
@@ -48,13 +48,16 @@ impl ReadHalf for OwnedReadHalf {
 pub(super) async fn land(
     socket: &TcpStream,
     into: &ProgramBuf,
-    part: Range<usize>,
-) -> io::Result<Option<usize>> {
-    socket
-        .async_io(Interest::READABLE, || {
-            into.receive(socket.as_fd(), part.clone())
-        })
-        .await
+    part: &mut Range<usize>,
+) -> io::Result<()> {
+    while part.start < part.end {
+        let receive = || into.receive(socket.as_fd(), part.clone());
+        match socket.async_io(Interest::READABLE, receive).await? {
+            Some(0) | None => break,
+            Some(count) => part.start += count,
+        }
+    }
+    Ok(())
 }
 
 #[async_trait]

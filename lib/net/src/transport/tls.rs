@@ -309,20 +309,28 @@ impl ReadHalf for TlsReading {
         true
     }
 
-    async fn land(&mut self, into: &ProgramBuf, part: Range<usize>) -> io::Result<Option<usize>> {
+    async fn land(&mut self, into: &ProgramBuf, part: &mut Range<usize>) -> io::Result<()> {
         if self.is_plain() {
             return tcp::land(&self.socket.stream, into, part).await;
         }
-        let copy = |mut reader: Reader<'_>| {
-            let bytes = reader.fill_buf()?;
-            let count = bytes.len().min(part.len());
-            let is_copied = count == 0 || into.fill(part.start, &bytes[..count]);
-            Ok(is_copied.then(|| {
+        while part.start < part.end {
+            let copy = |mut reader: Reader<'_>| {
+                let bytes = reader.fill_buf()?;
+                let bytes = &bytes[..bytes.len().min(part.len())];
+                let count = if into.fill(part.start, bytes) {
+                    bytes.len()
+                } else {
+                    0
+                };
                 reader.consume(count);
-                count
-            }))
-        };
-        self.decrypted(Some(0), copy).await
+                Ok(count)
+            };
+            match self.decrypted(0, copy).await? {
+                0 => break,
+                count => part.start += count,
+            }
+        }
+        Ok(())
     }
 }
 

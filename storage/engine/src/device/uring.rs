@@ -91,7 +91,7 @@ impl UringDevice {
     fn ring_for_reads(&self) -> &Ring {
         let make = || {
             let made = Ring::new(self.depth)
-                .and_then(|ring| Reaped::new(&self.env, ring.without_regions()));
+                .and_then(|ring| Reaped::new(&self.env, ring.without_registrations()));
             made.inspect_err(|error| tracing::warn!(%error, "a thread gets no io_uring of its own"))
                 .ok()
         };
@@ -216,7 +216,7 @@ impl Device for UringDevice {
     async fn remove(&self, id: FileId) -> io::Result<()> {
         let removed = self.blocking(move |files| files.remove(id)).await;
         // The space of a removed file is freed only after the ring has released the file.
-        self.rings().for_each(|it| it.ring.release_files());
+        self.shared.ring.release_files();
         removed
     }
 

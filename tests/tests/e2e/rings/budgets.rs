@@ -148,7 +148,7 @@ fn small_reads_stay_within_their_budgets() {
     let batch = steady_costs("shm", 1000, 64, 4096);
     let alone = steady_costs("shm", 3000, 1, 4096);
     expect_within(batch, [1.0, 0.65, 0.5, 1.0]);
-    expect_within(alone, [53.0, 37.0, 19.0, 1.0]);
+    expect_within(alone, [53.0, 33.0, 16.0, 1.0]);
 }
 
 #[test]

@@ -108,7 +108,12 @@ fn two_replicas(transport: &str) -> Cluster {
 }
 
 fn of_mount(cluster: &Cluster, name: &str) -> f64 {
-    metrics::sum(&cluster.service("mount").admin_address, name)
+    let address = cluster.service("mount").admin_address;
+    // The next process serves rings before it opens this port.
+    wait::until("the metrics", Duration::from_secs(30), || {
+        metrics::get(&address, "/metrics").map_err(|error| error.to_string())
+    });
+    metrics::sum(&address, name)
 }
 
 fn expect_no_copy(cluster: &Cluster, memories: &Memories) {

@@ -132,19 +132,21 @@ impl FrameReader {
             (self.start, part.start) = (self.start + staged, part.start + staged);
         }
         while !part.is_empty() {
+            let (before, ms) = (part.start, self.config.stall_ms_max);
             let landed = self
                 .env
-                .timeout(self.config.stall(), self.socket.land(into, part.clone()));
-            let ms = self.config.stall_ms_max;
-            match landed
-                .await
-                .map_err(|_| CloseReason::ReadStalled { ms })??
-            {
-                Some(0) => return Err(CloseReason::Cut),
-                Some(count) => part.start += count,
-                None => break,
+                .timeout(self.config.stall(), self.socket.land(into, &mut part))
+                .await;
+            match landed {
+                Ok(landed) => {
+                    landed?;
+                    break;
+                }
+                Err(_) if part.start > before => {}
+                Err(_) => return Err(CloseReason::ReadStalled { ms }),
             }
         }
+        // This also notices the end of the stream.
         match part.len() {
             0 => Ok(()),
             rest => self.skip(rest as u64).await,

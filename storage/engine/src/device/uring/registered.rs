@@ -199,8 +199,8 @@ impl Registered {
     }
 
     /// Must be called before the first operation.
-    pub(super) fn register_no_regions(&mut self) {
-        self.regions = None;
+    pub(super) fn register_nothing(&mut self) {
+        (self.files, self.regions) = (None, None);
     }
 
     /// Makes the ring hold a file for as long as the ring exists. If the process is killed, the kernel frees the ring's

@@ -301,9 +301,9 @@ impl Ring {
         })
     }
 
-    /// The same ring without registered memory. Many rings would each keep some, also after it was freed.
-    pub(super) fn without_regions(mut self) -> Self {
-        self.kernel.get_mut().registered.register_no_regions();
+    /// The same ring without registered files and memory. An idle ring would keep them after they were removed or freed.
+    pub(super) fn without_registrations(mut self) -> Self {
+        self.kernel.get_mut().registered.register_nothing();
         self
     }
 
