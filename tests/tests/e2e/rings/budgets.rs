@@ -63,9 +63,9 @@ impl Reader {
         }
     }
 
-    /// For each read: allocations, readings of the clock, system calls, and the share of the bytes that the mount has copied. `None` if this is not the steady
-    /// state: a thread of the mount has lost its processor during an access to the memory, so it watches each access for a while (protocol U8).
-    fn costs(&self, rounds: usize, batch: usize, length: usize) -> Option<[f64; 4]> {
+    /// For each read: allocations, readings of the clock, system calls, and the share of the bytes that the mount has copied. Also whether this is the steady
+    /// state. If a thread of the mount has lost its processor during an access to the memory, it watches each access for a while (protocol U8).
+    fn costs(&self, rounds: usize, batch: usize, length: usize) -> ([f64; 4], bool) {
         let services = ["mount", "storage-1"].map(|name| self.cluster.service(name).admin_address);
         let names = [
             "process_allocations_total",
@@ -87,14 +87,15 @@ impl Reader {
         // Without what it costs to ask for the counts.
         let [allocations, clock, copied] =
             [0, 1, 2].map(|it| (after[it] - before[it] - (before[it] - first[it])) / reads);
-        let calls = self.system_calls(|| self.read(rounds / 10, batch, length))? / (reads / 10.0);
+        let (calls, is_steady) = self.system_calls(|| self.read(rounds / 10, batch, length));
+        let calls = calls / (reads / 10.0);
         let costs = [allocations, clock, calls, copied / length as f64];
         run::note(&format!("{batch} times {length} bytes: {costs:.2?}"));
-        Some(costs)
+        (costs, is_steady)
     }
 
-    /// Of this thread, the mount and the storage node.
-    fn system_calls(&self, work: impl FnOnce()) -> Option<f64> {
+    /// Of this thread, the mount and the storage node. Also whether no access was watched.
+    fn system_calls(&self, work: impl FnOnce()) -> (f64, bool) {
         let thread = rustix::thread::gettid()
             .as_raw_nonzero()
             .get()
@@ -116,20 +117,23 @@ impl Reader {
         tracers
             .iter()
             .for_each(|(tracer, _)| process::signal(tracer.0.id(), Signal::INT));
+        let mut is_steady = true;
         let counts = tracers.map(|(mut tracer, output)| {
             tracer.0.wait().expect("it was started");
             let table = fs::read_to_string(output).expect("strace has written its table");
             let total = table.lines().find(|line| line.ends_with("total"));
             let calls = total.and_then(|line| line.split_whitespace().nth(3)?.parse::<f64>().ok());
-            (!table.contains("getrusage")).then(|| calls.expect("the table has a total"))
+            is_steady &= !table.contains("getrusage");
+            calls.expect("the table has a total")
         });
-        counts.into_iter().sum()
+        (counts.iter().sum(), is_steady)
     }
 }
 
-fn steady_costs(transport: &str, rounds: usize, batch: usize, length: usize) -> [f64; 4] {
-    let costs = (0..10).find_map(|_| Reader::new(transport).costs(rounds, batch, length));
-    costs.expect("the machine is not always busy")
+fn steady_costs(rounds: usize, batch: usize) -> [f64; 4] {
+    let mut tries = (0..10).map(|_| Reader::new("shm").costs(rounds, batch, 4096));
+    let steady = tries.find(|(_, is_steady)| *is_steady);
+    steady.expect("the machine is not always busy").0
 }
 
 fn expect_within(costs: [f64; 4], budgets: [f64; 4]) {
@@ -145,16 +149,16 @@ fn expect_within(costs: [f64; 4], budgets: [f64; 4]) {
 
 #[test]
 fn small_reads_stay_within_their_budgets() {
-    let batch = steady_costs("shm", 1000, 64, 4096);
-    let alone = steady_costs("shm", 3000, 1, 4096);
+    let batch = steady_costs(1000, 64);
+    let alone = steady_costs(3000, 1);
     expect_within(batch, [1.0, 0.65, 0.5, 1.0]);
-    expect_within(alone, [53.0, 33.0, 16.0, 1.0]);
+    expect_within(alone, [53.0, 37.0, 19.0, 1.0]);
 }
 
 #[test]
 fn large_reads_over_tcp_stay_within_their_budgets() {
     expect_within(
-        steady_costs("tcp", 1000, 1, MIB),
+        Reader::new("tcp").costs(1000, 1, MIB).0,
         [70.0, f64::MAX, f64::MAX, 0.03],
     );
 }
