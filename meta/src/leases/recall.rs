@@ -149,6 +149,15 @@ impl LeaseServer {
             files,
             ..
         } = request;
+        let patience = match request.wait {
+            RecallWait::No => None,
+            RecallWait::Looks => Some(Patience::Looks),
+            RecallWait::Needs => Some(Patience::Needs(deadline)),
+        };
+        if let Some(patience) = patience.filter(|_| self.table.lock().hides_earlier(*writer, files))
+        {
+            self.recall(*writer, files, patience).await?;
+        }
         let was_written = {
             let (now, mut table) = (self.env.now(), self.table.lock());
             if table
@@ -166,14 +175,10 @@ impl LeaseServer {
                     table.assume_earlier(*writer, *inode, SessionId(self.env.random_u128()));
                 }
             }
-            request
-                .since
-                .is_none_or(|since| table.writers.were_written(files, *reader, since))
-        };
-        let patience = match request.wait {
-            RecallWait::No => None,
-            RecallWait::Looks => Some(Patience::Looks),
-            RecallWait::Needs => Some(Patience::Needs(deadline)),
+            table.hides_earlier(*writer, files)
+                || request
+                    .since
+                    .is_none_or(|since| table.writers.were_written(files, *reader, since))
         };
         if let Some(patience) = patience.filter(|_| was_written) {
             self.recall(*reader, files, patience).await?;

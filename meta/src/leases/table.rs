@@ -559,6 +559,13 @@ impl Table {
         }
     }
 
+    /// Whether `assume_earlier` cannot note a lease of one of these files, because another client has one here. That client may have closed the
+    /// file long ago, at another server or with another session, and it may be the one that reads now.
+    pub(super) fn hides_earlier(&mut self, client: ClientId, inodes: &[InodeId]) -> bool {
+        let has_other = |inode: &InodeId| self.writers.other(*inode, client).is_some();
+        inodes.iter().any(has_other) && self.earlier.assumed(client).is_some()
+    }
+
     /// Removes the notices that need not be waited for any more. Returns until when to wait at most for the next one.
     pub(super) fn still_waits(&self, notified: &mut Notified, now: Instant) -> Option<Instant> {
         notified.retain(|(id, number)| {

@@ -432,3 +432,28 @@ async fn after_an_orderly_end_only_removals_wait_until_the_clients_have_asked_fo
         .await;
     assert!(removal.now_or_never().is_some());
 }
+
+/// Protocol MS9. Seed 17102 of the simulation with three servers has read old bytes.
+#[tokio::test(start_paused = true)]
+async fn an_old_lease_of_the_reader_does_not_hide_that_of_a_writer_that_has_moved() {
+    let (env, inode) = (Env::seeded(1), InodeId(9));
+    let (leases, session) = (LeaseServer::new(&env), types::id::SessionId(1));
+    leases.succeed(vec![WRITER]);
+    assert!(leases.regrant_write_lease(READER, Opened { inode, session }));
+    let request = types::rpc::meta::RecallRequest {
+        reader: READER,
+        writer: WRITER,
+        moves: 0,
+        files: vec![inode],
+        since: Some(leases.ended_leases()),
+        wait: types::rpc::meta::RecallWait::Needs,
+    };
+    let mut answer = pin!(leases.answer_recall(&request, env.now() + CUT_OFF));
+    assert!((&mut answer).now_or_never().is_none());
+    leases.take_back(READER, Opened { inode, session });
+    assert!(matches!(answer.await, Err(kv::KvError::Busy { .. })));
+    assert_eq!(
+        leases.table.lock().writers.other(inode, READER),
+        Some(WRITER)
+    );
+}

@@ -72,6 +72,13 @@ fn every_planted_mistake_with_write_leases_of_other_servers_is_found() {
     find(others, Load::Servers, 1000);
 }
 
+/// Protocol MS9. The reader had an old write lease at the server to which the writer moved, and read the file without waiting for its data.
+#[test]
+fn seed_17102_reads_what_a_writer_that_has_moved_has_closed() {
+    let violations = sim::run(17102, Load::Servers).violations;
+    assert!(violations.is_empty(), "{violations:#?}");
+}
+
 /// Protocol LE5.
 #[test]
 fn a_mount_keeps_its_open_files_when_it_turns_to_another_server() {

@@ -4,6 +4,7 @@ import contextlib
 import errno
 import io
 import os
+import pathlib
 import pickle
 import random
 import resource
@@ -186,6 +187,24 @@ def test_ranges_are_read_into_arrays(client, directory):
     for unusable in (bytes(5), arrays[:, 0]):
         with pytest.raises(BufferError):
             client.read_ranges_into([(path, 0, unusable)])
+
+
+def test_zc4_a_large_read_into_an_array_has_no_flipped_bit(client, directory):
+    mib, mark = 1 << 20, os.urandom(16)
+    content, path = (mark + os.urandom(mib - 16)) * 16, f"{directory}/damaged"
+    with client.open(path, "wb") as file:
+        file.write(content)
+    flipped = 0
+    for group in pathlib.Path(os.environ["PENSTOCK_DATA"], "storage-1").rglob("groups/1m/*.dat"):
+        with open(group, "r+b", buffering=0) as disk:
+            for start in range(0, group.stat().st_size, mib):
+                if os.pread(disk.fileno(), 16, start) == mark:
+                    flipped += os.pwrite(disk.fileno(), bytes([content[100] ^ 4]), start + 100)
+            os.fsync(disk.fileno())
+    assert flipped == 16
+    for _ in range(4):
+        into = bytearray(len(content))
+        assert client.read_ranges_into([(path, 0, into)]) == [len(content)] and into == content
 
 
 def test_an_open_file_grows_with_what_others_append(client, directory, mounted):

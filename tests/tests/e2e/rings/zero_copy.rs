@@ -234,6 +234,7 @@ fn expect_no_flipped_bit(cluster: &Cluster, memories: &Memories) {
         )
     };
     let files: Vec<_> = paths.enumerate().map(stored).collect();
+    memories.store(&cluster.mount().join("plain"), &bytes);
     assert!(damage(cluster, "storage-1", b"to be marked") >= files.len() * CHUNKS);
     let noticed = || {
         metrics::sum(
@@ -241,6 +242,15 @@ fn expect_no_flipped_bit(cluster: &Cluster, memories: &Memories) {
             "penstock_storage_damaged_chunks_total",
         )
     };
+    wait::until(
+        "a damaged chunk of a read without a ring",
+        Duration::from_secs(60),
+        || {
+            let other = SecondMount::new(cluster);
+            assert!(fs::read(other.path().join("plain")).expect("one replica is good") == bytes);
+            (noticed() > 0.0).then_some(()).ok_or_else(String::new)
+        },
+    );
     for (((offset, length), memory), file) in &files {
         let before = noticed();
         // Until reads have met the damaged replica, and it knows.
@@ -261,7 +271,13 @@ fn expect_no_flipped_bit(cluster: &Cluster, memories: &Memories) {
 
 #[test]
 fn no_read_returns_a_flipped_bit() {
-    for cluster in ["tcp", "shm"].into_iter().map(two_replicas) {
+    for (transport, encrypts) in [("tcp", false), ("tcp", true), ("shm", false)] {
+        let cluster = two_replicas(transport);
+        if encrypts {
+            cluster
+                .command(&["admin", "access", "encrypt", "all"])
+                .expect_ok("encrypt");
+        }
         expect_no_flipped_bit(&cluster, &Memories::new(&cluster.mount()));
     }
 }
