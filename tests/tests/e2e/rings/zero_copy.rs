@@ -577,3 +577,54 @@ fn a_program_that_changes_or_cuts_its_memory_during_reads_harms_only_itself() {
     assert_eq!(cluster.serving_pid(), pid);
     assert!(of_mount(&cluster, "client_corrupt_reads_total") < 1.0);
 }
+
+/// ZC3, ZC6.
+#[test]
+fn a_program_that_cuts_its_memory_or_punches_holes_during_writes_harms_only_itself() {
+    let cluster = Cluster::up(&["--storage", "1", "--transport", "tcp"]);
+    let (memories, opened) = (
+        Memories::new(&cluster.mount()),
+        create(&cluster.mount().join("file")),
+    );
+    let (file, pid) = (memories.program.register(&opened), cluster.serving_pid());
+    let write = || {
+        perform(
+            &memories.program.writes,
+            &memories.own,
+            0,
+            &file,
+            0,
+            4 * MIB,
+        )
+    };
+    let resize = |length| {
+        memories
+            .file
+            .set_len(length as u64)
+            .expect("it is not sealed")
+    };
+    let (is_over, hole) = (
+        AtomicBool::new(false),
+        FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE,
+    );
+    let results: Vec<_> = thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_over.load(Ordering::Relaxed) {
+                [2 * MIB, MEMORY].into_iter().for_each(resize);
+                fallocate(&memories.file, hole, MIB as u64, 8192).expect("it is in memory");
+                wait::pause(Duration::from_micros(100));
+            }
+        });
+        let results = (0..30).map(|_| write()).collect();
+        is_over.store(true, Ordering::Relaxed);
+        results
+    });
+    let allowed = [4 << 20, minus(Errno::FAULT)];
+    assert!(results.iter().all(|it| allowed.contains(it)), "{results:?}");
+    resize(MIB / 2);
+    assert_eq!(write(), minus(Errno::FAULT));
+    let bytes = content(4 * MIB);
+    assert_eq!(memories.program.write(&file, 0, &bytes), 4 << 20);
+    assert!(memories.program.read(&file, 0, 4 * MIB) == Ok(bytes));
+    assert_eq!(cluster.serving_pid(), pid);
+}
