@@ -395,8 +395,9 @@ impl MetaLeases {
             };
             let pause = match polled {
                 None => break,
-                Some(Ok(reply)) => {
+                Some(Ok((reply, heard_ns))) => {
                     self.take(&reply, last.term, sent);
+                    self.state.lock().cuts.heard_ns = heard_ns;
                     open.clear();
                     let is_new = reply.term != last.term;
                     let before = std::mem::replace(&mut last, reply);
@@ -498,7 +499,7 @@ async fn poll(
     meta: &MetaClient,
     request: FollowRequest,
     deadline: Instant,
-) -> Result<FollowReply, Status> {
+) -> Result<(FollowReply, Option<u64>), Status> {
     let asked = meta.follow(request, deadline);
     // It usually waits, and so it would be reported as slow.
     trace::untraced(pin!(asked)).await

@@ -268,15 +268,17 @@ impl MetaClient {
         self.shared.servers.following()
     }
 
-    /// Renews the term of this client with its server, or gets one from the next server that answers.
+    /// Renews the term of this client with its server, or gets one from the next server that answers. Also returns when the server has heard the
+    /// request, on its own clock.
     pub(crate) async fn follow(
         &self,
         request: FollowRequest,
         deadline: Instant,
-    ) -> Result<FollowReply, Status> {
+    ) -> Result<(FollowReply, Option<u64>), Status> {
         let own = Identity::of_client();
         let response = self.call_encoded(&own, Body::Follow(&request), Extensions::NONE, deadline);
-        Ok(EncodedRequest::decode_reply::<Follow>(&response.await?)?.0)
+        let (reply, extensions) = EncodedRequest::decode_reply::<Follow>(&response.await?)?;
+        Ok((reply, extensions.get(Tag::HEARD_AT).ok().flatten()))
     }
 
     /// Capabilities that cannot be decoded are asked for when they are needed.

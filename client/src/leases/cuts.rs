@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use common::env::{Env, Instant};
 use types::{
-    lease::{CUT_OFF, TERM},
+    lease::{CUT_OFF, SILENCE_LIMIT, TERM},
     rpc::meta::Away,
 };
 
@@ -70,6 +70,8 @@ pub(super) struct Cut {
 pub(super) struct Cuts {
     /// When the last `Follow` was sent that got an answer.
     polled: Option<Moment>,
+    /// When that request has arrived, on the clock of its server.
+    pub(super) heard_ns: Option<u64>,
     /// In the order of time.
     cuts: Vec<Cut>,
     /// How many there were so far.
@@ -92,7 +94,16 @@ impl Cuts {
             return;
         };
         let (counted, wall) = before.map(|before| now.since(before)).unwrap_or_default();
-        let length = Duration::from_millis(away.ms).max(counted).max(wall);
+        // A server that has no record of this client names the time since its own start, which can be weeks. What others have written before
+        // this client was last heard is no reason to discard data. This bound needs no clock of this machine, which may have stood still.
+        let since_heard = self
+            .heard_ns
+            .map(|heard| Duration::from_nanos(away.now_ns.saturating_sub(heard)));
+        let longest = since_heard.map_or(Duration::MAX, |time| (time + TERM).max(SILENCE_LIMIT));
+        let length = Duration::from_millis(away.ms)
+            .min(longest)
+            .max(counted)
+            .max(wall);
         if length < CUT_OFF {
             return;
         }
@@ -160,6 +171,23 @@ mod tests {
         let mut cuts = Cuts::default();
         cuts.answered(second(0), None, second(0));
         (cuts, second)
+    }
+
+    /// Protocol LE12. A review with real processes has lost data because another client had written the file long before.
+    #[test]
+    fn a_cut_begins_when_a_server_has_last_heard_the_client_although_the_next_one_is_older() {
+        let ns = |seconds: u64| seconds * 1_000_000_000;
+        // In the second case, the clocks of the client have stood still.
+        for back in [28, 1] {
+            let (mut cuts, second) = polled();
+            cuts.heard_ns = Some(SERVER_NS - ns(28));
+            cuts.answered(second(back), away(900), second(back));
+            let since_ns = SERVER_NS - ns(28 + TERM.as_secs());
+            assert_eq!(
+                cuts.may_send(second(0).at, second(back)),
+                MaySend::IfUnchanged { cut: 1, since_ns }
+            );
+        }
     }
 
     fn away(seconds: u64) -> Option<Away> {

@@ -53,15 +53,18 @@ impl Tag {
     /// In a read of chunks: the client compares the bytes with their checksum, and reads them again without this tag if they differ. So the
     /// storage node need not look at them (protocol ZC4). It has no value.
     pub const CLIENT_VERIFIES: Self = Self::optional(6);
+    /// In the reply to a `Follow`: when the request has arrived, in nanoseconds since 1970 on the clock of the server, as a `u64` (protocol LE12).
+    pub const HEARD_AT: Self = Self::optional(9);
 
     /// All tags that this release knows, with their names in `docs/internals/format/extensions.md`.
-    pub const ALL: [(Self, &str); 6] = [
+    pub const ALL: [(Self, &str); 7] = [
         (Self::CACHEABLE, "CACHEABLE"),
         (Self::WRITE_LEASE, "WRITE_LEASE"),
         (Self::CAPABILITIES, "CAPABILITIES"),
         (Self::TERM, "TERM"),
         (Self::EXCEPT, "EXCEPT"),
         (Self::CLIENT_VERIFIES, "CLIENT_VERIFIES"),
+        (Self::HEARD_AT, "HEARD_AT"),
     ];
 
     /// A tag that older releases may ignore.

@@ -111,6 +111,22 @@ impl LeaseServer {
         self.table.lock().writers.assume(client, opened)
     }
 
+    /// The same for a file that no other client has open for writing. A lease that another one still has here is an old one: its client has
+    /// closed the file at another server. It must not make this client discard its data.
+    ///
+    /// # Errors
+    /// Those of `recall`.
+    pub(crate) async fn reclaim_write_lease(
+        &self,
+        client: ClientId,
+        opened: Opened,
+        deadline: Instant,
+    ) -> Result<bool, KvError> {
+        self.recall(client, &[opened.inode], Patience::Needs(deadline))
+            .await?;
+        Ok(self.regrant_write_lease(client, opened))
+    }
+
     /// Whether a client has got a write lease with this session.
     pub(crate) fn has_write_lease(&self, client: ClientId, opened: Opened) -> bool {
         self.table.lock().writers.has(client, opened)
@@ -154,9 +170,11 @@ impl LeaseServer {
             RecallWait::Looks => Some(Patience::Looks),
             RecallWait::Needs => Some(Patience::Needs(deadline)),
         };
+        // Both waits together take no longer than one.
+        let begun = self.env.now();
         if let Some(patience) = patience.filter(|_| self.table.lock().hides_earlier(*writer, files))
         {
-            self.recall(*writer, files, patience).await?;
+            self.recall_since(begun, *writer, files, patience).await?;
         }
         let was_written = {
             let (now, mut table) = (self.env.now(), self.table.lock());
@@ -181,7 +199,7 @@ impl LeaseServer {
                     .is_none_or(|since| table.writers.were_written(files, *reader, since))
         };
         if let Some(patience) = patience.filter(|_| was_written) {
-            self.recall(*reader, files, patience).await?;
+            self.recall_since(begun, *reader, files, patience).await?;
         }
         let table = self.table.lock();
         // If the client has left meanwhile, its new server has the leases.
@@ -204,7 +222,17 @@ impl LeaseServer {
         inodes: &[InodeId],
         patience: Patience,
     ) -> Result<(), KvError> {
-        let begun = self.env.now();
+        self.recall_since(self.env.now(), client, inodes, patience)
+            .await
+    }
+
+    async fn recall_since(
+        &self,
+        begun: Instant,
+        client: ClientId,
+        inodes: &[InodeId],
+        patience: Patience,
+    ) -> Result<(), KvError> {
         loop {
             let mut confirmed = std::pin::pin!(self.confirmed.notified());
             confirmed.as_mut().enable();

@@ -457,3 +457,48 @@ async fn an_old_lease_of_the_reader_does_not_hide_that_of_a_writer_that_has_move
         Some(WRITER)
     );
 }
+
+/// Protocol DU3. A review with real processes has lost the closed files of a suspended writer.
+#[tokio::test(start_paused = true)]
+async fn an_old_lease_of_another_client_does_not_make_a_writer_discard_its_data() {
+    let (env, inode) = (Env::seeded(1), InodeId(9));
+    let leases = LeaseServer::new(&env);
+    let [old, new] = [1, 2].map(|id| Opened {
+        inode,
+        session: types::id::SessionId(id),
+    });
+    assert!(leases.regrant_write_lease(READER, old));
+    let mut reclaimed = pin!(leases.reclaim_write_lease(WRITER, new, env.now() + CUT_OFF));
+    assert!((&mut reclaimed).now_or_never().is_none());
+    leases.take_back(READER, old);
+    assert!(reclaimed.await.unwrap());
+}
+
+/// Protocol DU2.
+#[tokio::test(start_paused = true)]
+async fn a_listing_waits_only_once_for_an_old_lease_and_that_of_a_writer_that_has_moved() {
+    let (env, third) = (Env::seeded(1), ClientId(77));
+    let (leases, begun) = (LeaseServer::new(&env), env.now());
+    leases.succeed(vec![WRITER]);
+    let old = Opened {
+        inode: InodeId(9),
+        session: types::id::SessionId(1),
+    };
+    assert!(leases.regrant_write_lease(third, old));
+    let request = types::rpc::meta::RecallRequest {
+        reader: READER,
+        writer: WRITER,
+        moves: 0,
+        files: vec![old.inode, InodeId(10)],
+        since: None,
+        wait: types::rpc::meta::RecallWait::Looks,
+    };
+    leases
+        .answer_recall(&request, begun + CUT_OFF)
+        .await
+        .unwrap();
+    assert_eq!(
+        (env.now() - begun).as_secs(),
+        super::recall::RECALL_LIMIT.as_secs()
+    );
+}

@@ -234,7 +234,10 @@ impl Namespace {
         }
         // The first run checks the rights. The second one finds what others have done before the lease kept them out.
         Ok(self.run::<Reclaim>(caller, deadline, request).await?
-            && self.leases.regrant_write_lease(caller.client, opened)
+            && self
+                .leases
+                .reclaim_write_lease(caller.client, opened, deadline)
+                .await?
             && self.run::<Reclaim>(caller, deadline, request).await?)
     }
 
@@ -293,12 +296,14 @@ impl Namespace {
 pub(super) fn routes(namespace: &Arc<Namespace>) -> Router {
     let (polls, returns, reclaims) = (namespace.clone(), namespace.clone(), namespace.clone());
     Router::new()
-        .on::<Follow, _, _>(move |request, incoming| {
+        .on_encoded::<Follow, _, _>(move |request, incoming| {
             let namespace = polls.clone();
             async move {
                 let (caller, deadline) = (&incoming.caller, incoming.deadline);
-                let polled = namespace.follow(caller, deadline, request).await;
-                polled.map_err(Status::from)
+                let mut heard = Extensions::NONE;
+                let _fits = heard.set(Tag::HEARD_AT, &namespace.env.wall().0).is_ok();
+                let polled = namespace.follow(caller, deadline, request).await?;
+                Ok(encode_reply(&polled, &heard))
             }
         })
         .on::<GiveBack, _, _>(move |request, incoming| {
