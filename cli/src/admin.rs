@@ -5,6 +5,7 @@ mod access;
 mod backup;
 mod chain;
 mod chain_table;
+mod check;
 mod config;
 pub(crate) mod dataset;
 mod disk;
@@ -31,6 +32,7 @@ use crate::{
         backup::BackupVerb,
         chain::ChainVerb,
         chain_table::TableVerb,
+        check::CheckArgs,
         config::ConfigVerb,
         dataset::args::DatasetVerb,
         disk::DiskVerb,
@@ -39,6 +41,7 @@ use crate::{
         manager::ManagerVerb,
         net::NetVerb,
         node::NodeVerb,
+        status::lists::{self, ClientVerb, EventsArgs},
         target::TargetVerb,
         trace::TraceArgs,
         tree::TreeVerb,
@@ -76,6 +79,13 @@ pub(crate) enum Noun {
     /// Server processes: list, drain, remove, replace, check before a stop.
     #[command(subcommand)]
     Node(NodeVerb),
+    /// Mounts and other clients: list.
+    #[command(subcommand)]
+    Client(ClientVerb),
+    /// Show what has happened in the cluster, with dates.
+    Events(EventsArgs),
+    /// Check the namespace, the files and their replicas while the cluster is used.
+    Check(CheckArgs),
     /// What moves replicas: list, wait, cancel, pause, resume.
     #[command(subcommand)]
     Job(JobVerb),
@@ -111,7 +121,7 @@ pub(crate) enum Noun {
     /// The disks of storage nodes: list, drain, prepare a new disk, check and repair a disk.
     #[command(subcommand)]
     Disk(DiskVerb),
-    /// Files and directories: show and set the layout, remove a tree, find lost and orphaned files.
+    /// Files and directories: show and set the layout, see what fills a directory, remove a tree, find lost and orphaned files.
     #[command(subcommand)]
     File(FileVerb),
     /// Data sets: directories whose files are in a bucket. Add, list, load, refresh, evict, remove.
@@ -133,6 +143,9 @@ pub(crate) async fn run(env: &Env, args: &AdminArgs) -> anyhow::Result<()> {
     let (file, json) = (&args.cluster, args.json);
     match &args.noun {
         Noun::Node(verb) => node::run(&cluster()?, verb, json).await,
+        Noun::Client(ClientVerb::List) => lists::clients(&cluster()?, json).await,
+        Noun::Events(events) => lists::events(env, &cluster()?, *events, json).await,
+        Noun::Check(check) => check::run(&cluster()?, check, json).await,
         Noun::Job(verb) => job::run(&cluster()?, *verb, json).await,
         Noun::Rebalance(rebalance) => job::rebalance(&cluster()?, *rebalance, json).await,
         Noun::Target(verb) => target::run(&cluster()?, verb, json).await,
@@ -148,6 +161,18 @@ pub(crate) async fn run(env: &Env, args: &AdminArgs) -> anyhow::Result<()> {
             cluster()?.with_client(run).await
         }
         Noun::Disk(verb) => disk::run(env, cluster, verb, json).await,
+        Noun::File(FileVerb::Orphans {
+            remove: true,
+            unknown,
+            ..
+        }) => {
+            let cluster = cluster()?;
+            cluster
+                .with_client(async |client| {
+                    check::remove_orphans(&cluster, client, *unknown, json).await
+                })
+                .await
+        }
         Noun::File(verb) => file::run(env, file, verb, json).await,
         Noun::Dataset(verb) => dataset::run(env, file, verb, json).await,
         Noun::Backup(verb) => backup::run(env, file, verb, json).await,

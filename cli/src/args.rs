@@ -24,12 +24,14 @@ pub(crate) enum Shell {
 /// Options of a server process.
 #[derive(Debug, ClapArgs)]
 #[command(after_help = "\
-Every key of the configuration has a default. To see all keys with their meaning:
-  penstock ROLE --print-config > role.toml
-The process logs to standard error and serves /healthz and /metrics on its admin port. It shuts down
-cleanly on SIGTERM or Ctrl-C. PENSTOCK_LOG=debug increases the detail of the log.")]
+`penstock admin access invite ROLE` prints the command for the first start. Options apply at every
+start, and are stored in DIR/config.toml, so later `--data DIR` is enough. --print-config shows all
+keys of that file with their meaning.
+
+The process logs to standard error and serves /healthz, /readyz and /metrics on its admin port.
+It shuts down cleanly on SIGTERM or Ctrl-C. PENSTOCK_LOG=debug increases the detail of the log.")]
 pub(crate) struct ServeArgs {
-    /// The configuration file (TOML).
+    /// A configuration file (TOML) that you have written. Without `key` in it, the server belongs to an open cluster, which everyone can use.
     #[arg(long, value_name = "FILE", required_unless_present_any = ["print_config", "data"])]
     pub(crate) config: Option<PathBuf>,
     /// The directory of the server. Its configuration is DIR/config.toml, and its data is below DIR.
@@ -44,13 +46,39 @@ pub(crate) struct ServeArgs {
         hide_env_values = true
     )]
     pub(crate) join: Option<Invitation>,
-    /// At the first start: the address that other machines can reach [default: the address of this machine towards the
-    /// managers, and a free port].
+    /// The address for requests [default: the address of this machine towards the managers, with the port 7400 for a manager, 7401 for a
+    /// metadata server, 7402 for a storage node and 7403 for a mover, or a free one if that is taken].
     #[arg(long, value_name = "HOST:PORT", requires = "data")]
     pub(crate) listen: Option<String>,
+    /// The address that other machines use, if it differs from --listen.
+    #[arg(long, value_name = "HOST:PORT", requires = "data")]
+    pub(crate) advertise: Option<String>,
+    /// The address of the page, /metrics, /healthz and /readyz. They need no key [default: 127.0.0.1, with the usual port of the role plus 10].
+    #[arg(long, value_name = "IP:PORT", requires = "data")]
+    pub(crate) admin_listen: Option<std::net::SocketAddr>,
+    /// The name under which operators see this server, and to which its admin port answers [default: that of the machine].
+    #[arg(long, requires = "data")]
+    pub(crate) name: Option<String>,
+    /// Only create DIR and store the options in it, for a service that starts the server later.
+    #[arg(long, requires = "data", conflicts_with = "print_config")]
+    pub(crate) no_start: bool,
     /// Print all configuration keys with comments, with the values of FILE or the defaults, and exit.
     #[arg(long)]
     pub(crate) print_config: bool,
+}
+
+/// Options of a storage node.
+#[derive(Debug, ClapArgs)]
+pub(crate) struct StorageArgs {
+    #[command(flatten)]
+    pub(crate) serve: ServeArgs,
+    /// A directory on a disk; repeat this for all disks. A node without data prepares them itself, and later ones need `penstock admin disk
+    /// init` [default: a directory below DIR].
+    #[arg(long, value_name = "DIRECTORY", requires = "data")]
+    pub(crate) disk: Vec<PathBuf>,
+    /// A failure domain such as rack=3; repeat this from the largest to the smallest.
+    #[arg(long, requires = "data")]
+    pub(crate) tag: Vec<String>,
 }
 
 /// Options of a manager process.
@@ -63,6 +91,16 @@ pub(crate) struct MgmtdArgs {
     /// added. Has no effect if the data directory already belongs to a working cluster.
     #[arg(long)]
     pub(crate) bootstrap: bool,
+    /// After the loss of all managers: make a new one in the empty DIR from what the storage nodes have stored, and exit. See "Recovering
+    /// lost managers" in docs/operate/managers.md.
+    #[arg(long, requires_all = ["data", "listen", "from"], conflicts_with_all = ["bootstrap", "print_config"])]
+    pub(crate) recover: bool,
+    /// For --recover: a copy of the file DIR/data/MAP of each storage node, and the directories of stopped managers if there are any.
+    #[arg(long, value_name = "PATH", num_args = 1.., requires = "recover")]
+    pub(crate) from: Vec<PathBuf>,
+    /// DATA LOSS: recover although the files of nodes are missing that may have newer writes than the others.
+    #[arg(long, requires = "recover")]
+    pub(crate) accept_loss: bool,
 }
 
 #[derive(Debug, ClapArgs)]

@@ -2,6 +2,7 @@
 //! and no continuous updates of the routing map.
 
 use std::{
+    collections::BTreeMap,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -17,12 +18,14 @@ use common::{
 use discovery::{ClusterConfig, MgmtdClient, RoutingCache};
 use net::{Endpoint, NetConfig, Transports};
 use types::{
-    id::ClientId,
+    extension::Extensions,
+    id::{ClientId, NodeId, RequestId},
     node::Node,
+    report::ServerDetails,
     routing::RoutingInfo,
     rpc::{
-        Rpc,
-        mgmtd::{WatchRouting, WatchRoutingRequest},
+        Caller, Rpc,
+        mgmtd::{GetManagers, ListDetails, ManagersReply, WatchRouting, WatchRoutingRequest},
     },
     status::Status,
     user::Identity,
@@ -33,12 +36,15 @@ use crate::error::Usage;
 /// Selects the cluster.
 #[derive(Debug, Clone, ClapArgs)]
 pub(crate) struct ClusterArgs {
-    /// The cluster file, which names the managers. `dev up` writes it to DIR/cluster.toml [default: that in
-    /// ./penstock-data].
+    /// The cluster file, which names the managers [default: see `penstock --help`].
     #[arg(long, value_name = "FILE", env = "PENSTOCK_CLUSTER", global = true)]
     pub(crate) cluster: Option<PathBuf>,
 }
 
+/// The directory of each server is below this one, and has the name of its role. The units for systemd use it too.
+pub(crate) const SERVERS_DIR: &str = "/var/lib/penstock";
+/// The same for the cluster file of a mount.
+pub(crate) const MOUNT_FILE: &str = "/etc/penstock/cluster.toml";
 /// How long a command waits for an answer.
 pub(crate) const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 /// How long a server may take to tell its release.
@@ -127,6 +133,47 @@ impl Cluster {
         let deadline = self.env.now() + limit;
         meta.call_until::<M>(&Identity::root(), request, deadline)
             .await
+    }
+
+    /// Calls a server as the superuser, once.
+    pub(crate) async fn ask_node<M: Rpc>(
+        &self,
+        node: &Node,
+        request: &M::Request,
+        limit: Duration,
+    ) -> Result<M::Response, Status> {
+        let caller = Caller {
+            client: self.id,
+            request: RequestId(0),
+            identity: Identity::root(),
+            grant: None,
+            extensions: Extensions::NONE,
+        };
+        let address = node.addresses.first().map_or("", String::as_str);
+        self.endpoint
+            .ask::<M>(address, &caller, request, self.env.now() + limit)
+            .await
+    }
+
+    /// The members of the manager group. The cluster file gets their addresses.
+    pub(crate) async fn managers(&self) -> anyhow::Result<ManagersReply> {
+        let group = self.ask::<GetManagers>(&()).await?;
+        let addresses: Vec<String> = group
+            .members
+            .iter()
+            .map(|(_, address)| address.clone())
+            .collect();
+        discovery::follow_group(&self.file, &addresses);
+        Ok(group)
+    }
+
+    /// The details of the servers. There are none while the leader is of an earlier build.
+    pub(crate) async fn details(&self) -> BTreeMap<NodeId, ServerDetails> {
+        self.ask::<ListDetails>(&())
+            .await
+            .into_iter()
+            .flatten()
+            .collect()
     }
 
     /// Asks a server for its release.
@@ -221,11 +268,16 @@ async fn connect_client(
     let options = ClientOptions {
         description: format!("admin command, process {}", std::process::id()),
         only_views,
+        connect_limit: ANSWER_LIMIT,
         ..ClientOptions::default()
     };
     let end = Shutdown::new();
     let client = Client::connect(env, load(file)?, options, end.signal()).await;
-    Ok((client.context("connect to the cluster")?, end))
+    let file = file.display();
+    Ok((
+        client.with_context(|| format!("connect to the cluster of {file}"))?,
+        end,
+    ))
 }
 
 /// Reads a cluster file.
@@ -242,14 +294,26 @@ pub(crate) fn load(path: &Path) -> anyhow::Result<ClusterConfig> {
     Ok(config)
 }
 
-/// The cluster file that the command should use: the given one, or that of the development cluster in this directory.
+/// The cluster file that the command should use: the given one, that of the development cluster in this directory, or a usual one.
 pub(crate) fn file(args: &ClusterArgs) -> anyhow::Result<PathBuf> {
+    let first = format!("{SERVERS_DIR}/mgmtd/{}", role::OPERATOR_FILE);
+    file_or(args, &["/etc/penstock/admin.toml", &first, MOUNT_FILE])
+}
+
+/// The same for a mount, which must not get the key of an operator by accident.
+pub(crate) fn file_of_mount(args: &ClusterArgs) -> anyhow::Result<PathBuf> {
+    file_or(args, &[MOUNT_FILE])
+}
+
+fn file_or(args: &ClusterArgs, usual: &[&str]) -> anyhow::Result<PathBuf> {
     if let Some(path) = &args.cluster {
         return Ok(path.clone());
     }
-    let data = std::env::var_os("PENSTOCK_DATA").unwrap_or_else(|| "penstock-data".into());
-    let path = Path::new(&data).join("cluster.toml");
-    if path.exists() {
+    let data = std::env::var_os("PENSTOCK_DATA");
+    // A command that is meant for a development cluster must never reach the real one.
+    let usual = usual.iter().filter(|_| data.is_none()).map(PathBuf::from);
+    let own = Path::new(data.as_deref().unwrap_or("penstock-data".as_ref())).join("cluster.toml");
+    if let Some(path) = [own].into_iter().chain(usual).find(|path| path.exists()) {
         return Ok(path);
     }
     bail!(Usage(

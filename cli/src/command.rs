@@ -7,7 +7,8 @@ use clap::{Parser, Subcommand};
 
 use crate::{
     admin::{AdminArgs, status::StatusArgs},
-    args::{BenchArgs, DevArgs, MgmtdArgs, MountArgs, ServeArgs, Shell, UmountArgs},
+    args::{BenchArgs, DevArgs, MgmtdArgs, MountArgs, ServeArgs, Shell, StorageArgs, UmountArgs},
+    top::TopArgs,
 };
 
 const EXAMPLES: &str = "\
@@ -23,8 +24,16 @@ Try it on this machine (requires FUSE, and either root or fusermount3):
   penstock dev start storage-2               start the node again
   penstock dev down                          stop the cluster; the data remains
 
-Run a cluster on several machines: start `penstock mgmtd|meta|storage --config FILE` on each, then
-`penstock mount DIR --cluster cluster.toml`. See docs/start/cluster.md.
+Run a cluster on several machines, in which each process has a key (see docs/start/cluster.md):
+  penstock mgmtd --data /var/lib/penstock/mgmtd --listen 10.0.0.1:7400 --bootstrap
+  penstock admin access invite meta          prints the command for the metadata server
+  penstock admin access invite storage --many     prints the command for all storage nodes
+  penstock admin chain create --replicas 3
+  penstock admin access invite client --name gpu-1 --keep-root     prints the command that mounts
+
+Without --cluster FILE, commands use the first of ./penstock-data/cluster.toml,
+/etc/penstock/admin.toml, /var/lib/penstock/mgmtd/admin.toml and /etc/penstock/cluster.toml that
+exists. A mount uses only the first or the last.
 
 Exit codes: 0 success, 1 failure, 2 wrong usage.";
 
@@ -48,6 +57,8 @@ pub(crate) enum Command {
     Dev(DevArgs),
     /// Show whether the cluster is healthy, and if not, why.
     Status(StatusArgs),
+    /// Show who causes the load: clients, programs, users, jobs and quota directories.
+    Top(TopArgs),
     /// Inspect and change a cluster: nodes, chains, disks, files, backups.
     Admin(AdminArgs),
     /// Measure the speed on this machine and compare it with fio on the same disk.
@@ -61,7 +72,7 @@ pub(crate) enum Command {
     /// Run a metadata server. It stores names, attributes and the layout of files.
     Meta(ServeArgs),
     /// Run a storage node. It stores the chunks of files on its disks.
-    Storage(ServeArgs),
+    Storage(StorageArgs),
     /// Run a mover. It fetches the files of data sets from buckets.
     Mover(ServeArgs),
     /// Print the script with which a shell completes commands and options.
@@ -91,6 +102,53 @@ mod tests {
     #[test]
     fn the_command_line_is_well_formed() {
         Args::command().debug_assert();
+    }
+
+    /// The lines of a command's help, and of those below it, that begin with `penstock`.
+    fn examples(command: &clap::Command) -> Vec<String> {
+        let help = command
+            .get_after_help()
+            .map(ToString::to_string)
+            .unwrap_or_default();
+        let lines = help
+            .lines()
+            .filter_map(|line| line.strip_prefix("  penstock "));
+        let ends = ["  ", " | ", " > ", "; "];
+        let own = lines.map(|line| {
+            ends.iter()
+                .fold(line, |line, end| line.split(end).next().unwrap())
+                .to_owned()
+        });
+        own.chain(command.get_subcommands().flat_map(examples))
+            .collect()
+    }
+
+    #[test]
+    fn the_examples_in_all_help_texts_are_accepted() {
+        let all = examples(&Args::command());
+        assert!(all.len() > 80, "{all:?}");
+        for example in all {
+            let words = shlex::split(&format!(
+                "penstock {}",
+                example.replace("$(date +", "$(date+")
+            ))
+            .unwrap();
+            if let Err(error) = Args::try_parse_from(words) {
+                assert_eq!(error.exit_code(), 0, "penstock {example}: {error}");
+            }
+        }
+    }
+
+    /// Also what `penstock admin access invite` prints has these paths.
+    #[test]
+    fn the_units_for_systemd_use_the_usual_paths() {
+        let server = include_str!("../../deploy/systemd/penstock@.service");
+        assert!(server.contains(&format!(
+            "penstock %i --data {}/%i\n",
+            crate::cluster::SERVERS_DIR
+        )));
+        let mount = include_str!("../../deploy/systemd/penstock-mount@.service");
+        assert!(mount.contains(&format!(" --cluster {} ", crate::cluster::MOUNT_FILE)));
     }
 
     #[test]

@@ -1,6 +1,9 @@
 //! `--data DIR` and `--join TOKEN`: a server that needs no configuration file of its own. Its directory has `config.toml`,
 //! its `key`, and `data`.
 
+pub(crate) mod manager;
+pub(crate) mod options;
+
 use std::{
     fs,
     io::Write as _,
@@ -17,6 +20,7 @@ use role::KeyStore;
 use toml::{Table, Value};
 use types::{
     access::{Principal, PublicKey, Role, without_key},
+    id::NodeId,
     rpc::{
         access::WatchPrincipalsRequest,
         mgmtd::{Join, WatchPrincipals, WatchRouting, WatchRoutingRequest},
@@ -24,17 +28,12 @@ use types::{
     version::RoutingVersion,
 };
 
-use crate::{
-    args::{MgmtdArgs, ServeArgs},
-    error::Usage,
-    invitation::Invitation,
-    out,
-};
+use crate::{args::ServeArgs, error::Usage, invitation::Invitation, out};
 
 /// How long the managers may take to answer.
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
-/// The node id of the first manager.
-const FIRST_MANAGER: i64 = 1;
+/// The usual admin port of a role is so much higher than its port for requests.
+const ADMIN_PORTS_AFTER: u16 = 10;
 /// The file with the settings, in the directory of the server.
 pub(crate) const CONFIG: &str = "config.toml";
 /// The file with a new key until the managers have accepted it. So a file `key` always means that the server has joined.
@@ -51,6 +50,9 @@ pub(crate) async fn prepare(env: &Env, role: Role, args: &ServeArgs) -> anyhow::
     };
     // A server that has lost only its key keeps its configuration.
     let is_configured = dir.join(CONFIG).exists();
+    if role == Role::Mgmtd && args.listen.as_ref().is_some_and(|it| it.ends_with(":0")) {
+        bail!(Usage(manager::NEEDS_PORT.to_owned()));
+    }
     let keys = match (setting(dir, "key"), setting(dir, "data")) {
         (None, None) => KeyStore::new(&usual, Path::new("")),
         (key, data) => KeyStore::new(&key.unwrap_or_default(), &data.unwrap_or_default()),
@@ -81,24 +83,28 @@ pub(crate) async fn prepare(env: &Env, role: Role, args: &ServeArgs) -> anyhow::
     }
     let listen = match &args.listen {
         Some(listen) => listen.clone(),
-        None => free_address(&invitation.managers)?,
+        None => free_address(role, &invitation.managers)?,
     };
-    let mut table = Table::new();
     let node = entry.node.context("the manager has assigned no node id")?;
-    table.insert("node_id".to_owned(), i64::from(node.0).into());
-    table.insert("listen".to_owned(), listen.clone().into());
-    let managers = invitation
-        .managers
-        .iter()
-        .map(|address| Value::from(address.clone()));
-    table.insert("mgmtd".to_owned(), managers.collect::<Vec<_>>().into());
+    let mut table = base_config(dir, role, node, &listen)?;
     table.insert("key".to_owned(), path_value(&file));
-    if role != Role::Mover {
-        table.insert(
-            "data".to_owned(),
-            path_value(&std::path::absolute(dir.join("data"))?),
-        );
-    }
+    match role {
+        Role::Mgmtd => {
+            let own = format!(
+                "{}#{}",
+                args.advertise.as_ref().unwrap_or(&listen),
+                key.public()?
+            );
+            let managers = managers(env, &key, invitation)?;
+            table.insert(
+                "members".to_owned(),
+                manager::begin_joining(env, dir, &managers, node, own)
+                    .await?
+                    .into(),
+            )
+        }
+        _ => table.insert("mgmtd".to_owned(), invitation.managers.clone().into()),
+    };
     write_config(dir, role, &table)?;
     out::say(&format!(
         "joined as `{}`, node {node}, at {listen}",
@@ -107,12 +113,56 @@ pub(crate) async fn prepare(env: &Env, role: Role, args: &ServeArgs) -> anyhow::
     Ok(())
 }
 
+/// The settings that every server with a directory has, except for its key and the managers.
+fn base_config(dir: &Path, role: Role, node: NodeId, listen: &str) -> anyhow::Result<Table> {
+    let mut table = Table::new();
+    table.insert("node_id".to_owned(), i64::from(node.0).into());
+    table.insert("listen".to_owned(), listen.into());
+    // A server with another port shares its machine with others of its role.
+    if listen.ends_with(&format!(":{}", usual_port(role))) {
+        let admin = SocketAddr::from(([127, 0, 0, 1], usual_port(role) + ADMIN_PORTS_AFTER));
+        if TcpListener::bind(admin).is_ok() {
+            table.insert("admin_listen".to_owned(), admin.to_string().into());
+        }
+    }
+    if role != Role::Mover {
+        table.insert(
+            "data".to_owned(),
+            path_value(&std::path::absolute(dir.join("data"))?),
+        );
+    }
+    Ok(table)
+}
+
+/// Writes the configuration of a metadata server whose directory was lost. `key` is the file with its new key, unless the cluster is open.
+pub(crate) fn configure_restored(
+    dir: &Path,
+    node: NodeId,
+    key: Option<&Path>,
+    managers: Vec<String>,
+) -> anyhow::Result<()> {
+    let mut table = base_config(dir, Role::Meta, node, &free_address(Role::Meta, &managers)?)?;
+    table.extend(key.map(|key| ("key".to_owned(), path_value(key))));
+    table.insert("mgmtd".to_owned(), managers.into());
+    write_config(dir, Role::Meta, &table)
+}
+
+fn usual_port(role: Role) -> u16 {
+    match role {
+        Role::Meta => 7401,
+        Role::Storage => 7402,
+        Role::Mover => 7403,
+        _ => 7400,
+    }
+}
+
 /// Checks that the invitation was for this server.
 fn check_entry(entry: &Principal, role: Role, dir: &Path) -> anyhow::Result<()> {
     if entry.role != role {
         bail!(Usage(format!(
-            "the invitation is for the role {0}; run `penstock {0}` with it",
-            entry.role.word()
+            "the invitation is for the role {0}; run `penstock {0}` with it and the same directory, or `penstock admin access remove {1}`",
+            entry.role.word(),
+            entry.name
         )));
     }
     let configured = settings(dir).get("node_id").and_then(Value::as_integer);
@@ -188,7 +238,7 @@ fn settings(dir: &Path) -> Table {
 }
 
 /// A path in the configuration of a server.
-fn setting(dir: &Path, name: &str) -> Option<PathBuf> {
+pub(crate) fn setting(dir: &Path, name: &str) -> Option<PathBuf> {
     let table = settings(dir);
     let path = table.get(name)?.as_str()?;
     (!path.is_empty()).then(|| path.into())
@@ -204,76 +254,6 @@ fn check_key(dir: &Path, file: &Path, role: Role) -> anyhow::Result<()> {
             role.word()
         );
     }
-    Ok(())
-}
-
-/// Creates the directory of the first manager of a new cluster, and the cluster file of its first operator. Does nothing
-/// later.
-pub(crate) fn found(args: &MgmtdArgs) -> anyhow::Result<()> {
-    let serve = &args.serve;
-    let Some(dir) = serve.data.as_ref().filter(|dir| !dir.join(CONFIG).exists()) else {
-        return Ok(());
-    };
-    if serve.print_config {
-        return Ok(());
-    }
-    let usage = |text: &str| Err(Usage(text.to_owned()).into());
-    if serve.join.is_some() {
-        return usage(
-            "managers cannot join with an invitation yet; see \"Changing the managers\" in docs/operate/managers.md",
-        );
-    }
-    if !args.bootstrap {
-        return usage("DIR has no manager; --bootstrap creates a new cluster");
-    }
-    let Some(listen) = &serve.listen else {
-        return usage("give the address that other machines can reach: --listen HOST:PORT");
-    };
-    if listen.ends_with(":0") {
-        return usage("--listen: others must find this manager again, so it needs a fixed port");
-    }
-    if ["data", "CLUSTER", "raft.log"]
-        .iter()
-        .any(|name| dir.join(name).exists())
-    {
-        return usage(
-            "DIR has the data of a manager, but no config.toml; use --config FILE, or another directory",
-        );
-    }
-    private::make_directory(dir, private::OWNER_ONLY)
-        .with_context(|| format!("cannot use the directory {}", dir.display()))?;
-    let file = std::path::absolute(dir.join("key"))?;
-    let address = format!("{listen}#{}", role::read_or_make_key(&file)?.public()?);
-    let operator = dir.join("admin.toml");
-    let admin = match operator.exists() {
-        true => ClusterConfig::load(&operator)?.key.0,
-        false => None,
-    };
-    let admin = admin.map_or_else(SecretKey::generate, Ok)?;
-    let cluster = ClusterConfig {
-        mgmtd: vec![address.clone()],
-        key: Some(admin.clone()).into(),
-    };
-    let saved = cluster.save(&operator);
-    saved.with_context(|| format!("cannot write {}", operator.display()))?;
-    let entry = [("name", "admin"), ("role", "admin")];
-    let entry = Table::from_iter(entry.map(|(key, value)| (key.to_owned(), value.into())));
-    let member = Table::from_iter([(FIRST_MANAGER.to_string(), address.into())]);
-    let access = Table::from_iter([(admin.public()?.to_string(), entry.into())]);
-    let table = [
-        ("node_id", FIRST_MANAGER.into()),
-        ("listen", listen.clone().into()),
-        ("key", path_value(&file)),
-        ("data", path_value(&std::path::absolute(dir.join("data"))?)),
-        ("members", member.into()),
-        ("access", access.into()),
-    ];
-    let table = Table::from_iter(table.map(|(key, value)| (key.to_owned(), value)));
-    write_config(dir, Role::Mgmtd, &table)?;
-    out::say(&format!(
-        "creating a new cluster; its first operator uses this file:\n  export PENSTOCK_CLUSTER={}",
-        std::path::absolute(operator)?.display()
-    ));
     Ok(())
 }
 
@@ -339,15 +319,21 @@ fn managers(env: &Env, key: &SecretKey, invitation: &Invitation) -> anyhow::Resu
     Ok(MgmtdClient::new(env, endpoint, config.mgmtd, id))
 }
 
-/// The address of this machine that the managers can probably reach, with a port that is free now.
-fn free_address(managers: &[String]) -> anyhow::Result<String> {
+/// The address of this machine that the managers can probably reach, with the usual port if that is free now.
+fn free_address(role: Role, managers: &[String]) -> anyhow::Result<String> {
     let manager = managers
         .first()
         .context("the invitation names no manager")?;
     let ip = own_ip(without_key(manager)).with_context(|| {
         format!("cannot find out how {manager} reaches this machine; give --listen HOST:PORT")
     })?;
-    let listener = TcpListener::bind(SocketAddr::new(ip, 0))?;
+    // A cluster on one machine has several servers of a role, which may start at the same time.
+    let port = if ip.is_loopback() {
+        0
+    } else {
+        usual_port(role)
+    };
+    let listener = TcpListener::bind((ip, port)).or_else(|_| TcpListener::bind((ip, 0)))?;
     Ok(listener.local_addr()?.to_string())
 }
 

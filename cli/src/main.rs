@@ -19,6 +19,7 @@ mod mount_log;
 mod mount_table;
 mod out;
 mod serve;
+mod top;
 mod units;
 
 use std::{os::unix::process::CommandExt as _, process::ExitCode};
@@ -105,6 +106,7 @@ async fn run(command: Command) -> anyhow::Result<()> {
     match command {
         Command::Dev(args) => dev::run(&env, args).await,
         Command::Status(args) => admin::status::run(&env, &args).await,
+        Command::Top(args) => top::run(&env, &args).await,
         Command::Admin(args) => admin::run(&env, &args).await,
         Command::Bench(args) => bench::run(&env, args).await,
         Command::Mount(args) => mount::mount(&env, args).await,

@@ -52,7 +52,7 @@ pub(crate) async fn mount(env: &Env, args: MountArgs) -> anyhow::Result<()> {
         }
         Err(error) => return Err(Usage(format!("-o {}: {error}", args.options)).into()),
     };
-    let cluster = cluster::file(&args.cluster)?;
+    let cluster = cluster::file_of_mount(&args.cluster)?;
     if let Some(invitation) = args.join.as_ref().filter(|_| !args.serve) {
         join::as_client(env, invitation, &cluster).await?;
     }

@@ -21,7 +21,7 @@ use storage::StorageConfig;
 use types::access::Role;
 
 use crate::{
-    args::{MgmtdArgs, ServeArgs},
+    args::{MgmtdArgs, ServeArgs, StorageArgs},
     error::Usage,
     join, out,
 };
@@ -33,17 +33,29 @@ const META_FDB: &str = "penstock-meta-fdb";
 
 /// Runs a cluster manager.
 pub(crate) async fn mgmtd(env: &Env, args: &MgmtdArgs) -> anyhow::Result<()> {
-    join::found(args)?;
+    if args.recover {
+        return join::manager::recover(env, args).await;
+    }
+    match args.serve.join.is_some() && !args.bootstrap {
+        true => join::prepare(env, Role::Mgmtd, &args.serve).await?,
+        false => join::manager::found(args)?,
+    }
+    join::options::store(Role::Mgmtd, &args.serve, None)?;
     let Some((mut config, settings)) = configure::<MgmtdConfig>(&args.serve)? else {
         return Ok(());
     };
     config.bootstrap = args.bootstrap;
+    if let Some(dir) = &args.serve.data {
+        config.bootstrap |= join::manager::take_order_to_found(dir);
+        join::manager::enter_group(env, dir, &config)?;
+    }
     serve(env, config, settings).await
 }
 
 /// Runs a metadata server.
 pub(crate) async fn meta(env: &Env, args: &ServeArgs) -> anyhow::Result<()> {
     join::prepare(env, Role::Meta, args).await?;
+    join::options::store(Role::Meta, args, None)?;
     match configure::<MetaConfig>(args)? {
         Some((config, _)) if config.kv == KvKind::Fdb => replace_by(&foundationdb_program()?, args),
         Some((config, settings)) => serve(env, config, settings).await,
@@ -67,9 +79,10 @@ pub(crate) fn foundationdb_program() -> anyhow::Result<PathBuf> {
 }
 
 /// Runs a storage node.
-pub(crate) async fn storage(env: &Env, args: &ServeArgs) -> anyhow::Result<()> {
-    join::prepare(env, Role::Storage, args).await?;
-    match configure::<StorageConfig>(args)? {
+pub(crate) async fn storage(env: &Env, args: &StorageArgs) -> anyhow::Result<()> {
+    join::prepare(env, Role::Storage, &args.serve).await?;
+    join::options::store(Role::Storage, &args.serve, Some(args))?;
+    match configure::<StorageConfig>(&args.serve)? {
         Some((config, settings)) => serve(env, config, settings).await,
         None => Ok(()),
     }
@@ -78,7 +91,11 @@ pub(crate) async fn storage(env: &Env, args: &ServeArgs) -> anyhow::Result<()> {
 /// Replaces this process by a mover.
 pub(crate) async fn mover(env: &Env, args: &ServeArgs) -> anyhow::Result<()> {
     join::prepare(env, Role::Mover, args).await?;
-    replace_by(&program("the mover", MOVER)?, args)
+    join::options::store(Role::Mover, args, None)?;
+    match args.no_start {
+        true => Ok(()),
+        false => replace_by(&program("the mover", MOVER)?, args),
+    }
 }
 
 /// The file of a program that lies beside this one.
@@ -120,7 +137,7 @@ fn file(args: &ServeArgs) -> Option<PathBuf> {
     args.config.clone().or(below)
 }
 
-/// Reads the configuration of a server. Returns `None` if the command was only to print it.
+/// Reads the configuration of a server. Returns `None` if the command was only to print it, or to prepare its directory.
 fn configure<R: role::Role>(args: &ServeArgs) -> anyhow::Result<Option<(R, Settings<R>)>> {
     let file = file(args);
     let (config, settings) = match Settings::<R>::load(file.as_deref()) {
@@ -140,6 +157,9 @@ fn configure<R: role::Role>(args: &ServeArgs) -> anyhow::Result<Option<(R, Setti
     };
     if args.print_config {
         out::say(config::print(&config).trim_end());
+        return Ok(None);
+    }
+    if args.no_start {
         return Ok(None);
     }
     private::restrict_new_files();

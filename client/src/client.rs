@@ -34,12 +34,15 @@ use crate::{
     meta::MetaClient,
     storage::{StorageClient, StorageOptions},
     unreachable::Unreachable,
+    usage::{Reporter, Usage},
 };
 
 /// The most unused buffers that are kept for a while after a burst, such as the save of a checkpoint.
 const BURST_BYTES_MAX: usize = 512 << 20;
 /// Pause after a failed renewal, so that several attempts fit into the 60 s of a session.
 const RENEW_AGAIN: Duration = Duration::from_secs(2);
+/// The time between two renewals while an operator watches the load.
+const RENEW_WATCHED: Duration = Duration::from_secs(2);
 /// How long the manager may take to end a session.
 const END_LIMIT: Duration = Duration::from_secs(2);
 /// The buffers of a burst are freed when they were not used for this time, or at most for twice as long.
@@ -50,6 +53,8 @@ const BUFFERS_AGE: Duration = Duration::from_secs(30);
 pub struct ClientOptions {
     /// How the manager describes this client to operators: host, program, mount point.
     pub description: String,
+    /// Where it is mounted, for operators; empty if it is no mount.
+    pub mount_point: String,
     /// How long the manager may take to send the first map.
     pub connect_limit: Duration,
     /// Unused buffers that are kept for later reads and writes, in bytes. After a burst, 16 times as much is kept for up to a minute.
@@ -73,6 +78,7 @@ impl Default for ClientOptions {
     fn default() -> Self {
         Self {
             description: String::from("client"),
+            mount_point: String::new(),
             connect_limit: Duration::from_secs(30),
             free_buffer_bytes: 32 << 20,
             transports: Transports::automatic(),
@@ -106,6 +112,8 @@ pub struct Client {
     pub id: ClientId,
     /// What it leaves to the next process.
     pub handover: Handover,
+    /// What its programs ask for.
+    pub usage: Usage,
 }
 
 impl Client {
@@ -120,21 +128,8 @@ impl Client {
         shutdown: ShutdownSignal,
     ) -> BoxFuture<'a, Result<Self, Status>> {
         Box::pin(async move {
-            let handover = options.handover;
-            let buffers = match handover.is_kept() {
-                // The next process needs them, whatever the transports need.
-                true => BufPool::shared(options.free_buffer_bytes),
-                false => options.transports.buffers(options.free_buffer_bytes),
-            };
-            if handover.is_kept() && handover.set_buffers(&buffers).is_none() {
-                let message = "the system refuses memory that other processes can use; is there a limit for the size of files (ulimit -f)?";
-                return Err(Status::new(StatusCode::Internal, message));
-            }
-            buffers.keep_bursts(BURST_BYTES_MAX.min(16 * options.free_buffer_bytes));
-            drop(env.spawn(
-                "old-buffers",
-                free_old_buffers(env.clone(), buffers.clone(), shutdown.clone()),
-            ));
+            let buffers = buffers(env, &options, &shutdown)?;
+            let (handover, is_simulated) = (options.handover, options.transports.mem.is_some());
             let transports = protected(options.transports, &config)?;
             let endpoint = Endpoint::new(env, transports, buffers, options.net);
             let id = own_id(&handover, &endpoint);
@@ -157,15 +152,30 @@ impl Client {
             if !options.only_views {
                 renewals.renew(&session, deadline).await?;
             }
-            let _watch = routing.start(shutdown.clone());
+            // In this order, so that the whole map is fetched only once.
             first_map(env, &routing, deadline).await?;
-            if let Some(file) = options.cluster_file.filter(|_| config.key.0.is_none()) {
+            let _watch = routing.start(shutdown.clone());
+            if let Some(file) = options
+                .cluster_file
+                .clone()
+                .filter(|_| config.key.0.is_none())
+            {
                 let watch = KeyWatch::new(env, file, &session, &endpoint, &mgmtd, &routing);
                 let _watch = Workers::default().start(env, shutdown.clone(), watch);
             }
+            let usage = Usage::default();
             if !options.only_views {
-                let unreachable = Unreachable::new(env, &endpoint, &routing);
-                let renewal = SessionRenewal::new(renewals, session, unreachable);
+                // A report depends on the machine, and a simulation must not.
+                let reporter = (!is_simulated).then(|| {
+                    Reporter::start(env, &usage, &mgmtd, &meta, &routing, shutdown.clone())
+                        .of(options.mount_point, options.cluster_file)
+                });
+                let renewal = SessionRenewal::new(
+                    renewals,
+                    session,
+                    Unreachable::new(env, &endpoint, &routing),
+                    reporter,
+                );
                 let _renewal = Workers::default().start(env, shutdown, renewal);
             }
             // Of its own, because the numbers of the previous process's updates are not known.
@@ -187,6 +197,7 @@ impl Client {
                 leases: MetaLeases::new(env).kept_in(&handover),
                 id,
                 handover,
+                usage,
             })
         })
     }
@@ -201,6 +212,23 @@ impl Client {
             }
         })
     }
+}
+
+fn buffers(env: &Env, options: &ClientOptions, end: &ShutdownSignal) -> Result<BufPool, Status> {
+    let (handover, free_bytes) = (&options.handover, options.free_buffer_bytes);
+    let buffers = match handover.is_kept() {
+        // The next process needs them, whatever the transports need.
+        true => BufPool::shared(free_bytes),
+        false => options.transports.buffers(free_bytes),
+    };
+    if handover.is_kept() && handover.set_buffers(&buffers).is_none() {
+        let message = "the system refuses memory that other processes can use; is there a limit for the size of files (ulimit -f)?";
+        return Err(Status::new(StatusCode::Internal, message));
+    }
+    buffers.keep_bursts(BURST_BYTES_MAX.min(16 * free_bytes));
+    let freeing = free_old_buffers(env.clone(), buffers.clone(), end.clone());
+    drop(env.spawn("old-buffers", freeing));
+    Ok(buffers)
 }
 
 async fn free_old_buffers(env: Env, buffers: BufPool, mut shutdown: ShutdownSignal) {
@@ -298,15 +326,22 @@ struct SessionRenewal {
     renewals: Renewals,
     session: ClientSession,
     unreachable: Unreachable,
+    reporter: Option<Reporter>,
     failures: u64,
 }
 
 impl SessionRenewal {
-    fn new(renewals: Renewals, session: ClientSession, unreachable: Unreachable) -> Self {
+    fn new(
+        renewals: Renewals,
+        session: ClientSession,
+        unreachable: Unreachable,
+        reporter: Option<Reporter>,
+    ) -> Self {
         Self {
             renewals,
             session,
             unreachable,
+            reporter,
             failures: 0,
         }
     }
@@ -322,10 +357,19 @@ impl Worker for SessionRenewal {
         match self.renewals.renew(&self.session, deadline).await {
             Ok(()) => {
                 self.failures = 0;
+                let is_watched = match &mut self.reporter {
+                    Some(reporter) => reporter.report(self.session.client).await,
+                    None => false,
+                };
                 self.unreachable
                     .check(&self.renewals.mgmtd, self.session.client)
                     .await;
-                Next::Wait(deadline.saturating_duration_since(self.renewals.env.now()))
+                let rest = deadline.saturating_duration_since(self.renewals.env.now());
+                Next::Wait(if is_watched {
+                    rest.min(RENEW_WATCHED)
+                } else {
+                    rest
+                })
             }
             Err(status) => {
                 self.failures += 1;

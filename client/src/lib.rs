@@ -18,6 +18,7 @@ mod storage;
 mod stripe;
 mod tree;
 mod unreachable;
+mod usage;
 
 pub use crate::{
     client::{Client, ClientOptions},
@@ -32,4 +33,5 @@ pub use crate::{
     },
     stripe::check_end,
     tree::{FileBelow, files_below},
+    usage::{Asker, Usage},
 };

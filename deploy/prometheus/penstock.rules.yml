@@ -35,6 +35,30 @@ groups:
         annotations:
           summary: Chains have fewer replicas than they should have.
           remedy: Run `penstock status`.
+      - alert: PenstockNodeFlapping
+        expr: max without (instance) (max_over_time(penstock_cluster_check{check="node-flapping"}[5m])) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: A storage node keeps failing and returning.
+          remedy: Run `penstock status`.
+      - alert: PenstockRestartNeeded
+        expr: max without (instance) (penstock_cluster_check{check="restart-needed"}) > 0
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: A server does not use the changes of its file yet.
+          remedy: Run `penstock status`.
+      - alert: PenstockQuotaNearlyFull
+        expr: max without (instance) (penstock_cluster_check{check="quota-nearly-full"}) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: A directory has used 90 % of its quota.
+          remedy: Run `penstock status`.
       - alert: PenstockNodeAway
         expr: max without (instance) (penstock_cluster_check{check="node-away"}) > 0
         for: 5m

@@ -399,6 +399,7 @@ async fn start(
         listen: &config.listen,
         advertise: &config.advertise,
         admin: &config.admin_listen,
+        name: &config.name,
         pages: &[],
     };
     let routes = Arc::new(settled.guard(service::router(&namespace)));
@@ -430,6 +431,7 @@ async fn start(
         location,
         readiness,
         measured: Measured::default(),
+        quotas: Arc::default(),
         log: log.as_ref().map(|it| it.activity.clone()),
     };
     start_reports(config, links, check, &mut starting, settled.clone());
@@ -462,8 +464,12 @@ fn start_reports(
         routing,
         ..
     } = links;
+    let quotas = check.quotas.clone();
     starting.report(
-        Reports::through(node, kind, mgmtd.clone()).measuring(move || measured.lock().clone()),
+        Reports::new(node, kind, mgmtd.clone()).measuring(move |details| {
+            details.quotas = quotas.lock().for_report();
+            measured.lock().clone()
+        }),
     );
     starting.start(disk.watch(&env, config.data.clone()));
     let presence = Presence {

@@ -7,6 +7,7 @@ mod capabilities;
 mod changes;
 pub mod duty;
 pub mod inode_ids;
+mod inspection;
 mod leasing;
 mod lock_waits;
 pub mod merge;

@@ -29,8 +29,10 @@ pub struct MgmtdConfig {
     pub node_id: u32,
     /// Address for other processes.
     pub listen: String,
-    /// Address of the admin port: the page of the cluster, /metrics, /healthz and /workers.
+    /// Address of the admin port: the page of the cluster, /metrics, /healthz, /readyz and /workers.
     pub admin_listen: String,
+    /// The name under which operators see this server, and to which its admin port answers; empty: that of the machine.
+    pub name: String,
     /// The manager group: node id = "host:port" of 3 or 5 members, the same table on each; empty for a single manager. `--bootstrap`
     /// creates the group from this table. Later the group's log contains the members (`penstock admin manager`), but the addresses
     /// given here are used.
@@ -100,6 +102,7 @@ impl Default for MgmtdConfig {
             node_id: 1,
             listen: "127.0.0.1:7400".to_owned(),
             admin_listen: "127.0.0.1:0".to_owned(),
+            name: String::new(),
             members: BTreeMap::new(),
             key: PathBuf::new(),
             access: BTreeMap::new(),

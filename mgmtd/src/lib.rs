@@ -23,6 +23,6 @@ pub use config::{FirstPrincipal, MgmtdConfig};
 pub use raft::fuzzing;
 pub use raft::{RaftStartError, fix_randomness};
 pub use role::{Role, Running};
-pub use server::{ServeError, serve_on};
+pub use server::{RecoverError, Recovered, Recovery, ServeError, recover, serve_on};
 
 pub use self::{leader::facts::JobSettings, raft::membership::MembershipError};

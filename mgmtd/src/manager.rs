@@ -36,7 +36,8 @@ use self::bootstrap::Obstacle;
 use crate::{
     leader::{
         client_sessions::ClientSessions,
-        facts::{JobSettings, Timers},
+        events::Events,
+        facts::{Deletions, JobSettings, Timers},
         lease,
         lease::{LeaseTable, LeaseTimes},
         view::View,
@@ -58,6 +59,7 @@ mod group;
 mod jobs;
 pub(crate) mod keeper;
 mod namespace;
+mod observe;
 mod operate;
 mod policy;
 mod recover;
@@ -113,6 +115,12 @@ pub(crate) struct Manager {
     removed: AtomicBool,
     /// Signals the leader's loop that there is news.
     news: Notify,
+    /// Replies with maps are made one at a time, so that a thousand of them do not get ahead of all other tasks.
+    making_reply: tokio::sync::Mutex<()>,
+    /// Locked while chains are created.
+    creating: tokio::sync::Mutex<()>,
+    /// They outlast terms.
+    pub(crate) events: Mutex<Events>,
 }
 
 impl fmt::Debug for Manager {
@@ -138,8 +146,12 @@ pub(crate) struct Memory {
     compared: BTreeSet<NodeId>,
     /// Set for the rest of the term if a node has a map from which it does not.
     behind: Option<Behind>,
-    timers: Timers,
+    /// It has a lock of its own, because it is used while all targets are looked at.
+    timers: Arc<Mutex<Timers>>,
+    deletions: Deletions,
     view: Arc<View>,
+    /// Until when an operator counts as watching the load.
+    watched_until: Option<Instant>,
 }
 
 impl Manager {
@@ -166,6 +178,9 @@ impl Manager {
             memory: Mutex::default(),
             removed: AtomicBool::new(false),
             news: Notify::new(),
+            making_reply: tokio::sync::Mutex::default(),
+            creating: tokio::sync::Mutex::default(),
+            events: Mutex::default(),
         }
     }
 
@@ -227,6 +242,9 @@ impl Manager {
         let mut memory = self.memory.lock();
         let now = self.env.now();
         let Some(term) = self.leadership.at(now) else {
+            if let Some(memory) = memory.as_mut().filter(|_| self.member.believes_to_lead()) {
+                memory.leases.suspect_self(now);
+            }
             return Err(self.not_leader());
         };
         if !self.is_named() {
@@ -237,7 +255,9 @@ impl Manager {
         let memory = memory.insert(current.unwrap_or_else(|| {
             Memory {
                 term,
-                leases: LeaseTable::new(self.times.leases, now).with_mistake(
+                leases: LeaseTable::new(
+                    self.times.leases,
+                    now,
                     lease::MISTAKES
                         .into_iter()
                         .find(|name| self.env.makes_mistake(name)),
@@ -249,8 +269,10 @@ impl Manager {
                 secret: None,
                 compared: BTreeSet::new(),
                 behind: None,
-                timers: Timers::default(),
+                timers: Arc::default(),
+                deletions: Deletions::default(),
                 view: Arc::default(),
+                watched_until: None,
             }
         }));
         // Read while the memory is locked: a node that was declared failed gets a lease again only after
@@ -339,8 +361,8 @@ impl Manager {
                     .and_then(|()| memory.leases.heartbeat(now, heartbeat, cluster));
                 let mut step_down = stepping_down(heartbeat.node, cluster);
                 let leases = &memory.leases;
-                step_down.extend(leases.out_of_reach(now, heartbeat.node, &cluster.routing));
-                let delete = memory.timers.to_delete(cluster, heartbeat.node);
+                step_down.extend(leases.out_of_reach(heartbeat.node, &cluster.routing));
+                let delete = memory.deletions.of(cluster, heartbeat.node);
                 (accepted, cluster.routing.version, step_down, delete)
             })?;
         let accepted = accepted?;
@@ -366,6 +388,8 @@ impl Manager {
         let Some(map) = self.newer_map(request, deadline).await? else {
             return Ok(RoutingNews::Nothing);
         };
+        let _turn = self.making_reply.lock().await;
+        tokio::task::yield_now().await;
         Ok(match self.member.changes_since(request.known, &map) {
             Some(delta) => RoutingNews::Delta(delta),
             None => RoutingNews::Whole(RoutingInfo::clone(&map)),
@@ -449,7 +473,15 @@ impl Manager {
         asked: Asked,
         deadline: Instant,
     ) -> Result<CreateChainsReply, Status> {
+        // Choosing disks takes seconds in a large cluster. The repetitions of a request must not do that again, beside it.
+        let _turn = self.creating.lock().await;
         let (cluster, facts) = self.complete_facts()?;
+        if let Some((_, Outcome::Created { chains, version })) =
+            cluster.answered.iter().find(|it| it.0 == asked)
+        {
+            let (chains, version) = (chains.clone(), *version);
+            return Ok(CreateChainsReply { chains, version });
+        }
         let leaving = cluster.jobs.leaving();
         let layout = Placement::new(&cluster.routing, &facts.usable(&cluster), &leaving);
         let (count, replicas) = (request.count, request.replicas);
@@ -482,7 +514,12 @@ impl Manager {
 
     /// Reports the space of all alive storage nodes.
     pub(crate) fn space(&self) -> Result<SpaceReply, Status> {
-        self.lead(|memory, cluster, now| memory.leases.space(now, cluster))
+        let (heard, cluster, now) = self
+            .lead(|memory, cluster, now| (memory.leases.heard().clone(), cluster.clone(), now))?;
+        Ok(SpaceReply {
+            targets: heard.local_states(now, &cluster.routing),
+            ..heard.space(now, &cluster)
+        })
     }
 }
 

@@ -25,6 +25,19 @@ pub(crate) const CLUSTER_DISK_USED_BYTES: &str = "penstock_cluster_disk_used_byt
 pub(crate) const CLUSTER_DISK_CAPACITY_BYTES: &str = "penstock_cluster_disk_capacity_bytes";
 /// The median time of an operation, by node and disk.
 pub(crate) const CLUSTER_DISK_OPERATION_SECONDS: &str = "penstock_cluster_disk_operation_seconds";
+/// The throughput of the disks, by node and direction. Writes count on each replica.
+pub(crate) const CLUSTER_BYTES_PER_SECOND: &str = "penstock_cluster_bytes_per_second";
+/// The IOPS of the disks, in the same way.
+pub(crate) const CLUSTER_OPERATIONS_PER_SECOND: &str = "penstock_cluster_operations_per_second";
+/// What the programs of the ten busiest clients read and write, by client.
+pub(crate) const CLUSTER_CLIENT_BYTES_PER_SECOND: &str = "penstock_cluster_client_bytes_per_second";
+/// Their operations of all kinds, by client.
+pub(crate) const CLUSTER_CLIENT_OPERATIONS_PER_SECOND: &str =
+    "penstock_cluster_client_operations_per_second";
+/// What the 256 fullest quotas contain, by path and unit (bytes or files).
+pub(crate) const CLUSTER_QUOTA_USED: &str = "penstock_cluster_quota_used";
+/// Their limits, in the same way.
+pub(crate) const CLUSTER_QUOTA_LIMIT: &str = "penstock_cluster_quota_limit";
 
 /// Counts the changes of chains that this leader has put into the log.
 pub(crate) fn chains_changed(count: usize) {

@@ -50,6 +50,7 @@ mod log_store;
 mod members;
 pub(crate) mod membership;
 mod network;
+pub(crate) mod offline;
 mod runtime;
 mod snapshot_store;
 mod state_machine;

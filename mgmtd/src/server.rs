@@ -7,6 +7,8 @@ pub(crate) mod audit;
 pub(crate) mod heartbeat;
 pub(crate) mod page;
 pub(crate) mod readiness;
+mod recover;
+mod reports;
 pub(crate) mod service;
 
 use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
@@ -26,15 +28,13 @@ use role::{Addresses, DataDisk, KeyStore, Reports, Role, Running, StartError, St
 use tokio::sync::watch;
 use types::{
     access::Admission,
-    extension::Extensions,
-    id::{ClientId, ClusterId, NodeId, RequestId},
+    id::{ClientId, ClusterId, NodeId},
     node::NodeKind,
-    rpc::{Caller, mgmtd::SendReport},
-    user::Identity,
     version::RoutingVersion,
 };
 
-use self::{access_list::AccessList, heartbeat::Heartbeats, service::NetPeers};
+pub use self::recover::{RecoverError, Recovered, Recovery, recover};
+use self::{access_list::AccessList, heartbeat::Heartbeats, reports::ToLeader, service::NetPeers};
 use crate::{
     config::MgmtdConfig,
     manager::{Manager, ManagerTimes, bootstrap::Bootstrap, keeper},
@@ -90,7 +90,10 @@ impl Role for MgmtdConfig {
         Box::pin(async move {
             let protection =
                 KeyStore::new(&self.key, &self.data).protection(Afterwards::Encrypted)?;
-            let endpoint = role::tcp_endpoint(&env, Some(protection));
+            let mut transports = net::Transports::tcp().protected(Some(protection));
+            // For the heartbeats of storage nodes (protocol M10).
+            transports.threads = Some(common::env::IoThreads::new(1, 1));
+            let endpoint = role::endpoint(&env, transports);
             serve_on(self, env, endpoint, shutdown).await
         })
     }
@@ -250,7 +253,8 @@ impl Parts {
             // `listen` can be an address that others cannot use, such as 0.0.0.0.
             advertise: members.get(&own).map_or(&[], std::slice::from_ref),
             admin: &config.admin_listen,
-            pages: &self.pages(),
+            name: &config.name,
+            pages: &self.pages(&state),
         };
         if let Some(access) = &self.access {
             access.update(&self.member.cluster(), &Principals::new());
@@ -279,34 +283,32 @@ impl Parts {
     }
 
     fn reports(&self, endpoint: &Endpoint) -> Reports {
-        let parts = (self.manager.clone(), self.member.clone(), endpoint.clone());
-        let (scheduler, own) = (self.manager.clone(), self.member.id());
-        let caller = Caller {
-            client: endpoint.new_client_id(),
-            request: RequestId(0),
-            identity: Identity::root(),
-            grant: None,
-            extensions: Extensions::NONE,
-        };
-        let reports = Reports::new(own, NodeKind::Mgmtd, move |report, deadline| {
-            let ((manager, member, endpoint), caller) = (parts.clone(), caller.clone());
-            Box::pin(async move {
-                let leader = member.leader().filter(|leader| *leader != own);
-                match leader.and_then(|leader| manager.address_of(leader)) {
-                    Some(address) => {
-                        endpoint
-                            .ask::<SendReport>(&address, &caller, &report, deadline)
-                            .await
-                    }
-                    None => manager.report(report),
-                }
-            })
-        });
+        let (scheduler, dir) = (self.manager.clone(), self.membership.path().to_owned());
+        let to_leader = ToLeader::new(&self.env, &self.manager, &self.member, endpoint, dir);
+        let reports = Reports::new(self.member.id(), NodeKind::Mgmtd, to_leader);
         reports.applying(move |config: MgmtdConfig| scheduler.set_job_settings(config.jobs))
     }
 
-    /// The page and the metrics of the whole cluster. Only the leader has them.
-    fn pages(&self) -> [Page; 2] {
+    /// The page and the metrics of the whole cluster. Only the leader has them. `/readyz` also requires that this manager has the log (protocol OP33).
+    fn pages(&self, state: &Readiness) -> [Page; 3] {
+        let (state, member, current_from) = (
+            state.clone(),
+            self.member.clone(),
+            self.current_from.subscribe(),
+        );
+        let ready = move || {
+            let mut reasons = state.reasons();
+            if current_from
+                .borrow()
+                .is_none_or(|from| member.cluster().routing.version < from)
+            {
+                reasons.insert(
+                    "log",
+                    "this manager has not caught up with a leader yet".to_owned(),
+                );
+            }
+            Answer::readiness(&reasons)
+        };
         let (env, shown, counted) = (self.env.clone(), self.manager.clone(), self.manager.clone());
         let page = move || Answer::html(page::page(shown.view().as_deref(), env.wall()));
         let metrics = move || {
@@ -317,7 +319,11 @@ impl Parts {
                     .unwrap_or_default(),
             )
         };
-        [Page::new("/", page), Page::new("/metrics", metrics)]
+        [
+            Page::new("/", page),
+            Page::new("/metrics", metrics),
+            Page::new("/readyz", ready),
+        ]
     }
 
     fn create_cluster(

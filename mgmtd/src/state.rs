@@ -8,4 +8,5 @@ pub(crate) mod command;
 pub(crate) mod jobs;
 pub(crate) mod lineage;
 pub(crate) mod placement;
+pub(crate) mod recovery;
 pub mod transition;

@@ -20,8 +20,10 @@ pub struct MoverConfig {
     pub listen: String,
     /// Addresses that other processes are told, best first; empty: the one that this server listens on.
     pub advertise: Vec<String>,
-    /// Address of the admin port: /metrics, /healthz and /workers.
+    /// Address of the admin port: /metrics, /healthz, /readyz and /workers.
     pub admin_listen: String,
+    /// The name under which operators see this server, and to which its admin port answers; empty: that of the machine.
+    pub name: String,
     /// Addresses of the managers, host:port.
     pub mgmtd: Vec<String>,
     /// File with the secret key of this process. If it is empty, the process belongs to an open cluster, until `penstock admin access
@@ -91,6 +93,7 @@ impl Default for MoverConfig {
             listen: "127.0.0.1:0".to_owned(),
             advertise: Vec::new(),
             admin_listen: "127.0.0.1:0".to_owned(),
+            name: String::new(),
             mgmtd: vec!["127.0.0.1:7400".to_owned()],
             key: PathBuf::new(),
             data: PathBuf::new(),

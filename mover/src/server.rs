@@ -152,6 +152,7 @@ async fn start(
         listen: &config.listen,
         advertise: &config.advertise,
         admin: &config.admin_listen,
+        name: &config.name,
         pages: &[],
     };
     let routes = Arc::new(fetch::router(&fetches));
@@ -172,7 +173,7 @@ async fn start(
     };
     let heartbeats = starting.heartbeats(node, NodeKind::Mover, Vec::new(), presence);
     starting.spawn("heartbeat", heartbeats);
-    starting.report(Reports::through(node, NodeKind::Mover, mgmtd.clone()));
+    starting.report(Reports::new(node, NodeKind::Mover, mgmtd.clone()));
     starting.start(Reporter {
         uses: uses.clone(),
         meta: client.meta.clone(),

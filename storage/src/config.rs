@@ -22,8 +22,10 @@ pub struct StorageConfig {
     pub listen: String,
     /// Addresses that other processes are told, best first; empty: the one that this node listens on.
     pub advertise: Vec<String>,
-    /// Address of the admin port: /metrics, /healthz and /workers.
+    /// Address of the admin port: /metrics, /healthz, /readyz and /workers.
     pub admin_listen: String,
+    /// The name under which operators see this server, and to which its admin port answers; empty: that of the machine.
+    pub name: String,
     /// Addresses of the managers.
     pub mgmtd: Vec<String>,
     /// File with the secret key of this process. If it is empty, the process belongs to an open cluster, until `penstock admin access
@@ -69,6 +71,7 @@ impl Default for StorageConfig {
             listen: "127.0.0.1:0".to_owned(),
             advertise: Vec::new(),
             admin_listen: "127.0.0.1:0".to_owned(),
+            name: String::new(),
             mgmtd: vec!["127.0.0.1:7400".to_owned()],
             key: PathBuf::new(),
             data: PathBuf::from("storage"),
@@ -94,10 +97,15 @@ impl StorageConfig {
     /// The directories in which disks are looked for.
     pub(crate) fn disk_dirs(&self) -> Vec<PathBuf> {
         if self.disks.is_empty() {
-            vec![self.data.join("disk-0")]
+            vec![self.default_disk()]
         } else {
             self.disks.clone()
         }
+    }
+
+    /// The disk of a node without `disks`.
+    pub(crate) fn default_disk(&self) -> PathBuf {
+        self.data.join("disk-0")
     }
 
     /// The limits of each disk for resyncs.

@@ -17,7 +17,7 @@ use engine::Engine;
 use tokio::sync::OnceCell;
 use types::{
     id::{DiskId, DiskIndex},
-    report::Traffic,
+    report::{DiskDetails, Traffic},
     rpc::mgmtd::DiskReport,
     status::{Status, StatusCode},
 };
@@ -40,6 +40,19 @@ pub struct OpenedDisk {
     pub engine: Result<Engine, String>,
 }
 
+#[derive(Debug, Default)]
+struct Counted {
+    operations: AtomicU64,
+    bytes: AtomicU64,
+}
+
+impl Counted {
+    fn add(&self, bytes: u64) {
+        self.operations.fetch_add(1, Ordering::Relaxed);
+        self.bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+}
+
 /// See the module documentation. A disk that is out of service stays so until the process is restarted, or a new one replaces it (E10).
 #[derive(Debug)]
 pub(crate) struct Disk {
@@ -50,10 +63,10 @@ pub(crate) struct Disk {
     engine: Result<Engine, String>,
     /// Set when the engine is closed.
     closed: OnceCell<()>,
-    /// The bytes that clients have asked to read since `take_traffic`.
-    read_bytes: AtomicU64,
+    /// What clients have asked to read since `take_traffic`.
+    reads: Counted,
     /// The same for writes.
-    written_bytes: AtomicU64,
+    writes: Counted,
     /// How fast it sends chunks for resyncs.
     pub(crate) pace: Pace,
     /// The most bytes that the running updates can take.
@@ -104,8 +117,8 @@ impl Disk {
             engine: engine.map_err(|reason| format!("{}: {reason}", dir.display())),
             dir,
             closed: OnceCell::new(),
-            read_bytes: AtomicU64::new(0),
-            written_bytes: AtomicU64::new(0),
+            reads: Counted::default(),
+            writes: Counted::default(),
             pace: Pace::new(limits),
             claimed: AtomicU64::new(0),
         }
@@ -177,26 +190,32 @@ impl Disk {
     }
 
     pub(crate) fn count_read(&self, bytes: u32) {
-        self.read_bytes.fetch_add(bytes.into(), Ordering::Relaxed);
+        self.reads.add(bytes.into());
     }
 
     pub(crate) fn count_written(&self, bytes: usize) {
-        self.written_bytes
-            .fetch_add(bytes as u64, Ordering::Relaxed);
+        self.writes.add(bytes as u64);
     }
 
     /// The rates since the last call, which was this long ago.
-    pub(crate) fn take_traffic(&self, elapsed: Duration) -> Traffic {
+    pub(crate) fn take_traffic(&self, elapsed: Duration) -> (Traffic, DiskDetails) {
         let millis = u64::try_from(elapsed.as_millis())
             .unwrap_or(u64::MAX)
             .max(1);
         let rate =
             |bytes: &AtomicU64| bytes.swap(0, Ordering::Relaxed).saturating_mul(1000) / millis;
-        Traffic {
+        let traffic = Traffic {
             disk: self.index,
-            read: rate(&self.read_bytes),
-            written: rate(&self.written_bytes),
-        }
+            read: rate(&self.reads.bytes),
+            written: rate(&self.writes.bytes),
+        };
+        let details = DiskDetails {
+            disk: self.index,
+            path: self.dir.display().to_string(),
+            reads: rate(&self.reads.operations),
+            writes: rate(&self.writes.operations),
+        };
+        (traffic, details)
     }
 
     /// The disk's part of a heartbeat.

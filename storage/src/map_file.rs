@@ -4,7 +4,7 @@
 //! write the file. It continues then, because a full or broken root disk must not stop the chains on the other disks.
 
 use std::{
-    fs, io,
+    io,
     path::{Path, PathBuf},
     pin::pin,
     sync::Arc,
@@ -12,70 +12,33 @@ use std::{
 };
 
 use common::{data_dir, env::Env, shutdown::ShutdownSignal};
-use serde::{Deserialize, Serialize};
+use role::StoredMap;
 use tokio::sync::watch;
 use types::{
-    checksum::Checksum,
-    codec::{self, DecodeError, Versioned},
-    older,
-    routing::RoutingInfo,
-    rpc::access::PrincipalList,
-    version::RoutingVersion,
+    id::NodeId, routing::RoutingInfo, rpc::access::PrincipalList, version::RoutingVersion,
 };
 
-const FILE: &str = "MAP";
 /// A write that takes longer counts as failed. Chains that have changed wait for it.
 const WRITE_LIMIT: Duration = Duration::from_secs(5);
 /// The pause after a failed write.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// The content of the file.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct StoredMap {
-    pub(crate) map: RoutingInfo,
-    pub(crate) keys: PrincipalList,
+/// Whose file it is, and where.
+#[derive(Debug)]
+pub(crate) struct Owner {
+    pub(crate) node: NodeId,
+    pub(crate) dir: PathBuf,
 }
 
-impl Versioned for StoredMap {
-    const VERSION: u16 = 3;
-
-    fn from_older(version: u16, body: &[u8]) -> Option<Result<Self, DecodeError>> {
-        let convert = match version {
-            1 => older::with_new_map,
-            2 => older::with_stored_namespace,
-            _ => return None,
-        };
-        Some(convert(body).and_then(|body| codec::decode_body(&body)))
-    }
-}
-
-impl StoredMap {
-    fn to_bytes(&self) -> Vec<u8> {
-        let mut bytes = codec::encode(self);
-        bytes.extend(Checksum::of(&bytes).0.to_le_bytes());
-        bytes
-    }
-
-    fn from_bytes(bytes: &[u8]) -> io::Result<Self> {
-        match bytes.split_last_chunk() {
-            Some((body, sum)) if Checksum::of(body).0 == u32::from_le_bytes(*sum) => {
-                codec::decode(body).map_err(io::Error::other)
-            }
-            _ => Err(io::Error::other("it does not match its checksum")),
+/// Reads the file in a data directory. A damaged one counts as missing, because the other nodes have the map too. Blocks.
+pub(crate) fn load(dir: &Path) -> StoredMap {
+    let path = dir.join(StoredMap::FILE);
+    StoredMap::read(&path).unwrap_or_else(|error| {
+        if error.kind() != io::ErrorKind::NotFound {
+            tracing::error!(file = %path.display(), %error, "cannot read the stored map; this node takes that of the managers unchecked");
         }
-    }
-
-    /// Reads the file in a data directory. A damaged one counts as missing, because the other nodes have the map too. Blocks.
-    pub(crate) fn load(dir: &Path) -> Self {
-        let path = dir.join(FILE);
-        let loaded = fs::read(&path).and_then(|bytes| Self::from_bytes(&bytes));
-        loaded.unwrap_or_else(|error| {
-            if error.kind() != io::ErrorKind::NotFound {
-                tracing::error!(file = %path.display(), %error, "cannot read the stored map; this node takes that of the managers unchecked");
-            }
-            Self::default()
-        })
-    }
+        StoredMap::default()
+    })
 }
 
 /// Which map the file has. Clones share it.
@@ -112,7 +75,7 @@ impl MapFile {
     }
 
     fn fail(&self, dir: &Path, error: &io::Error) {
-        let reason = format!("{}: {error}", dir.join(FILE).display());
+        let reason = format!("{}: {error}", dir.join(StoredMap::FILE).display());
         if self.failure().is_none() {
             tracing::error!(
                 reason,
@@ -127,7 +90,7 @@ impl MapFile {
 pub(crate) fn keep(
     env: Env,
     file: MapFile,
-    dir: PathBuf,
+    Owner { node, dir }: Owner,
     mut maps: watch::Receiver<Arc<RoutingInfo>>,
     mut keys: PrincipalList,
     mut lists: watch::Receiver<Arc<PrincipalList>>,
@@ -146,6 +109,7 @@ pub(crate) fn keep(
             let stored = StoredMap {
                 map: RoutingInfo::clone(&map),
                 keys: keys.clone(),
+                node: Some(node),
             };
             write(&env, &file, &dir, stored).await;
             tokio::select! {
@@ -166,7 +130,7 @@ pub(crate) fn keep(
 
 async fn write(env: &Env, file: &MapFile, dir: &Path, stored: StoredMap) {
     let (version, path) = (stored.map.version, dir.to_owned());
-    let replace = move || data_dir::write_into(&path, FILE, &stored.to_bytes());
+    let replace = move || data_dir::write_into(&path, StoredMap::FILE, &stored.to_bytes());
     let mut writing = pin!(env.blocking(replace));
     let written = match env.timeout(WRITE_LIMIT, &mut writing).await {
         Ok(written) => written,
@@ -184,32 +148,8 @@ async fn write(env: &Env, file: &MapFile, dir: &Path, stored: StoredMap) {
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
-    use types::id::ClusterId;
 
     use super::*;
-
-    #[test]
-    fn the_encoding_does_not_change_and_each_damage_is_found() {
-        let mut stored = StoredMap::default();
-        (stored.map.version, stored.map.cluster) = (RoutingVersion(5), Some(ClusterId(6)));
-        stored.keys.version = RoutingVersion(4);
-        let bytes = stored.to_bytes();
-        assert_eq!(
-            bytes[..bytes.len() - 4],
-            [3, 0, 5, 1, 6, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0]
-        );
-        for version in [1, 2] {
-            let older = [version, 0, 5, 1, 6, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0];
-            assert_eq!(codec::decode::<StoredMap>(&older).unwrap(), stored);
-        }
-        assert_eq!(StoredMap::from_bytes(&bytes).unwrap(), stored);
-        for index in 0..bytes.len() {
-            let mut damaged = bytes.clone();
-            damaged[index] ^= 1;
-            assert!(StoredMap::from_bytes(&damaged).is_err());
-            assert!(StoredMap::from_bytes(&bytes[..index]).is_err());
-        }
-    }
 
     /// RM1.
     #[test]

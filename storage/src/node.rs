@@ -13,6 +13,7 @@ use std::{
 use common::{
     env::{Env, Instant, Polling},
     http::Readiness,
+    line_limit::{LineDecision, LineLimit},
     sync::{Mutex, RwLock},
 };
 use discovery::RoutingCache;
@@ -37,7 +38,7 @@ use crate::{
     map_file::MapFile,
     metrics,
     replica::role::{Refusal, Standing},
-    target::{Target, View},
+    target::{Target, View, changes::Changes},
 };
 
 /// How long a request that knows a newer map than this node waits for that map.
@@ -48,6 +49,10 @@ const REPAIRS_MAX: usize = 1024;
 
 /// The most chunks whose failed repair is remembered. They are only for operators.
 const UNREPAIRED_MAX: usize = 16;
+
+/// The most lines about routine steps of targets in each `ROUTINE_PERIOD`. A node that returns has hundreds of targets.
+const ROUTINE_LINES_MAX: u32 = 40;
+pub(crate) const ROUTINE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Asks for the repair of one chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,6 +85,12 @@ pub(crate) struct Node {
     pub(crate) forwards: Arc<Forwards>,
     /// Triggers a heartbeat at once.
     pub(crate) report: Notify,
+    pub(crate) changes: Arc<Changes>,
+    /// The version of the newest map that is stored, and that all targets use.
+    pub(crate) applied: AtomicU64,
+    /// The version of the managers' map according to the last reply to a heartbeat.
+    pub(crate) announced: watch::Sender<RoutingVersion>,
+    routine_lines: LineLimit,
     /// The removed targets that the last reply to a heartbeat has named, and the version of the manager's map.
     pub(crate) unwanted: watch::Sender<(RoutingVersion, Vec<(TargetId, DiskIndex)>)>,
     /// Locked while one of them is being deleted.
@@ -101,6 +112,39 @@ pub(crate) struct Targets {
     pub(crate) all: BTreeMap<TargetId, Arc<Target>>,
     /// A node holds at most one target of a chain (C7).
     pub(crate) of_chain: BTreeMap<ChainId, Arc<Target>>,
+    /// The disks of these targets.
+    disks: BTreeMap<DiskIndex, Arc<Disk>>,
+}
+
+impl Targets {
+    pub(crate) fn add(&mut self, target: &Arc<Target>) {
+        self.all.insert(target.id, target.clone());
+        self.of_chain.insert(target.chain, target.clone());
+        self.disks.insert(target.disk.index, target.disk.clone());
+    }
+
+    /// Ends the targets for which `is_gone` holds, and returns them.
+    pub(crate) fn retire(&mut self, is_gone: impl Fn(&Target) -> bool) -> Vec<Arc<Target>> {
+        let gone = self.all.values().filter(|target| is_gone(target));
+        let gone: Vec<Arc<Target>> = gone.cloned().collect();
+        for target in &gone {
+            self.all.remove(&target.id);
+            self.of_chain.remove(&target.chain);
+            target.retire();
+            target.note_change();
+        }
+        if !gone.is_empty() {
+            let disks = self.all.values().map(|it| (it.disk.index, it.disk.clone()));
+            self.disks = disks.collect();
+        }
+        gone
+    }
+}
+
+fn log_left_out(count: u64) {
+    if count > 0 {
+        tracing::info!(count, "more targets were made, began a resync or ended one");
+    }
 }
 
 impl fmt::Debug for Node {
@@ -128,6 +172,10 @@ impl Node {
             readiness: Readiness::default(),
             forward_budget: ForwardBudget::default(),
             report: Notify::new(),
+            changes: Arc::default(),
+            applied: AtomicU64::new(0),
+            announced: watch::Sender::default(),
+            routine_lines: LineLimit::new(ROUTINE_LINES_MAX, ROUTINE_PERIOD),
             unwanted: watch::Sender::default(),
             deleting: tokio::sync::Mutex::default(),
             client,
@@ -167,8 +215,7 @@ impl Node {
     /// The configured disks, and disks that only exist because targets of this node are on them.
     pub(crate) fn all_disks(&self) -> BTreeMap<DiskIndex, Arc<Disk>> {
         let (configured, targets) = (self.disks(), self.targets.read());
-        let of_targets = targets.all.values().map(|target| &target.disk);
-        let disks = of_targets.chain(configured.iter());
+        let disks = targets.disks.values().chain(configured.iter());
         disks.map(|disk| (disk.index, disk.clone())).collect()
     }
 
@@ -236,7 +283,11 @@ impl Node {
                 .is_err();
         };
         let asked = async {
-            self.routing.refresh(view.routing, until).await;
+            let map = self.routing.current();
+            let chain = map.chains.get(&target.chain);
+            if chain.is_none_or(|chain| chain.version < wanted) {
+                self.routing.refresh(map.version, until).await;
+            }
             self.env.sleep_until(until).await;
         };
         tokio::select! {
@@ -249,6 +300,22 @@ impl Node {
     /// Sends a heartbeat at once, because the manager should know of a change.
     pub(crate) fn report_soon(&self) {
         self.report.notify_one();
+    }
+
+    /// Whether a routine step of a target may be logged now. The others are counted.
+    pub(crate) fn may_log(&self) -> bool {
+        match self.routine_lines.admit(self.env.now()) {
+            LineDecision::Log { left_out } => {
+                log_left_out(left_out);
+                true
+            }
+            LineDecision::LeaveOut { .. } => false,
+        }
+    }
+
+    /// Logs how many of these steps were only counted.
+    pub(crate) fn summarise_log(&self) {
+        log_left_out(self.routine_lines.take_left_out());
     }
 
     /// Takes a target out of its chain. A resync brings it back.

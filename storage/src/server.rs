@@ -4,30 +4,31 @@
 //! yet; the map arrives, which says what should be on the disks; the disks are opened, which checks and repairs them;
 //! then heartbeats begin, which tell the manager where this node listens. At the end the disks are closed last.
 
-use std::{collections::BTreeSet, fs, io, path::Path, sync::Arc, time::Duration};
+mod shown;
+
+use std::{fs, io, path::Path, sync::Arc, time::Duration};
 
 use common::{
     buf::BufPool,
     data_dir::{DataDir, DataDirError},
-    env::Env,
+    env::{Env, IoThreads},
+    http::{Answer, Page},
     logging::LogFormat,
     shutdown::Shutdown,
-    sync::Mutex,
 };
 use discovery::{MgmtdClient, RoutingCache, follow_principals};
 use futures::future::{BoxFuture, join_all};
 use net::{Endpoint, NetConfig, Transports, protection::Afterwards};
-use role::{Addresses, KeyStore, Reports, Role, Running, StartError, Starting};
+use role::{Addresses, KeyStore, Reports, Role, Running, StartError, Starting, StoredMap};
 use tokio::sync::watch;
 use types::{
     id::{ClientId, NodeId},
     node::NodeKind,
-    report::Measurements,
     routing::RoutingInfo,
     rpc::access::PrincipalList,
-    version::RoutingVersion,
 };
 
+use self::shown::Meter;
 use crate::{
     background::{
         deletion, disk_watch::DiskWatch, heartbeat::Heartbeats, leaving, links::Links,
@@ -38,7 +39,7 @@ use crate::{
     disk::{Disk, OpenedDisk, admission::Membership},
     forward_budget::SERVER_BYTES,
     map_file,
-    map_file::StoredMap,
+    map_file::Owner,
     node::{Node, Parts},
     service,
 };
@@ -97,7 +98,6 @@ impl Role for StorageConfig {
         Box::pin(async move {
             // Before anything is created or opened.
             check(&self)?;
-            let dirs = self.disk_dirs();
             let mut data = None;
             if !is_empty(&self.data) {
                 data = lock_data(&self.data)?;
@@ -109,7 +109,7 @@ impl Role for StorageConfig {
             };
             let protection = KeyStore::new(&self.key, &self.data).protection(Afterwards::Plain)?;
             let mut transports = Transports::for_servers().protected(Some(protection));
-            transports.threads = Some(common::env::IoThreads::new(self.read_threads, usize::MAX));
+            transports.threads = Some(IoThreads::new(self.read_threads, usize::MAX));
             let mut config = self;
             if let Some(rdma) = &transports.rdma
                 && rdma.addresses(&env).await.is_ok()
@@ -118,10 +118,10 @@ impl Role for StorageConfig {
             }
             let endpoint = Endpoint::new(&env, transports, buffers.clone(), net);
             let dir = config.data.clone();
-            let StoredMap { map, keys } = env.blocking(move || StoredMap::load(&dir)).await;
+            let StoredMap { map, keys, .. } = env.blocking(move || map_file::load(&dir)).await;
             let mut diskless = Diskless::listen(&config, &env, endpoint, &map, &shutdown).await?;
             let membership = diskless.membership().await?;
-            let found = disk::open::look(&env, dirs).await;
+            let found = disk::open::look_at_all(&env, &config, &membership).await;
             let has_disk = found.iter().any(|disk| matches!(disk.mark, Ok(Some(_))));
             // While all disks are missing, the node's own directory may be on a file system that is not mounted.
             if data.is_none() && (has_disk || membership.is_new()) {
@@ -129,6 +129,7 @@ impl Role for StorageConfig {
             }
             let disks = disk::open::open(&env, &config, &buffers, &membership, found).await;
             diskless.set_disks(&config, disks);
+            diskless.heartbeat_thread = Some(IoThreads::new(1, 1));
             diskless.watch(&config);
             diskless.store_maps(&config, keys);
             Ok(diskless.serve(config, data))
@@ -182,6 +183,8 @@ struct Diskless {
     node: Arc<Node>,
     mgmtd: MgmtdClient,
     starting: Starting,
+    /// Heartbeats wait for no other task of a real process, and for no other message (protocol M10).
+    heartbeat_thread: Option<IoThreads>,
 }
 
 impl Diskless {
@@ -208,11 +211,15 @@ impl Diskless {
         let no_lease = "no lease yet: the manager has not answered";
         node.readiness.not_ready("mgmtd", no_lease);
         node.readiness.not_ready("targets", "starting");
+        let own = node.clone();
         let addresses = Addresses {
             listen: &config.listen,
             advertise: &config.advertise,
             admin: &config.admin_listen,
-            pages: &[],
+            name: &config.name,
+            pages: &[Page::new("/readyz", move || {
+                Answer::readiness(&shown::why_not_whole(&own))
+            })],
         };
         let routes = Arc::new(service::router(&node));
         let mut starting =
@@ -224,6 +231,7 @@ impl Diskless {
             node,
             mgmtd,
             starting,
+            heartbeat_thread: None,
         })
     }
 
@@ -266,35 +274,9 @@ impl Diskless {
         starting.spawn("disk-watch", disks.run(starting.shutdown().signal()));
         let (own, measured, end) = (node.clone(), links.clone(), starting.shutdown().signal());
         starting.spawn("links", async move { measured.measure(&own, end).await });
-        let (own, last) = (node.clone(), Mutex::new(node.env.now()));
-        let reports = Reports::through(node.id, NodeKind::Storage, self.mgmtd.clone());
-        let reports = reports.measuring(move || {
-            let now = own.env.now();
-            let elapsed = now.saturating_duration_since(std::mem::replace(&mut *last.lock(), now));
-            Measurements {
-                round_trips: links.round_trips(),
-                damaged: own
-                    .unrepaired
-                    .lock()
-                    .iter()
-                    .map(|damage| damage.chunk)
-                    .collect(),
-                traffic: own
-                    .disks()
-                    .iter()
-                    .map(|disk| disk.take_traffic(elapsed))
-                    .collect(),
-                backup_age_seconds: None,
-                refusing: own
-                    .disks()
-                    .iter()
-                    .filter(|disk| disk.is_refusing())
-                    .map(|disk| disk.index)
-                    .collect(),
-                map_failure: own.map_file.failure(),
-                meta: None,
-            }
-        });
+        let reports = Reports::new(node.id, NodeKind::Storage, self.mgmtd.clone());
+        let meter = Meter::new(node.clone(), links, present.subscribe());
+        let reports = reports.measuring(move |details| meter.measure(details));
         let own = node.clone();
         starting.report(reports.applying(move |config: StorageConfig| {
             let limits = config.resync_limits();
@@ -311,7 +293,15 @@ impl Diskless {
         );
         let (node, dir) = (&self.node, config.data.clone());
         let (file, maps) = (node.map_file.clone(), node.routing.subscribe());
-        let storing = map_file::keep(node.env.clone(), file, dir, maps, keys, lists, end);
+        let storing = map_file::keep(
+            node.env.clone(),
+            file,
+            Owner { node: node.id, dir },
+            maps,
+            keys,
+            lists,
+            end,
+        );
         self.starting.spawn("map-file", storing);
     }
 
@@ -323,14 +313,18 @@ impl Diskless {
         let deleting = deletion::run(node.clone(), starting.shutdown().signal());
         starting.spawn("deletion", deleting);
         start_scrubs(&config, &node, &mut starting);
-        let heartbeats = Heartbeats {
-            node: node.clone(),
-            mgmtd: self.mgmtd,
-            newest: RoutingVersion(0),
-            closed: BTreeSet::new(),
+        let mgmtd = match self.heartbeat_thread {
+            Some(_) => self.mgmtd.for_one_thread(),
+            None => self.mgmtd,
         };
+        let heartbeats = Heartbeats::new(node.clone(), mgmtd);
         let heartbeats = starting.heartbeats(node.id, NodeKind::Storage, config.tags, heartbeats);
-        starting.spawn("heartbeat", heartbeats);
+        starting.spawn("heartbeat", async move {
+            match self.heartbeat_thread {
+                Some(thread) => thread.run(heartbeats).await,
+                None => heartbeats.await,
+            }
+        });
         let leaving = node.clone();
         let running = starting.run(async move {
             let disks = node.disks();

@@ -10,10 +10,10 @@ use types::{
     rpc::{
         BulkIndex,
         storage::{
-            AdoptChannels, BATCH_LENGTH_MAX, ConfirmVersions, FinishSync, ForwardAll,
-            ForwardAllReply, ForwardReply, ForwardRequest, ForwardUpdate, ListChunks, ListFiles,
-            MeasureFiles, QueryChunks, QueryLastChunk, ReadChunks, ReadDone, ReportNow,
-            UpdateChunks, UpdateItem, UpdateReply, UpdateRequest,
+            AdoptChannels, BATCH_LENGTH_MAX, CheckChunks, ConfirmVersions, FinishSync, ForwardAll,
+            ForwardAllReply, ForwardReply, ForwardRequest, ForwardUpdate, GetDigest, ListChunks,
+            ListFiles, ListTargets, MeasureFiles, QueryChunks, QueryLastChunk, ReadChunks,
+            ReadDone, ReportNow, UpdateChunks, UpdateItem, UpdateReply, UpdateRequest,
         },
     },
     status::{Status, StatusCode},
@@ -36,7 +36,13 @@ pub(crate) fn router(node: &Arc<Node>) -> Router {
     let with = || node.clone();
     let (updates, reads, lasts) = (with(), with(), with());
     let (files, all_files, sizes) = (with(), with(), with());
+    let (checks, targets) = (with(), with());
     neighbour_routes(node)
+        .on::<CheckChunks, _, _>(move |(request, verifies), incoming| {
+            let node = checks.clone();
+            async move { file_chunks::check_chunks(&node, &request, verifies, incoming.deadline).await }
+        })
+        .on::<ListTargets, _, _>(move |(), _| std::future::ready(Ok(file_chunks::list_targets(&targets))))
         .on::<UpdateChunks, _, _>(move |request, incoming| {
             update_chunks(updates.clone(), request, incoming)
         })
@@ -89,7 +95,7 @@ fn neighbour_routes(node: &Arc<Node>) -> Router {
     let with = || node.clone();
     let (forwards, versions) = (with(), with());
     let (lists, channels, ends) = (with(), with(), with());
-    let (reports, batches) = (with(), with());
+    let (reports, batches, digests) = (with(), with(), with());
     Router::new()
         .on::<ReportNow, _, _>(move |(), _| {
             reports.report_soon();
@@ -116,6 +122,14 @@ fn neighbour_routes(node: &Arc<Node>) -> Router {
                 let (chain, version) = (request.chain, request.chain_version);
                 neighbours::check(&node, &incoming, chain, version, Sender::Predecessor).await?;
                 resync::list_chunks(&node, &request, incoming.deadline).await
+            }
+        })
+        .on::<GetDigest, _, _>(move |request, incoming| {
+            let node = digests.clone();
+            async move {
+                let (chain, version) = (request.chain, request.chain_version);
+                neighbours::check(&node, &incoming, chain, version, Sender::Predecessor).await?;
+                resync::digest(&node, &request, incoming.deadline).await
             }
         })
         .on::<AdoptChannels, _, _>(move |request, incoming| {

@@ -4,6 +4,7 @@
 //! sees a new chain with an old local state. Only `lifecycle` (new maps), `finish_sync` and `take_out` change the
 //! view.
 
+pub(crate) mod changes;
 pub(crate) mod local_state;
 pub(crate) mod progress;
 pub(crate) mod reach;
@@ -28,14 +29,14 @@ use engine::ChunkKey;
 use tokio::sync::{Notify, RwLock, RwLockReadGuard, watch};
 use types::{
     chain::Chain,
-    chunk::ChunkId,
+    chunk::{ChunkId, ContentDigest},
     id::{ChainId, TargetId},
     status::{Status, StatusCode},
     target::{LocalState, PublicState},
     version::{ChainVersion, RoutingVersion},
 };
 
-use self::{progress::Progress, reach::Reach, unconfirmed::Unconfirmed};
+use self::{changes::Changes, progress::Progress, reach::Reach, unconfirmed::Unconfirmed};
 use crate::{
     chunk_locks::{ChunkLock, ChunkLocks},
     disk::Disk,
@@ -51,7 +52,7 @@ pub(crate) struct View {
     /// The chain in the newest map that the target has processed.
     pub(crate) chain: Arc<Chain>,
     pub(crate) local: LocalState,
-    /// The version of that map.
+    /// The version of a map that has this version of the chain.
     pub(crate) routing: RoutingVersion,
 }
 
@@ -84,6 +85,9 @@ pub(crate) struct Target {
     pub(crate) unconfirmed: Unconfirmed,
     /// The sum of the versions of its chunks when it was last opened (DU4). It is set before the view says Online.
     pub(crate) version_sum: AtomicU64,
+    /// Its digest when it was last opened, until a chunk is locked (S6).
+    digest: Mutex<Option<ContentDigest>>,
+    changes: Arc<Changes>,
     /// The committed versions that resyncs have undone since the last one ended (DU5).
     pub(crate) undone: AtomicU64,
     /// Chunks whose stored bytes do not match their checksum. They are not listed in a resync of this target, so that
@@ -111,7 +115,7 @@ pub(crate) struct LockedChunk<'a> {
 }
 
 impl Target {
-    pub(crate) fn new(id: TargetId, disk: Arc<Disk>, view: View) -> Self {
+    pub(crate) fn new(id: TargetId, disk: Arc<Disk>, view: View, changes: Arc<Changes>) -> Self {
         Self {
             id,
             chain: view.chain.id,
@@ -122,6 +126,8 @@ impl Target {
             open_lock: RwLock::new(()),
             unconfirmed: Unconfirmed::default(),
             version_sum: AtomicU64::new(0),
+            digest: Mutex::default(),
+            changes,
             undone: AtomicU64::new(0),
             damaged: Mutex::default(),
             resync: Mutex::default(),
@@ -153,6 +159,30 @@ impl Target {
     /// Fires when the target was removed.
     pub(crate) fn retired(&self) -> ShutdownSignal {
         self.retired.signal()
+    }
+
+    /// Has the next heartbeat look at this target.
+    pub(crate) fn note_change(&self) {
+        self.changes.note(self.id);
+    }
+
+    /// Sets the digest. The caller holds `open_lock` alone.
+    pub(crate) fn set_digest(&self, digest: Option<ContentDigest>) {
+        *self.digest.lock() = digest;
+    }
+
+    /// The digest of its present chunks, if that is known and none is damaged.
+    pub(crate) fn digest(&self) -> Option<ContentDigest> {
+        let digest = *self.digest.lock();
+        digest.filter(|_| self.damaged.lock().is_empty())
+    }
+
+    fn change_view(&self, change: impl FnOnce(&mut Arc<View>) -> bool) -> bool {
+        let has_changed = self.view.send_if_modified(change);
+        if has_changed {
+            self.note_change();
+        }
+        has_changed
     }
 
     pub(crate) fn key(&self, chunk: ChunkId) -> ChunkKey {
@@ -190,8 +220,10 @@ impl Target {
         let subject = Subject::Numbers(&["target", "inode", "chunk"], numbers);
         let _step = trace::step("chunk lock", subject);
         let locked = async {
+            let open = self.open_lock.read().await;
+            *self.digest.lock() = None;
             LockedChunk {
-                _open_lock: self.open_lock.read().await,
+                _open_lock: open,
                 _lock: self.locks.take(chunk).await,
             }
         };
@@ -235,7 +267,7 @@ impl Target {
         let syncing = |view: &View| {
             view.chain.version == version && view.public(self.id) == PublicState::Syncing
         };
-        self.view.send_if_modified(|view| {
+        self.change_view(|view| {
             let finished = syncing(view) && view.local == LocalState::Online;
             if finished {
                 let local = LocalState::UpToDate;
@@ -253,7 +285,7 @@ impl Target {
     /// Takes the target out of its chain, because only a resync can repair it. Returns true when it was not out
     /// before.
     pub(crate) fn take_out(&self) -> bool {
-        self.view.send_if_modified(|view| {
+        self.change_view(|view| {
             let news = view.local != LocalState::Offline;
             if news {
                 let local = LocalState::Offline;
@@ -276,11 +308,9 @@ impl Target {
     /// returns `None`.
     pub(crate) fn publish(&self, expected: LocalState, next: View) -> Option<bool> {
         let mut allowed = false;
-        let changed = self.view.send_if_modified(|view| {
+        let changed = self.change_view(|view| {
             allowed = view.local == expected;
-            let changed = view.local != next.local
-                || view.routing != next.routing
-                || view.chain.version != next.chain.version;
+            let changed = view.local != next.local || view.chain.version != next.chain.version;
             if allowed && changed {
                 *view = Arc::new(next);
             }

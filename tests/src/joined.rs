@@ -39,6 +39,23 @@ impl Node {
         }
     }
 
+    /// Starts `penstock ROLE --data DIR` with more arguments. Its log is `DIR.log`.
+    pub fn with_directory(role: &str, dir: &Path, more: &[&str]) -> Self {
+        let log = std::fs::File::options()
+            .create(true)
+            .append(true)
+            .open(dir.with_extension("log"));
+        let mut command = Command::new(binary::path());
+        command.args([role, "--data"]).arg(dir).args(more);
+        let child = command
+            .stdout(Stdio::null())
+            .stderr(log.expect("a log can be made"))
+            .spawn();
+        Self {
+            _process: Killed(child.expect("the program starts")),
+        }
+    }
+
     /// Starts a server of the cluster that was killed. Unlike `Cluster::start`, this needs no working manager.
     pub fn alone(cluster: &Cluster, name: &str) -> Self {
         let config = cluster.dir().join(name).join("config.toml");

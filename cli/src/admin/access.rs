@@ -16,7 +16,7 @@ use types::{
     id::NodeId,
     rpc::{
         access::{AddPrincipalRequest, RemovePrincipalReply},
-        mgmtd::{AddPrincipal, GetManagers, RemovePrincipal, SetGrant},
+        mgmtd::{AddPrincipal, AddStandingInvitation, GetManagers, RemovePrincipal, SetGrant},
     },
 };
 
@@ -27,7 +27,7 @@ use super::{
 };
 use crate::{
     admin::grant::{AccessChangeArgs, GrantArgs},
-    cluster::Cluster,
+    cluster::{Cluster, MOUNT_FILE, SERVERS_DIR},
     error::Usage,
     invitation::Invitation,
     out,
@@ -82,14 +82,20 @@ pub(crate) enum AccessVerb {
 #[derive(Debug, Clone, ClapArgs)]
 #[command(after_help = "\
 Run the printed command on the new machine. It works once, within an hour. The machine makes a key of
-its own, which never leaves it.
+its own, which never leaves it. A manager that joins is added to the group.
+
+With --many, the command works on any number of machines, until you remove the invitation with
+`penstock admin access remove`. WARNING: everyone who knows it can add a server, and thereby read all
+data. Remove it when the machines have joined.
 
 Examples:
   penstock admin access invite storage
+  penstock admin access invite storage --many
+  penstock admin access invite mgmtd
   penstock admin access invite storage --name rack3-node7
   penstock admin access invite client --name gpu-7 --read-only")]
 pub(crate) struct AccessInviteArgs {
-    /// What the machine will be: storage, meta, mover, or client for a mount.
+    /// What the machine will be: storage, meta, mgmtd, mover, or client for a mount.
     pub(crate) role: Role,
     /// The name in the list. A client needs one [default: the role and the node id].
     #[arg(long)]
@@ -98,6 +104,9 @@ pub(crate) struct AccessInviteArgs {
     /// [default: an unused one].
     #[arg(long, value_name = "ID")]
     pub(crate) node: Option<u32>,
+    /// Let any number of servers join, until the invitation is removed. Its name is ROLE-invitation, unless you give --name.
+    #[arg(long, conflicts_with = "node")]
+    pub(crate) many: bool,
     #[command(flatten)]
     pub(crate) grant: GrantArgs,
 }
@@ -202,7 +211,14 @@ async fn list(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
     }
     let rows = lines.into_iter().map(|line| {
         let node = line.node.map(|node| node.to_string()).unwrap_or_default();
-        let state = if line.invited { "invited" } else { "" };
+        let state = match (
+            line.invited,
+            line.role.node_kind().is_some() && line.node.is_none(),
+        ) {
+            (true, true) => "invites many",
+            (true, false) => "invited",
+            (false, _) => "",
+        };
         let grant = match line.role {
             Role::Client => grant::describe(line.grant.as_ref()),
             _ => String::new(),
@@ -246,21 +262,29 @@ async fn invite(cluster: &Cluster, args: &AccessInviteArgs, json: bool) -> anyho
             args.role.word()
         )));
     }
-    if args.role == Role::Mgmtd {
-        bail!(Usage(
-            "managers cannot join with an invitation yet; see \"Changing the managers\" in docs/operate/managers.md".to_owned()
-        ));
+    if args.many && args.role == Role::Client {
+        bail!(Usage("many mounts can share one key; run `penstock admin access create NAME FILE`, and copy FILE to them".to_owned()));
     }
     let key = SecretKey::generate()?;
     let request = AddPrincipalRequest {
         key: key.public()?,
-        name: args.name.clone().unwrap_or_default(),
+        name: args
+            .name
+            .clone()
+            .or_else(|| {
+                args.many
+                    .then(|| format!("{}-invitation", args.role.word()))
+            })
+            .unwrap_or_default(),
         role: args.role,
         node: args.node.map(NodeId),
         invited: true,
         grant: grant::of(cluster, args.role, &args.grant, None).await?,
     };
-    let entry = cluster.ask::<AddPrincipal>(&request).await?;
+    let entry = match args.many {
+        true => cluster.ask::<AddStandingInvitation>(&request).await?,
+        false => cluster.ask::<AddPrincipal>(&request).await?,
+    };
     let managers = addresses(cluster).await?;
     let token = Invitation { key, managers }.to_string();
     if json {
@@ -271,22 +295,44 @@ async fn invite(cluster: &Cluster, args: &AccessInviteArgs, json: bool) -> anyho
             token,
         });
     }
-    let name = entry.name;
-    let command = match args.role {
+    explain_invitation(&entry, &token, request.grant.as_ref());
+    Ok(())
+}
+
+fn explain_invitation(entry: &Principal, token: &str, grant: Option<&Grant>) {
+    let (name, role) = (&entry.name, entry.role.word());
+    let command = match entry.role {
         Role::Client => {
             out::say(&format!(
                 "the grant of `{name}`: {}",
-                grant::describe(request.grant.as_ref())
+                grant::describe(grant)
             ));
-            format!("mount /mnt --cluster /etc/penstock/{name}.toml")
+            format!("mount /mnt --cluster {MOUNT_FILE}")
         }
-        role => format!("{} --data /var/lib/penstock/{name}", role.word()),
+        _ => format!("{role} --data {SERVERS_DIR}/{role}"),
+    };
+    let machines = match entry.is_standing_invitation() {
+        true => "each new machine",
+        false => "the new machine, within an hour",
     };
     out::say(&format!(
-        "run this on the new machine, within an hour; choose another directory if you like:\n\n  \
-         PENSTOCK_JOIN='{token}' penstock {command}\n"
+        "run this on {machines}:\n\n  PENSTOCK_JOIN='{token}' penstock {command}\n"
     ));
-    Ok(())
+    if entry.role == Role::Storage {
+        out::say(
+            "Add `--disk DIRECTORY` for each disk. Otherwise the data goes into the directory of the server.",
+        );
+    }
+    if entry.role != Role::Client {
+        out::say(&format!(
+            "With the package, `penstock-service` instead of `penstock` also makes it the service penstock@{role}."
+        ));
+    }
+    if entry.is_standing_invitation() {
+        out::say(&format!(
+            "Everyone who knows this line can add a server until you run: penstock admin access remove {name}"
+        ));
+    }
 }
 
 /// The addresses of the managers, with their keys.
@@ -378,7 +424,20 @@ async fn change(cluster: &Cluster, args: &AccessChangeArgs, json: bool) -> anyho
 
 async fn remove(cluster: &Cluster, name: &String, json: bool) -> anyhow::Result<()> {
     // Asked first, because an operator can remove the key that this command uses.
-    let is_open = listed(cluster).await?.policy.admission == Admission::Everyone;
+    let list = listed(cluster).await?;
+    let is_open = list.policy.admission == Admission::Everyone;
+    let entries = || list.principals.values();
+    let role = entries()
+        .find(|it| it.name == *name && !it.invited)
+        .map(|it| it.role);
+    if let Some(standing) =
+        entries().find(|it| it.is_standing_invitation() && Some(it.role) == role)
+    {
+        out::warn(&format!(
+            "a thief of `{name}` may know the invitation `{}`, and could join again; remove that too",
+            standing.name
+        ));
+    }
     let removed = cluster
         .change::<RemovePrincipal>(name, CONFIRM_LIMIT)
         .await?;

@@ -1,5 +1,7 @@
 //! `penstock admin backup`: creates, verifies and restores backups of the namespace.
 
+mod directory;
+
 use std::{
     io::{IsTerminal as _, Write as _},
     path::{Path, PathBuf},
@@ -57,7 +59,7 @@ Example:
         /// The directory of the backup.
         dir: PathBuf,
     },
-    /// Create the data directory of a new metadata server from a backup.
+    /// Create the directory of a metadata server from a backup.
     Restore(RestoreArgs),
     /// Replace the namespace on the chains by that in the data directory of a metadata server.
     #[command(after_help = "\
@@ -68,9 +70,9 @@ The managers and storage nodes must run. If any server writes to the log after t
 is replaced, and you have to repeat it.
 
 Example:
-  penstock admin backup continue /data/meta")]
+  penstock admin backup continue /var/lib/penstock/meta")]
     Continue {
-        /// The data directory of a stopped metadata server.
+        /// The directory of a stopped metadata server, or its `data` directory.
         data: PathBuf,
     },
 }
@@ -79,18 +81,29 @@ Example:
 #[command(after_help = "\
 Use this to go back to a backup, or when the namespace is lost. Run it on the machine of the new metadata
 server. All metadata servers and mounts must be stopped; managers and storage nodes must be running.
-If the namespace is stored on the chains, run `penstock admin backup continue DATA` next. Then start
-the metadata server with `data = DATA`, and mount the file system again. \"Backups\" in
-docs/operate/backups.md explains which changes are lost.
+
+If DIR is missing or empty, it gets the data, a configuration, and a new key for the id of the lost
+server. Its old key stops working. If DIR still has its config.toml, only its `data` must be missing.
+
+If the namespace is stored on the chains, run `penstock admin backup continue DIR` next. Then start
+the server, and mount the file system again. \"Restoring\" in docs/operate/backups.md explains which
+changes are lost.
 
 Example:
-  penstock admin backup restore /backup/2026-12-20-0300 --to /data/meta")]
+  penstock admin backup restore /backup/2026-12-20-0300 --to /var/lib/penstock/meta")]
 pub(crate) struct RestoreArgs {
     /// The directory of the backup.
+    #[arg(value_name = "BACKUP")]
     pub(crate) dir: PathBuf,
-    /// The new data directory. It must be empty or missing.
-    #[arg(long, value_name = "DATA")]
+    /// The directory of the server, as for `penstock meta --data DIR`.
+    #[arg(long, value_name = "DIR")]
     pub(crate) to: PathBuf,
+    /// The id of the lost server, if several metadata servers are away.
+    #[arg(long, value_name = "ID")]
+    pub(crate) node: Option<u32>,
+    /// Make only the `data` directory, for a server with a configuration file of your own. DIR must be empty or missing.
+    #[arg(long, conflicts_with = "node")]
+    pub(crate) data_only: bool,
 }
 
 /// A backup. The JSON form is a stable interface.
@@ -149,7 +162,12 @@ pub(super) async fn run(
             }
         }
         BackupVerb::Continue { data } => {
-            choose_store(env, args, data).await?;
+            choose_store(
+                env,
+                args,
+                &crate::join::setting(data, "data").unwrap_or_else(|| data.clone()),
+            )
+            .await?;
             let said = format!(
                 "at its next start, the metadata server of {} replaces the namespace on the chains, unless another one runs until then",
                 data.display()
@@ -184,15 +202,18 @@ async fn restore_backup(
     args: &RestoreArgs,
     json: bool,
 ) -> anyhow::Result<()> {
-    let (client, end) = cluster::connect(env, &cluster::file(cluster)?).await?;
+    let managers = cluster::Cluster::open(env, &cluster::file(cluster)?)?;
+    let plan = directory::Plan::new(&managers, args).await?;
+    let (client, end) = managers.connect().await?;
     let progress = Progress::default();
     let map = client.routing.current();
     let chains = (&client.storage as &dyn Chunks, &*map);
-    let work = restore::restore(env, chains.0, chains.1, &args.dir, &args.to, &progress);
+    let work = restore::restore(env, chains.0, chains.1, &args.dir, &plan.data, &progress);
     let restored = with_progress(env, &progress, work).await;
     client.end_session().await;
     end.trigger();
     let restored = restored.with_context(|| format!("restore to {}", args.to.display()))?;
+    plan.finish(&managers, &args.to).await?;
     if json {
         return out::json(&RestoreAnswer {
             backup: answer(env, &args.dir, &restored.backup),
@@ -217,10 +238,15 @@ async fn restore_backup(
             out::say(&format!("  {path}"));
         }
     }
-    out::say(&format!(
-        "now start the metadata server with `data = \"{}\"`",
-        args.to.display()
-    ));
+    let to = args.to.display();
+    let start = match args.data_only {
+        true => format!("start the metadata server with `data = \"{to}\"`"),
+        false => format!("run `penstock meta --data {to}`"),
+    };
+    out::say(&match map.stored {
+        Some(_) => format!("now run `penstock admin backup continue {to}`, and then {start}"),
+        None => format!("now {start}"),
+    });
     Ok(())
 }
 

@@ -31,10 +31,6 @@ use crate::{cluster::Cluster, out};
 const STEP_LIMIT: Duration = Duration::from_secs(10);
 /// The search for the places of many new chains takes some seconds.
 const CREATE_LIMIT: Duration = Duration::from_secs(30);
-/// Without `--count`, each disk gets this many targets. Then it still has enough after the cluster has doubled.
-const TARGETS_PER_DISK: usize = 12;
-/// The most chains that one request creates.
-const DEFAULT_CHAINS_MAX: u32 = 4096;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ChainVerb {
@@ -217,12 +213,8 @@ async fn create(cluster: &Cluster, args: &ChainCreateArgs, json: bool) -> anyhow
         Some(count) => count,
         None => {
             let disks = cluster.ask::<GetSpace>(&()).await?.disks;
-            let targets =
-                disks.iter().filter(|disk| disk.failure.is_none()).count() * TARGETS_PER_DISK;
-            let count = targets.div_ceil(args.replicas.max(1) as usize);
-            u32::try_from(count)
-                .unwrap_or(u32::MAX)
-                .clamp(1, DEFAULT_CHAINS_MAX)
+            let working = disks.iter().filter(|disk| disk.failure.is_none());
+            types::chain::default_count(working.count(), args.replicas)
         }
     };
     let request = CreateChainsRequest {
@@ -439,6 +431,9 @@ async fn force(cluster: &Cluster, args: &ForceArgs, json: bool) -> anyhow::Resul
         loss.chain, loss.target
     ));
     say_losses(&[loss]);
+    out::say(
+        "When it serves, `penstock admin check --repair` finds the files that have lost chunks.",
+    );
     Ok(())
 }
 

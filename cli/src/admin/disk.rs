@@ -56,7 +56,8 @@ Examples:
   penstock admin disk init /mnt/nvme2/penstock --replace 2   replace disk 2, which is lost
 
 With --replace, the new disk gets the number of the lost disk, and its chunks are restored from the
-other replicas. `penstock status` lists missing disks.")]
+other replicas. If these were copied elsewhere meanwhile, a rebalance fills it instead.
+`penstock status` lists missing disks.")]
 pub(crate) struct DiskInitArgs {
     /// The directory. It is created if it is missing.
     pub(crate) dir: PathBuf,
@@ -212,6 +213,11 @@ async fn check(env: &Env, args: &DiskCheckArgs, json: bool) -> anyhow::Result<()
         for line in lines(&report) {
             out::say(&line);
         }
+    }
+    if repair == Repair::DropDamaged && !report.problems.is_empty() {
+        out::warn(
+            "when the node runs again, `penstock admin check --repair` finds the files that have lost chunks",
+        );
     }
     verdict(&args.dir, &report, repair)
 }

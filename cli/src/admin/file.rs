@@ -3,8 +3,9 @@
 
 mod layout;
 pub(super) mod limits;
-mod lost;
+pub(super) mod lost;
 mod orphans;
+mod usage;
 
 use anyhow::{Context as _, bail};
 use clap::{Args as ClapArgs, Subcommand};
@@ -40,19 +41,31 @@ Unknown files have no inode. Usually they were removed a moment ago, and their c
 deleted soon. A client that hung may also have written to a file after it was removed. Such chunks
 are deleted within two days, unless there are hundreds of such files.
 
+A client can also write chunks of its files to chains where they do not belong. No quota counts these,
+and no program can read them. `penstock admin check` lists them, and --remove removes them.
+
 Examples:
   penstock admin file orphans
+  penstock admin file orphans --remove
   penstock admin file orphans --list
   penstock admin file orphans --json     {chains, files, unlinked, unknown}")]
     Orphans {
         /// Also print the inode ids of the unknown files.
         #[arg(long)]
         list: bool,
+        /// Remove the chunks that lie outside of the layout of their file.
+        #[arg(long, conflicts_with = "list")]
+        remove: bool,
+        /// DATA LOSS: also remove all chunks of unknown files. After a restore, these are the files that are newer than the backup.
+        #[arg(long, requires = "remove")]
+        unknown: bool,
     },
-    /// List the files that have lacked chunks since the namespace was restored from a backup.
+    /// Show what fills a directory.
+    Usage(usage::UsageArgs),
+    /// List the files that a restore or `penstock admin check --repair` has found to lack chunks.
     #[command(after_help = "\
 These files were removed or emptied after the backup, or their chunks were lost. Opening them for
-reading fails with EIO. The paths are those at the time of the restore. You can remove the files,
+reading fails with EIO. The paths are those at the time of the restore or check. You can remove the files,
 write them again, or accept the loss with `accept-loss`.
 
 Examples:
@@ -157,7 +170,8 @@ pub(super) async fn run(
 ) -> anyhow::Result<()> {
     let (client, end) = cluster::connect(env, &cluster::file(args)?).await?;
     let done = match verb {
-        FileVerb::Orphans { list } => orphans::run(&client, *list, json).await,
+        FileVerb::Orphans { list, .. } => orphans::run(&client, *list, json).await,
+        FileVerb::Usage(args) => usage::run(&client, args, json).await,
         FileVerb::Lost => lost::list(&client, json).await,
         FileVerb::AcceptLoss { paths } => lost::accept(&client, paths, json).await,
         FileVerb::Show { path } => layout::show(&client, path, json).await,
@@ -181,6 +195,11 @@ pub(super) async fn ask<M: Rpc>(
 
 /// The inode at a path. Does not follow symlinks.
 pub(super) async fn find(client: &Client, path: &str) -> anyhow::Result<Inode> {
+    if client.meta.granted().top() != ROOT_INODE {
+        bail!(
+            "the key in the cluster file is limited to a tree, and this command needs that of an operator; give another file with --cluster"
+        );
+    }
     let request = InodeRequest { inode: ROOT_INODE };
     let mut found = ask::<GetAttr>(client, &request).await?;
     for name in names(path)? {

@@ -8,8 +8,7 @@ use types::{
     access::without_key,
     id::NodeId,
     rpc::mgmtd::{
-        AddManager, AddManagerRequest, GetManagers, ManagersReply, RemoveManager,
-        RemoveManagerRequest,
+        AddManager, AddManagerRequest, ManagersReply, RemoveManager, RemoveManagerRequest,
     },
 };
 
@@ -31,26 +30,28 @@ pub(crate) enum ManagerVerb {
 
 #[derive(Debug, Clone, ClapArgs)]
 #[command(after_help = "\
-First start the new manager with `penstock mgmtd --config FILE`. Its configuration needs an unused
-`node_id`, a `listen` address that the other managers can reach, and an empty `data` directory. Then
-add it with this command. It copies the log and can vote when it has a complete copy. If a member
-has lost its data directory, remove it first and then add it again.
+`penstock admin access invite mgmtd` is easier: a manager that uses an invitation is added by itself.
+This command is for open clusters, and for a member that has lost its data directory.
+
+First start the manager. Its configuration needs an unused `node_id`, a `listen` address that the other
+managers can reach, and an empty `data` directory. Then add it with this command. It copies the log
+and can vote when it has a complete copy. If it was a member before, remove it first.
 
 Managers decide by majority: 3 managers tolerate the loss of one, 5 the loss of two. 2 and 4 are no
 better than 1 and 3. To replace a manager, add the new one before you remove the old one. Before you
 extend a single manager to a group of three, make sure that others can reach its `listen` address,
 or the address for it in its own `members`.
 
-Running processes learn about the new manager automatically. Add its address to `mgmtd` in the
-configuration and cluster files, for processes that are started later.
+In a protected cluster, the address ends with the key that the manager logs when it starts:
+HOST:PORT#KEY. In an open cluster, add the address to `mgmtd` in the files of all processes.
 
 Example:
-  penstock admin manager add 204 host4:7400")]
+  penstock admin manager add 4 'host4:7400#9f2c4e1a7b3d5f6089a1c3e5079b2d4f6a8c0e1f3a5b7c9d0e2f4a6b8c1d3e5f'")]
 pub(crate) struct ManagerAddArgs {
     /// The node id of the manager.
     pub(crate) id: u32,
     /// The address on which it listens.
-    #[arg(value_name = "HOST:PORT")]
+    #[arg(value_name = "HOST:PORT[#KEY]")]
     pub(crate) address: String,
 }
 
@@ -59,7 +60,6 @@ pub(crate) struct ManagerAddArgs {
 The group continues with the remaining managers. Removing the leader causes a pause of one or two
 seconds. The command is refused while another manager is away; with --force, a majority is enough. Stop
 the removed process afterwards: it does not answer clients any more, and its /healthz reports this.
-Remove its address from `mgmtd` in the configuration and cluster files.
 
 Example:
   penstock admin manager remove 203")]
@@ -101,7 +101,7 @@ pub(super) async fn run(cluster: &Cluster, verb: &ManagerVerb, json: bool) -> an
 
 /// Lists the members.
 async fn list(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
-    say(lines(cluster.ask::<GetManagers>(&()).await?), json)
+    say(lines(cluster.managers().await?), json)
 }
 
 fn lines(group: ManagersReply) -> Vec<ManagerLine> {

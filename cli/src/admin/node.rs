@@ -108,6 +108,9 @@ struct NodeLine {
     status: NodeStatus,
     addresses: Vec<String>,
     tags: Vec<String>,
+    /// Its name and its admin port; `None` until it has reported them.
+    name: Option<String>,
+    admin_address: Option<String>,
 }
 
 /// Runs one verb.
@@ -240,6 +243,9 @@ struct DiskLine {
     used_bytes: u64,
     capacity_bytes: u64,
     failure: Option<String>,
+    /// The name of the machine and the directory; `None` until the node has reported them.
+    host: Option<String>,
+    path: Option<String>,
 }
 
 /// Lists the disks of the storage nodes that are alive.
@@ -248,6 +254,18 @@ pub(super) async fn list_disks(cluster: &Cluster, json: bool) -> anyhow::Result<
         cluster.routing().await?,
         cluster.ask::<GetSpace>(&()).await?,
     );
+    let details = cluster.details().await;
+    let path_of = |node, disk| {
+        Some(
+            details
+                .get(&node)?
+                .disks
+                .iter()
+                .find(|it| it.disk == disk)?
+                .path
+                .clone(),
+        )
+    };
     let lines = space.disks.into_iter().map(|it| DiskLine {
         node: it.node,
         disk: it.disk,
@@ -259,6 +277,8 @@ pub(super) async fn list_disks(cluster: &Cluster, json: bool) -> anyhow::Result<
         used_bytes: it.used_bytes,
         capacity_bytes: it.capacity_bytes,
         failure: it.failure,
+        host: details.get(&it.node).map(|it| it.name.clone()),
+        path: path_of(it.node, it.disk),
     });
     if json {
         return out::json(&lines.collect::<Vec<_>>());
@@ -269,11 +289,13 @@ pub(super) async fn list_disks(cluster: &Cluster, json: bool) -> anyhow::Result<
             it.targets.to_string(),
             out::bytes(it.used_bytes),
             out::bytes(it.capacity_bytes),
+            it.host.unwrap_or_else(|| "-".to_owned()),
+            it.path.unwrap_or_else(|| "-".to_owned()),
             it.failure.unwrap_or_else(|| "works".to_owned()),
         ]
     });
     out::table(
-        &["DISK", "TARGETS", "USED", "SIZE", "STATE"],
+        &["DISK", "TARGETS", "USED", "SIZE", "HOST", "PATH", "STATE"],
         rows.collect(),
     );
     Ok(())
@@ -282,6 +304,7 @@ pub(super) async fn list_disks(cluster: &Cluster, json: bool) -> anyhow::Result<
 /// Lists the registered processes.
 async fn list(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
     let routing = cluster.routing().await?;
+    let details = cluster.details().await;
     let nodes: Vec<NodeLine> = routing
         .nodes
         .into_values()
@@ -295,6 +318,8 @@ async fn list(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
                 .map(|address| without_key(address).to_owned())
                 .collect(),
             tags: node.tags,
+            name: details.get(&node.id).map(|it| it.name.clone()),
+            admin_address: details.get(&node.id).map(|it| it.admin_address.clone()),
         })
         .collect();
     if json {
@@ -313,11 +338,12 @@ async fn list(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
             word(&node.kind),
             word(&node.status) + if stands_by { ", stands by" } else { "" },
             node.addresses.join(","),
+            node.name.clone().unwrap_or_else(|| "-".to_owned()),
             node.tags.join(","),
         ]
     });
     out::table(
-        &["ID", "KIND", "STATUS", "ADDRESSES", "TAGS"],
+        &["ID", "KIND", "STATUS", "ADDRESSES", "NAME", "TAGS"],
         rows.collect(),
     );
     Ok(())

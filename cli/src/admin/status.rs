@@ -1,5 +1,7 @@
 //! `penstock status`: shows on one screen whether the cluster is healthy, and if not, why.
 
+pub(super) mod lists;
+
 use std::time::Duration;
 
 use clap::Args as ClapArgs;
@@ -14,7 +16,7 @@ use types::{
     routing::RoutingInfo,
     rpc::{
         meta::{LastBackup, ListDataSets},
-        mgmtd::{GetManagers, GetOverview, GetSpace, ManagersReply, SpaceReply},
+        mgmtd::{GetOverview, GetSpace, ManagersReply, SpaceReply},
     },
     status::Status,
 };
@@ -59,6 +61,16 @@ struct Report {
     space: Space,
     /// The newest backup of the namespace; `None` when there is none or no metadata server answered.
     last_backup: Option<LastBackupView>,
+    /// The page of the leading manager; `None` in the first seconds of its term.
+    page: Option<PageView>,
+}
+
+/// Where the page is.
+#[derive(Debug, Serialize)]
+struct PageView {
+    url: String,
+    /// The machine, for an address that only it can reach.
+    host: String,
 }
 
 /// A metadata server.
@@ -126,7 +138,7 @@ struct Space {
 /// Runs the command.
 pub(crate) async fn run(env: &Env, args: &StatusArgs) -> anyhow::Result<()> {
     let cluster = Cluster::open(env, &cluster::file(&args.cluster)?)?;
-    let managers = cluster.ask::<GetManagers>(&()).await?;
+    let managers = cluster.managers().await?;
     let routing = cluster.routing().await?;
     let space = cluster.ask::<GetSpace>(&()).await?;
     let backup = cluster.ask_meta::<LastBackup>(&routing, &(), BACKUP_LIMIT);
@@ -153,34 +165,21 @@ pub(crate) async fn run(env: &Env, args: &StatusArgs) -> anyhow::Result<()> {
         .checks
         .extend(check_namespace(failure, last_backup.as_ref(), &sets));
     let jobs = std::mem::take(&mut overview.jobs);
+    let mut details = cluster.details().await;
+    let leader = managers.leader.and_then(|leader| details.remove(&leader));
     let report = Report {
         last_backup,
+        page: leader.map(|it| PageView {
+            url: format!("http://{}/", it.admin_address),
+            host: it.name,
+        }),
         ..build_report(&managers, &routing, &space, overview)
     };
     if args.json {
         out::json(&report)?;
     } else {
         print(&report);
-        if !sets.is_empty() {
-            out::say(&format!("data sets {}", sets.len()));
-        }
-        for progress in jobs.iter().filter(|it| it.job.state.is_active()) {
-            let (job, line) = (progress.job, common::text::job_progress(progress));
-            out::say(&format!("job {:<5} {}: {line}", job.id, job.goal));
-        }
-        out::say(&match (&report.last_backup, backup) {
-            (Some(last), _) => format!("backup    {} old", out::duration(last.age_seconds)),
-            (None, _)
-                if report
-                    .metadata_servers
-                    .iter()
-                    .any(|it| it.store == FOUNDATIONDB) =>
-            {
-                "backup    by FoundationDB; see `fdbbackup status`".to_owned()
-            }
-            (None, Ok(_)) => "backup    none; see `penstock admin backup create --help`".to_owned(),
-            (None, Err(_)) => "backup    unknown".to_owned(),
-        });
+        print_rest(&report, sets.len(), &jobs, backup.is_ok());
     }
     match report.healthy {
         true => Ok(()),
@@ -300,6 +299,7 @@ fn build_report(
             replicas,
         },
         last_backup: None,
+        page: None,
     }
 }
 
@@ -342,6 +342,9 @@ fn print(report: &Report) {
         0 => "network   TCP".to_owned(),
         count => format!("network   RDMA with {count} storage nodes, TCP with others"),
     });
+    if let Some(PageView { url, host }) = &report.page {
+        out::say(&format!("page      {url} on {host}"));
+    }
     let chains = &report.chains;
     out::say(&format!(
         "chains    {}: {} complete, {} degraded, {} unavailable",
@@ -354,4 +357,28 @@ fn print(report: &Report) {
         out::bytes(space.capacity_bytes),
         space.replicas
     ));
+}
+
+/// Prints the data sets, the jobs and the backup. `has_answered` is about a metadata server.
+fn print_rest(report: &Report, sets: usize, jobs: &[types::job::JobProgress], has_answered: bool) {
+    if sets > 0 {
+        out::say(&format!("data sets {sets}"));
+    }
+    for progress in jobs.iter().filter(|it| it.job.state.is_active()) {
+        let (job, line) = (progress.job, common::text::job_progress(progress));
+        out::say(&format!("job {:<5} {}: {line}", job.id, job.goal));
+    }
+    out::say(&match (&report.last_backup, has_answered) {
+        (Some(last), _) => format!("backup    {} old", out::duration(last.age_seconds)),
+        (None, _)
+            if report
+                .metadata_servers
+                .iter()
+                .any(|it| it.store == FOUNDATIONDB) =>
+        {
+            "backup    by FoundationDB; see `fdbbackup status`".to_owned()
+        }
+        (None, true) => "backup    none; see `penstock admin backup create --help`".to_owned(),
+        (None, false) => "backup    unknown".to_owned(),
+    });
 }

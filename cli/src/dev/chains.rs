@@ -46,7 +46,7 @@ pub(crate) async fn ensure(
             replicas: shape.replicas,
         };
         let reply = cluster
-            .call::<CreateChains>(&request, deadline)
+            .change::<CreateChains>(&request, deadline.saturating_duration_since(env.now()))
             .await
             .context("create the chains")?;
         made = Some(reply.chains.len());

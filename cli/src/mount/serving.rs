@@ -111,6 +111,7 @@ async fn connect(
     let process = std::process::id();
     let options = ClientOptions {
         description: format!("mount at {}, process {process}", args.dir.display()),
+        mount_point: args.dir.display().to_string(),
         transports: args.transport.transports(env).await?,
         handover: handover.clone(),
         cluster_file: Some(cluster.to_owned()),
@@ -129,7 +130,7 @@ async fn listen(
     shutdown: &Shutdown,
 ) -> anyhow::Result<()> {
     let (readiness, shutdown) = (readiness.clone(), shutdown.signal());
-    let admin = http::serve(env, address, readiness, Vec::new(), shutdown);
+    let admin = http::serve(env, address, Vec::new(), readiness, Vec::new(), shutdown);
     let (address, _admin) = admin
         .await
         .with_context(|| format!("listen on the admin address {address}"))?;

@@ -73,6 +73,8 @@ use futures::future::BoxFuture;
 use handover::Handover;
 use types::{grant::Grant, id::InodeId, status::Status, timeouts::SEND_LIMIT};
 
+pub use client::Asker;
+
 pub use self::ops::batch::{BatchRead, BatchResult, Landed, ReadBatch};
 pub use self::{
     cache::{Cache, NameCache, inode::ContentStamp},
@@ -270,6 +272,19 @@ impl FileSystem {
     /// The clock, randomness and threads of this process.
     pub fn env(&self) -> &Env {
         self.ctx.env()
+    }
+
+    /// What the programs of this client ask for. The layer above counts it.
+    pub fn usage(&self) -> &client::Usage {
+        &self.ctx.client.usage
+    }
+
+    /// Counts an operation of this process on an open file.
+    pub fn count_own(&self, handle: HandleId, load: types::usage::Load) {
+        if let Ok(handle) = self.ctx.handles.file(handle) {
+            self.usage()
+                .count(client::Asker::own(), handle.file.inode, load);
+        }
     }
 
     /// The directory at which paths begin: the root, or the top of the tree to which the key of this client is limited.

@@ -88,6 +88,7 @@ async fn fixture_over(storage: impl FnOnce(&Env, &SharedWorld) -> Router) -> Fix
     routing.offer(map());
     let id = ClientId(1);
     let client = Client {
+        usage: client::Usage::default(),
         leases: MetaLeases::new(&env),
         mgmtd: MgmtdClient::new(&env, endpoint.clone(), Vec::new(), id),
         meta: MetaClient::new(&env, endpoint.clone(), routing.clone(), id),

@@ -469,6 +469,10 @@ impl Store {
             files.note_use(&inode.value, CacheUse::default());
             return Ok(());
         }
+        let load = types::usage::Load::write(value.len() as u64);
+        files
+            .usage()
+            .count(client::Asker::own(), self.directory.id, load);
         let published = files.publish(&self.publisher, name, value, self.if_taken);
         match published.await {
             // Another process has stored the value since the lookup.

@@ -312,6 +312,7 @@ async fn write_all(
     data: &[u8],
     appends: bool,
 ) -> Result<usize, Status> {
+    files.count_own(handle, types::usage::Load::write(data.len() as u64));
     let mut written = 0;
     while written < data.len() {
         let piece = &data[written..data.len().min(written + PIECE_BYTES)];

@@ -320,6 +320,29 @@ impl StorageClient {
         })
     }
 
+    /// All chunks that a chain has of a file, also those that its layout does not put there.
+    ///
+    /// # Errors
+    /// When the chain did not answer before the deadline.
+    pub fn chunks_of(
+        &self,
+        chain: ChainId,
+        inode: InodeId,
+    ) -> BoxFuture<'_, Result<Vec<FoundChunk>, Status>> {
+        Box::pin(async move {
+            let (mut all, mut from) = (Vec::new(), Some(0));
+            while let Some(index) = from {
+                let page = self
+                    .shared
+                    .chunks_on(chain, inode, index, self.deadline())
+                    .await?;
+                all.extend(page.chunks);
+                from = page.next;
+            }
+            Ok(all)
+        })
+    }
+
     /// Whether a chain has chunks of a file.
     ///
     /// # Errors

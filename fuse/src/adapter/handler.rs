@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use files::{FileSystem, HandleId, Needs};
 use fuse_session::{Forgotten, Handler, Header, Interrupted, Operation, Reply, Request, abi};
 use rustix::io::Errno;
-use types::{id::LockOwner, inode::Inode};
+use types::{id::LockOwner, inode::Inode, usage::Load};
 
 use super::{Adapter, interrupts, replies};
 use crate::{
@@ -35,6 +35,16 @@ impl Handler for Adapter {
                 | Operation::Open { .. }
                 | Operation::OpenDir
         );
+        let load = match &request.operation {
+            Operation::Read(read) => Load::read(read.size.into()),
+            Operation::Write { data, .. } => Load::write(data.len() as u64),
+            _ => Load::OPERATION,
+        };
+        let (user, thread) = (request.header.uid, request.header.thread);
+        self.core
+            .files
+            .usage()
+            .count(client::Asker { user, thread }, inode, load);
         if follows_lookup && let Some(status) = self.deferred.take(request.header, inode) {
             return reply.error(files::errno(status.code));
         }

@@ -233,6 +233,72 @@ fn print_table(out: &mut String, table: &toml::Table, docs: &[Key], prefix: &str
     }
 }
 
+/// Changes a file of this user, and keeps its comments and permissions. Returns whether its text has changed. Blocks.
+///
+/// # Errors
+/// When the file cannot be read or replaced, is not TOML, belongs to another user, or is read-only.
+pub fn edit(
+    path: &Path,
+    change: impl FnOnce(&mut toml_edit::DocumentMut),
+) -> std::io::Result<bool> {
+    use std::{
+        fs,
+        io::{Error, ErrorKind, Write as _},
+        os::unix::fs::{MetadataExt as _, fchown},
+    };
+    let path = path.canonicalize()?;
+    let old = fs::read_to_string(&path)?;
+    // The error would quote a line, which may have a secret key.
+    let mut document: toml_edit::DocumentMut = old
+        .parse()
+        .map_err(|_| Error::other("it is not valid TOML"))?;
+    change(&mut document);
+    let (new, found) = (document.to_string(), path.metadata()?);
+    if new == old {
+        return Ok(false);
+    }
+    if found.uid() != rustix::process::geteuid().as_raw() || found.mode() & 0o200 == 0 {
+        return Err(Error::new(
+            ErrorKind::PermissionDenied,
+            "it is read-only, or belongs to another user",
+        ));
+    }
+    let temporary = path.with_extension(format!("new-{}", std::process::id()));
+    let replace = || {
+        let mut file = crate::private::create_file(&temporary)?;
+        file.write_all(new.as_bytes())?;
+        fchown(&file, None, Some(found.gid()))?;
+        copy_acl(&path, &file)?;
+        file.set_permissions(found.permissions())?;
+        file.sync_all()?;
+        if fs::read_to_string(&path)? != old {
+            return Err(Error::other("another program is changing it"));
+        }
+        fs::rename(&temporary, &path)
+    };
+    replace().inspect_err(|_| drop(fs::remove_file(&temporary)))?;
+    Ok(true)
+}
+
+/// With an ACL, the mode of a file does not say what its group may do (acl(5)).
+fn copy_acl(from: &Path, to: &std::fs::File) -> rustix::io::Result<()> {
+    use rustix::{fs, io::Errno};
+    const NAME: &str = "system.posix_acl_access";
+    let mut acl = vec![0; 1 << 16];
+    let copied = match fs::getxattr(from, NAME, &mut acl[..]) {
+        Ok(length) => return fs::fsetxattr(to, NAME, &acl[..length], fs::XattrFlags::empty()),
+        // The new file may have got one from its directory.
+        Err(Errno::NODATA) => fs::fremovexattr(to, NAME),
+        Err(errno) => Err(errno),
+    };
+    copied.or_else(|errno| {
+        [Errno::NODATA, Errno::NOTSUP]
+            .contains(&errno)
+            .then_some(())
+            .ok_or(errno)
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use serde::Deserialize;

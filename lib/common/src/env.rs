@@ -100,6 +100,17 @@ impl<T> Task<T> {
     }
 }
 
+fn metered<T: 'static>(meter: Arc<AtomicU64>, mut future: Boxed<T>) -> Boxed<T> {
+    let used = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
+    Box::pin(poll_fn(move |context| {
+        let before = used();
+        let polled = future.as_mut().poll(context);
+        let nanos = used().saturating_sub(before).as_nanos();
+        meter.fetch_add(u64::try_from(nanos).unwrap_or(0), Ordering::Relaxed);
+        polled
+    }))
+}
+
 /// Blocks this thread, which must be allowed to block (`Env::blocking`).
 pub fn pause_thread(duration: Duration) {
     thread::sleep(duration);
@@ -125,6 +136,8 @@ pub async fn yield_to_ready_tasks() {
 pub struct Env {
     shared: Arc<Sources>,
     drift: Option<Drift>,
+    /// See `with_meter`.
+    meter: Option<Arc<AtomicU64>>,
 }
 
 /// How the clock of a simulated process differs from the clock of the simulation.
@@ -223,6 +236,7 @@ impl Env {
                 mistake,
             }),
             drift: None,
+            meter: None,
         }
     }
 
@@ -234,11 +248,20 @@ impl Env {
     pub fn with_drift(&self, micros_per_second: u32) -> Self {
         assert!(micros_per_second > 0, "the clock must advance");
         Self {
-            shared: self.shared.clone(),
             drift: Some(Drift {
                 since: Instant::now(),
                 micros_per_second,
             }),
+            ..self.clone()
+        }
+    }
+
+    /// The same environment for a simulated process, whose tasks add the nanoseconds of processor time that they use to `meter`.
+    #[must_use]
+    pub fn with_meter(&self, meter: Arc<AtomicU64>) -> Self {
+        Self {
+            meter: Some(meter),
+            ..self.clone()
         }
     }
 
@@ -385,7 +408,10 @@ impl Env {
             Some(_) => future,
             None => first_poll::counted(&self.shared.not_begun, future),
         };
-        let handle = tokio::spawn(future);
+        let handle = tokio::spawn(match &self.meter {
+            Some(meter) => metered(meter.clone(), future),
+            None => future,
+        });
         io_threads::note_work();
         Task { name, handle }
     }

@@ -1,7 +1,11 @@
 //! The admin port of every process: `/metrics` for Prometheus, `/healthz` for people and probes, and the pages of its
 //! role.
 //!
-//! `/healthz` answers 200 and `ready`, or 503 and one line per reason why the process is not ready.
+//! `/healthz` answers 200 and `ready`, or 503 and one line per reason why the process is not ready. `/readyz` does the same, unless
+//! the role has its own answer to whether the next server may be stopped.
+//!
+//! The port needs no key. So it refuses unknown names in `Host`: otherwise a web page could read it through the browser of an operator, by
+//! pointing its own name at this address (DNS rebinding).
 //!
 //! One task serves all connections, because these are few pages, which are quickly made. hyper is used directly: a web
 //! framework would take more time to compile than everything else in this crate.
@@ -22,7 +26,7 @@ use std::{
 use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use hyper::{
     Method, Request, Response, StatusCode,
-    header::{ALLOW, CONTENT_TYPE},
+    header::{ALLOW, CONTENT_TYPE, HOST},
     server::conn::http1,
     service::service_fn,
 };
@@ -90,6 +94,20 @@ impl Answer {
         }
     }
 
+    /// `ready`, or 503 and one line for each part that is not ready.
+    pub fn readiness(reasons: &BTreeMap<&'static str, String>) -> Self {
+        if reasons.is_empty() {
+            return Self::text("ready\n".to_owned());
+        }
+        let lines = reasons
+            .iter()
+            .map(|(part, reason)| format!("{part}: {reason}\n"));
+        Self {
+            status: StatusCode::SERVICE_UNAVAILABLE,
+            ..Self::text(lines.collect())
+        }
+    }
+
     /// A page of HTML.
     pub fn html(text: String) -> Self {
         Self {
@@ -123,13 +141,14 @@ impl Page {
 }
 
 /// Serves the admin port until shutdown. Returns the address that it uses. `pages` are those of the role. The text
-/// of one with the path `/metrics` is added to the metrics of the process.
+/// of one with the path `/metrics` is added to the metrics of the process. It answers to `names`, to the name of this machine, and to IP addresses.
 ///
 /// # Errors
 /// When the address cannot be bound.
 pub async fn serve(
     env: &Env,
     listen: SocketAddr,
+    mut names: Vec<String>,
     readiness: Readiness,
     mut pages: Vec<Page>,
     shutdown: ShutdownSignal,
@@ -145,7 +164,16 @@ pub async fn serve(
         metrics::collect();
         Answer::text(recorder.render() + &more.unwrap_or_default())
     }));
-    pages.push(Page::new("/healthz", move || health(&readiness)));
+    let health = Page::new("/healthz", move || Answer::readiness(&readiness.reasons()));
+    if pages.iter().all(|page| page.path != "/readyz") {
+        pages.push(Page {
+            path: "/readyz",
+            ..health.clone()
+        });
+    }
+    pages.push(health);
+    names.extend(["localhost".to_owned(), crate::text::host_name()]);
+    let site = Site { names, pages };
     let clock = env.clone();
     let task = env.spawn("admin-http", async move {
         let upkeep = async {
@@ -161,17 +189,23 @@ pub async fn serve(
             open: VecDeque::new(),
         };
         tokio::select! {
-            () = serve_connections(connections, &pages, shutdown) => {}
+            () = serve_connections(connections, &site, shutdown) => {}
             () = upkeep => {}
         }
     });
     Ok((address, task))
 }
 
+/// What an admin port serves, and under which names.
+struct Site {
+    names: Vec<String>,
+    pages: Vec<Page>,
+}
+
 /// Serves until shutdown, and then completes the requests in progress.
 async fn serve_connections(
     mut connections: Connections,
-    pages: &[Page],
+    site: &Site,
     mut shutdown: ShutdownSignal,
 ) {
     let mut open = FuturesUnordered::new();
@@ -179,7 +213,7 @@ async fn serve_connections(
     loop {
         tokio::select! {
             connection = connections.accept() => {
-                let serving = serve_connection(connection, pages, end.clone());
+                let serving = serve_connection(connection, site, end.clone());
                 // A page that panics ends only its connection. The panic hook has logged it.
                 open.push(AssertUnwindSafe(serving).catch_unwind().map(drop));
             }
@@ -192,9 +226,9 @@ async fn serve_connections(
     while open.next().await.is_some() {}
 }
 
-async fn serve_connection(connection: Connection, pages: &[Page], mut shutdown: ShutdownSignal) {
+async fn serve_connection(connection: Connection, site: &Site, mut shutdown: ShutdownSignal) {
     let answer = service_fn(|request: Request<_>| {
-        std::future::ready(Ok::<_, Infallible>(answer(pages, &request)))
+        std::future::ready(Ok::<_, Infallible>(answer(site, &request)))
     });
     let mut serving = pin!(http1::Builder::new().serve_connection(connection, answer));
     let served = tokio::select! {
@@ -209,9 +243,15 @@ async fn serve_connection(connection: Connection, pages: &[Page], mut shutdown: 
     }
 }
 
-fn answer<T>(pages: &[Page], request: &Request<T>) -> Response<String> {
+fn answer<T>(Site { names, pages }: &Site, request: &Request<T>) -> Response<String> {
     let path = request.uri().path();
     let mut response = Response::new(String::new());
+    let mut hosts = request.headers().get_all(HOST).iter();
+    if !hosts.all(|host| host.to_str().is_ok_and(|host| is_known_host(host, names))) {
+        *response.status_mut() = StatusCode::MISDIRECTED_REQUEST;
+        *response.body_mut() = "this port does not answer to this name; use its IP address, or start the server with --name NAME\n".to_owned();
+        return response;
+    }
     let Some(page) = pages.iter().find(|page| page.path == path) else {
         let paths: Vec<&str> = pages.iter().map(|page| page.path).collect();
         *response.status_mut() = StatusCode::NOT_FOUND;
@@ -232,18 +272,17 @@ fn answer<T>(pages: &[Page], request: &Request<T>) -> Response<String> {
     response
 }
 
-fn health(readiness: &Readiness) -> Answer {
-    let reasons = readiness.reasons();
-    if reasons.is_empty() {
-        return Answer::text("ready\n".to_owned());
-    }
-    let lines = reasons
-        .iter()
-        .map(|(part, reason)| format!("{part}: {reason}\n"));
-    Answer {
-        status: StatusCode::SERVICE_UNAVAILABLE,
-        ..Answer::text(lines.collect())
-    }
+/// Whether the header `Host` has an IP address, or one of these names.
+fn is_known_host(host: &str, names: &[String]) -> bool {
+    let Ok(authority) = host.parse::<hyper::http::uri::Authority>() else {
+        return false;
+    };
+    let host = authority
+        .host()
+        .trim_matches(['[', ']'])
+        .trim_end_matches('.');
+    host.parse::<std::net::IpAddr>().is_ok()
+        || names.iter().any(|name| name.eq_ignore_ascii_case(host))
 }
 
 #[cfg(test)]
@@ -263,7 +302,14 @@ mod tests {
     async fn idle_connections_are_limited_and_do_not_block_others() {
         let (env, shutdown) = (Env::real(), Shutdown::new());
         let (listen, ready) = ("127.0.0.1:0".parse().unwrap(), Readiness::default());
-        let serving = serve(&env, listen, ready, Vec::new(), shutdown.signal());
+        let serving = serve(
+            &env,
+            listen,
+            Vec::new(),
+            ready,
+            Vec::new(),
+            shutdown.signal(),
+        );
         let (address, _task) = serving.await.unwrap();
         let mut idle = Vec::new();
         for _ in 0..300 {
@@ -278,10 +324,32 @@ mod tests {
         assert!(open <= 64, "{open} are still open");
     }
 
+    #[test]
+    fn only_addresses_and_known_names_are_answered() {
+        let site = Site {
+            names: vec!["node1".to_owned()],
+            pages: vec![Page::new("/", || Answer::text(String::new()))],
+        };
+        let status = |host| {
+            answer(
+                &site,
+                &Request::get("/").header(HOST, host).body(()).unwrap(),
+            )
+            .status()
+        };
+        for host in ["10.0.0.1:7410", "[::1]:7410", "Node1", "node1.:80"] {
+            assert_eq!(status(host), StatusCode::OK, "{host}");
+        }
+        for host in ["node1.example.org", "10.0.0.1.example.org:7410", "", "a b"] {
+            assert_eq!(status(host), StatusCode::MISDIRECTED_REQUEST, "{host}");
+        }
+    }
+
     /// Sends a request and returns the whole answer.
     async fn ask(address: SocketAddr, request: &str) -> String {
         let mut stream = TcpStream::connect(address).await.unwrap();
-        let request = format!("{request} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
+        let request =
+            format!("{request} HTTP/1.1\r\nHost: localhost:1\r\nConnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await.unwrap();
         let mut answer = String::new();
         stream.read_to_string(&mut answer).await.unwrap();
@@ -295,7 +363,7 @@ mod tests {
         let page = Page::new("/role", || Answer::text("a page\n".to_owned()));
         let broken = Page::new("/broken", || panic!("this panic belongs to a test"));
         let (signal, kept) = (shutdown.signal(), readiness.clone());
-        let serving = serve(&env, listen, kept, vec![page, broken], signal);
+        let serving = serve(&env, listen, Vec::new(), kept, vec![page, broken], signal);
         let (address, task) = serving.await.unwrap();
         assert_eq!(ask(address, "GET /broken").await, "");
         let page = ask(address, "GET /role").await;
@@ -317,7 +385,7 @@ mod tests {
         let missing = ask(address, "GET /").await;
         assert!(missing.starts_with("HTTP/1.1 404"), "{missing}");
         assert!(
-            missing.ends_with("/role, /broken, /metrics, /healthz\n"),
+            missing.ends_with("/role, /broken, /metrics, /readyz, /healthz\n"),
             "{missing}"
         );
         readiness.not_ready("store", "closed");
@@ -346,7 +414,8 @@ mod tests {
         let shutdown = Shutdown::new();
         let signal = shutdown.signal();
         let _serving = env.spawn("admin-http", async move {
-            serve_connections(connections, &[], signal).await;
+            let (names, pages) = (Vec::new(), Vec::new());
+            serve_connections(connections, &Site { names, pages }, signal).await;
         });
         let mut stream = TcpStream::connect(address).await.unwrap();
         let trickle = async {

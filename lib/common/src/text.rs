@@ -27,6 +27,32 @@ pub fn duration(seconds: u64) -> String {
     }
 }
 
+/// Formats a time in nanoseconds since 1970, like `2026-12-24 18:00:00 UTC`.
+pub fn date(ns: u64) -> String {
+    let time = std::time::UNIX_EPOCH + std::time::Duration::from_nanos(ns);
+    let text = humantime::format_rfc3339_seconds(time).to_string();
+    text.replace('T', " ").replace('Z', " UTC")
+}
+
+/// The name of this machine.
+pub fn host_name() -> String {
+    rustix::system::uname()
+        .nodename()
+        .to_string_lossy()
+        .into_owned()
+}
+
+/// Names the first five, and counts the rest.
+pub fn some_of(names: impl ExactSizeIterator<Item = String>) -> String {
+    const NAMED_MAX: usize = 5;
+    let more = names.len().saturating_sub(NAMED_MAX);
+    let named = names.take(NAMED_MAX).collect::<Vec<_>>().join(", ");
+    match more {
+        0 => named,
+        more => format!("{named} and {more} more"),
+    }
+}
+
 /// The progress of a job in one line.
 pub fn job_progress(progress: &JobProgress) -> String {
     let (job, (done, all)) = (progress.job, progress.bytes());

@@ -14,7 +14,7 @@ use documented::DocumentedFields;
 use net::protection::{Afterwards, Protection, SecretKey};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 use types::{
-    access::ParseKeyError,
+    access::{ParseKeyError, PublicKey, split_address},
     status::{Status, StatusCode},
 };
 
@@ -106,9 +106,85 @@ impl ClusterConfig {
     }
 }
 
+/// Updates `mgmtd` in a cluster file or the file of a server, so that later processes find the managers (protocol AU24). `group` are their
+/// present addresses. The files of open clusters stay as they are, and so do those that this process may not change. Blocks.
+pub fn follow_group(path: &Path, group: &[String]) {
+    let edited = config::edit(path, |document| {
+        let Some(list) = document.get_mut("mgmtd").and_then(|it| it.as_array_mut()) else {
+            return;
+        };
+        let old: Vec<String> = list
+            .iter()
+            .filter_map(|it| Some(it.as_str()?.to_owned()))
+            .collect();
+        if let Some(new) = followed(&old, group).filter(|new| *new != old) {
+            let comments = list.decor().clone();
+            *list = toml_edit::Array::from_iter(new);
+            *list.decor_mut() = comments;
+        }
+    });
+    match edited {
+        Ok(true) => {
+            tracing::info!(file = %path.display(), "the file now names the present managers")
+        }
+        Ok(false) => {}
+        Err(error) => {
+            tracing::debug!(file = %path.display(), %error, "cannot update the managers in a file")
+        }
+    }
+}
+
+/// An address with the key of a member stays, because this machine may reach the member only there.
+fn followed(old: &[String], group: &[String]) -> Option<Vec<String>> {
+    let keys_of = |addresses: &[String]| -> Option<Vec<PublicKey>> {
+        addresses
+            .iter()
+            .map(|address| split_address(address).ok()?.1)
+            .collect()
+    };
+    let (old_keys, members) = (keys_of(old)?, keys_of(group)?);
+    // Otherwise the file is about another cluster by now.
+    if !old_keys.iter().any(|key| members.contains(key)) {
+        return None;
+    }
+    // A smaller group is being built or repaired.
+    let stays = |key: &PublicKey| group.len() < 3 || members.contains(key);
+    let kept = old.iter().zip(&old_keys).filter(|(_, key)| stays(key));
+    let added = group.iter().filter(|address| !old.contains(address));
+    Some(
+        kept.map(|(address, _)| address)
+            .chain(added)
+            .cloned()
+            .collect(),
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// AU24.
+    #[test]
+    fn a_file_follows_the_group_and_keeps_its_comments() {
+        let at = |host: &str, key: u8| format!("{host}:1#{}", PublicKey([key; 32]));
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("cluster.toml");
+        let text = format!("# mine\nmgmtd = {:?}\n", [at("gateway", 1), at("gone", 9)]);
+        std::fs::write(&path, &text).unwrap();
+        for other in [at("other", 5), "open:1".to_owned()] {
+            follow_group(&path, &[other]);
+            assert_eq!(std::fs::read_to_string(&path).unwrap(), text);
+        }
+        let group = [at("a", 1), at("b", 2), at("c", 3)];
+        follow_group(&path, &group);
+        assert!(
+            std::fs::read_to_string(&path)
+                .unwrap()
+                .starts_with("# mine\n")
+        );
+        let expected = [&[at("gateway", 1)], &group[..]].concat();
+        assert_eq!(ClusterConfig::load(&path).unwrap().mgmtd, expected);
+    }
 
     #[test]
     fn a_saved_file_can_be_loaded() {

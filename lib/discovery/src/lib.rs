@@ -21,7 +21,7 @@ mod session_clock;
 pub use types::timeouts::OPERATION_LIMIT;
 
 pub use crate::{
-    cluster_config::{ClientKey, ClusterConfig},
+    cluster_config::{ClientKey, ClusterConfig, follow_group},
     metrics::retried,
     mgmtd::{MgmtdClient, is_for_another_member},
     principals::follow_principals,

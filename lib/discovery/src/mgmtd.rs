@@ -43,12 +43,11 @@ const ATTEMPT_LIMIT: Duration = Duration::from_secs(3);
 
 /// See the module documentation. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct MgmtdClient(Arc<ManagerChoice>);
+pub struct MgmtdClient(Arc<ManagerChoice>, Endpoint);
 
 #[derive(Debug)]
 struct ManagerChoice {
     env: Env,
-    endpoint: Endpoint,
     client: ClientId,
     next_request: AtomicU64,
     choice: Mutex<Choice>,
@@ -75,9 +74,8 @@ struct Choice {
 impl MgmtdClient {
     /// A client of the managers at `addresses`.
     pub fn new(env: &Env, endpoint: Endpoint, addresses: Vec<String>, client: ClientId) -> Self {
-        Self(Arc::new(ManagerChoice {
+        let choice = ManagerChoice {
             env: env.clone(),
-            endpoint,
             choice: Mutex::new(Choice {
                 members: addresses.clone(),
                 configured: addresses,
@@ -87,7 +85,14 @@ impl MgmtdClient {
             next_request: AtomicU64::new(1),
             session: SessionClock::default(),
             list: watch::Sender::default(),
-        }))
+        };
+        Self(Arc::new(choice), endpoint)
+    }
+
+    /// The same client with connections of its own, whose tasks run on the thread that makes the calls (protocol M10).
+    #[must_use]
+    pub fn for_one_thread(&self) -> Self {
+        Self(self.0.clone(), self.1.for_one_thread())
     }
 
     /// The session of this client with the managers.
@@ -106,7 +111,7 @@ impl MgmtdClient {
 
     /// Notes which cluster this process belongs to. It does not connect to servers of other clusters from now on.
     pub fn join_cluster(&self, cluster: ClusterId) {
-        self.0.endpoint.join_cluster(cluster);
+        self.1.join_cluster(cluster);
     }
 
     /// Closes the connections to servers that have failed or left between two maps. With RDMA or shared memory, a server
@@ -118,14 +123,14 @@ impl MgmtdClient {
             let is_kept =
                 |address: &&String| now.is_some_and(|now| now.addresses.contains(address));
             for address in node.addresses.iter().filter(|address| !is_kept(address)) {
-                self.0.endpoint.disconnect(address);
+                self.1.disconnect(address);
             }
         }
     }
 
     /// Takes the secret for capabilities from the reply to a heartbeat (protocol AU13).
     pub fn learn_secret(&self, reply: &HeartbeatReply) {
-        if let (Some(protection), Some(secret)) = (self.0.endpoint.protection(), &reply.secret) {
+        if let (Some(protection), Some(secret)) = (self.1.protection(), &reply.secret) {
             protection.learn_secret(secret.clone(), self.0.env.now());
         }
     }
@@ -225,9 +230,7 @@ impl MgmtdClient {
             let address = shared.address()?;
             let until = (shared.env.now() + attempt).min(deadline);
             let bulk = Bulk::default();
-            let asked = shared
-                .endpoint
-                .call_encoded(&address, &caller, request, bulk, until);
+            let asked = self.1.call_encoded(&address, &caller, request, bulk, until);
             let status = match asked.await.result {
                 Ok(response) => {
                     let mut choice = shared.choice.lock();

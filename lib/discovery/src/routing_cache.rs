@@ -136,9 +136,13 @@ impl RoutingCache {
     }
 
     fn replace(&self, next: impl FnOnce(&RoutingInfo) -> Option<RoutingInfo>) {
+        // Copying a large map takes a millisecond, for which readers must not wait.
+        let Some(map) = next(&self.current()) else {
+            return;
+        };
         let mut replaced = None;
         self.0.map.send_if_modified(|current| {
-            if let Some(map) = next(current) {
+            if map.version > current.version {
                 tracing::debug!(version = map.version.0, "routing map");
                 replaced = Some(std::mem::replace(current, Arc::new(map)));
             }

@@ -346,7 +346,7 @@ pub(crate) enum Lane {
     Calls = 0,
     /// Large payloads: nothing is read ahead, so that no payload byte is copied.
     Bulk = 1,
-    /// Like `Calls`, for the reads of one thread of a mount. A server may give it one of its own threads (protocol BA5).
+    /// Like `Calls`, for the reads of one thread of a mount, or for heartbeats. A server may give it one of its own threads (protocol BA5, M10).
     Thread = 2,
 }
 

@@ -20,6 +20,7 @@ mod run;
 mod running;
 mod settings;
 mod starting;
+mod stored_map;
 
 pub use crate::{
     data_disk::DataDisk,
@@ -29,10 +30,11 @@ pub use crate::{
     key_store::KeyStore,
     presence::Presence,
     program::main,
-    reports::Reports,
-    role::{Role, fast_endpoint, open_data_dir, tcp_endpoint},
+    reports::{Recipient, Reports},
+    role::{Role, endpoint, fast_endpoint, open_data_dir, tcp_endpoint},
     run::{RunError, Serve, run},
     running::Running,
-    settings::{Settings, SharedKey, check_setting, reference, shared_keys},
+    settings::{OPERATOR_FILE, Settings, SharedKey, check_setting, reference, shared_keys},
     starting::{Addresses, Starting},
+    stored_map::StoredMap,
 };

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use common::{config, env::Env, logging};
 use types::{
+    node::NodeKind,
     release::{LEVEL, RELEASE},
-    report::ServerReport,
+    report::{ServerDetails, ServerReport},
     setting::{Effect, SettingValues},
     timeouts::REPORT_INTERVAL,
 };
@@ -22,17 +23,31 @@ const SETTLE: Duration = Duration::from_millis(200);
 /// Sends reports and follows the settings, until it is dropped.
 pub(crate) async fn run<R: Role>(reports: Reports, env: Env, mut settings: Settings<R>) {
     let (mut applied, mut kept) = (settings.merged.clone(), settings.accepted.clone());
+    let mut followed = Vec::new();
     loop {
         let (due, reported) = (env.now() + REPORT_INTERVAL, settings.states.clone());
+        let mut details = ServerDetails {
+            awaiting_restart: settings.awaiting_restart(),
+            ..reports.details.clone()
+        };
         let report = ServerReport {
             node: reports.identity.0,
             kind: reports.identity.1,
             release: RELEASE.to_owned(),
             level: LEVEL,
             settings: reported.clone(),
-            measured: (reports.measure)(),
+            measured: (reports.measure)(&mut details),
         };
-        match (reports.send)(report, due).await {
+        let (node, kind) = reports.identity;
+        let (values, group) = tokio::join!(
+            reports.recipient.report(report, due),
+            reports.recipient.details((node, kind, details), due)
+        );
+        if let Some(group) = group.ok().filter(|group| *group != followed) {
+            followed = group;
+            follow(&env, &settings, kind, followed.clone()).await;
+        }
+        match values {
             Ok(values) if values != settings.delivered => take_values(&mut settings, values),
             Ok(_) => {}
             Err(status) => tracing::debug!(%status, "the report was not answered"),
@@ -56,6 +71,18 @@ pub(crate) async fn run<R: Role>(reports: Reports, env: Env, mut settings: Setti
         if settings.states == reported {
             env.sleep_until(due).await;
         }
+    }
+}
+
+/// Writes the managers into the file of this server. A manager writes them into that of its first operator.
+async fn follow<R: Role>(env: &Env, settings: &Settings<R>, kind: NodeKind, group: Vec<String>) {
+    let file = settings.file.clone().map(|file| match kind {
+        NodeKind::Mgmtd => file.with_file_name(settings::OPERATOR_FILE),
+        _ => file,
+    });
+    if let Some(file) = file {
+        env.blocking(move || discovery::follow_group(&file, &group))
+            .await;
     }
 }
 

@@ -12,8 +12,11 @@ use futures::future::BoxFuture;
 use types::{
     id::NodeId,
     node::NodeKind,
-    report::{Measurements, ServerReport},
-    rpc::mgmtd::SendReport,
+    report::{Measurements, ServerDetails, ServerReport},
+    rpc::{
+        Rpc,
+        mgmtd::{SendDetails, SendReport},
+    },
     setting::SettingValues,
     status::Status,
 };
@@ -21,15 +24,58 @@ use types::{
 /// How long one manager may take to answer.
 const ATTEMPT: Duration = Duration::from_millis(500);
 
-type Reply = BoxFuture<'static, Result<SettingValues, Status>>;
+/// How the reports of a server reach the leading manager.
+pub trait Recipient: Send + Sync + 'static {
+    /// See `SendReport`.
+    fn report(
+        &self,
+        report: ServerReport,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<SettingValues, Status>>;
+
+    /// See `SendDetails`.
+    fn details(
+        &self,
+        details: <SendDetails as Rpc>::Request,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Vec<String>, Status>>;
+}
+
+impl Recipient for MgmtdClient {
+    fn report(
+        &self,
+        report: ServerReport,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<SettingValues, Status>> {
+        Box::pin(async move {
+            self.call_within::<SendReport>(&report, deadline, ATTEMPT)
+                .await
+        })
+    }
+
+    fn details(
+        &self,
+        details: <SendDetails as Rpc>::Request,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Vec<String>, Status>> {
+        Box::pin(async move {
+            self.call_within::<SendDetails>(&details, deadline, ATTEMPT)
+                .await
+        })
+    }
+}
 
 /// What differs between the reports of the roles.
 pub struct Reports {
     pub(crate) identity: (NodeId, NodeKind),
-    pub(crate) send: Box<dyn Fn(ServerReport, Instant) -> Reply + Send + Sync>,
-    pub(crate) measure: Box<dyn Fn() -> Measurements + Send + Sync>,
+    pub(crate) recipient: Box<dyn Recipient>,
+    /// The details that never change.
+    pub(crate) details: ServerDetails,
+    pub(crate) measure: Box<Measure>,
     pub(crate) apply: Box<dyn Fn(toml::Table) + Send + Sync>,
 }
+
+type Measure = dyn Fn(&mut ServerDetails) -> Measurements + Send + Sync;
 
 impl fmt::Debug for Reports {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -38,35 +84,23 @@ impl fmt::Debug for Reports {
 }
 
 impl Reports {
-    /// Reports that `send` brings to the leader before a deadline.
-    pub fn new(
-        node: NodeId,
-        kind: NodeKind,
-        send: impl Fn(ServerReport, Instant) -> Reply + Send + Sync + 'static,
-    ) -> Self {
+    /// Reports without measurements.
+    pub fn new(node: NodeId, kind: NodeKind, recipient: impl Recipient) -> Self {
         Self {
             identity: (node, kind),
-            send: Box::new(send),
-            measure: Box::new(Measurements::default),
+            recipient: Box::new(recipient),
+            details: ServerDetails::default(),
+            measure: Box::new(|_| Measurements::default()),
             apply: Box::new(drop),
         }
     }
 
-    /// Reports of a server that is no manager.
-    pub fn through(node: NodeId, kind: NodeKind, mgmtd: MgmtdClient) -> Self {
-        Self::new(node, kind, move |report, deadline| {
-            let mgmtd = mgmtd.clone();
-            Box::pin(async move {
-                mgmtd
-                    .call_within::<SendReport>(&report, deadline, ATTEMPT)
-                    .await
-            })
-        })
-    }
-
-    /// Adds what the role has measured to each report.
+    /// Adds what the role has measured to each report, and to its details.
     #[must_use]
-    pub fn measuring(mut self, measure: impl Fn() -> Measurements + Send + Sync + 'static) -> Self {
+    pub fn measuring(
+        mut self,
+        measure: impl Fn(&mut ServerDetails) -> Measurements + Send + Sync + 'static,
+    ) -> Self {
         self.measure = Box::new(measure);
         self
     }

@@ -79,7 +79,8 @@ pub fn fast_endpoint(env: &Env, protection: Option<Protection>) -> Endpoint {
     endpoint(env, Transports::for_servers().protected(protection))
 }
 
-fn endpoint(env: &Env, transports: Transports) -> Endpoint {
+/// The endpoint of a server that transfers no file data, with these transports.
+pub fn endpoint(env: &Env, transports: Transports) -> Endpoint {
     let buffers = BufPool::new(BUFFER_BYTES);
     Endpoint::new(env, transports, buffers, NetConfig::default())
 }

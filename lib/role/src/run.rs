@@ -110,6 +110,7 @@ mod tests {
             listen: "127.0.0.1:0",
             advertise: &[],
             admin: "127.0.0.1:0",
+            name: "",
             pages: &[],
         };
         let (endpoint, routes) = (tcp_endpoint(&env, None), Arc::new(net::Router::new()));

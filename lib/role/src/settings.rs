@@ -22,6 +22,10 @@ use crate::role::Role;
 
 /// The file in the data directory.
 const KEPT_FILE: &str = "SETTINGS";
+/// The cluster file of the first operator, beside the configuration of the first manager.
+pub const OPERATOR_FILE: &str = "admin.toml";
+/// A server finds the managers of `mgmtd` in the map, and only a storage node knows whether it has taken its `disks`.
+const FOLLOWED_KEYS: [&str; 2] = ["mgmtd", "disks"];
 
 /// See the module documentation.
 #[derive(Debug)]
@@ -31,6 +35,8 @@ pub struct Settings<R> {
     pub(crate) text: String,
     /// The last content of the file that was valid.
     local: Table,
+    /// That at the start.
+    first: Table,
     /// The data directory at the start.
     pub(crate) data: PathBuf,
     /// The values of the managers.
@@ -169,6 +175,7 @@ impl<R: Role> Settings<R> {
         let mut settings = Self {
             file: file.map(Path::to_owned),
             local: text.parse()?,
+            first: text.parse()?,
             text,
             data,
             delivered: toml::from_str(&kept).unwrap_or_default(),
@@ -195,6 +202,31 @@ impl<R: Role> Settings<R> {
         self.local = local;
         self.merge();
         Ok(())
+    }
+
+    /// The keys that have changed in the file since the start, and that the server does not use yet.
+    pub(crate) fn awaiting_restart(&self) -> Vec<String> {
+        if self.local == self.first {
+            return Vec::new();
+        }
+        let changed = config::keys::<R>().into_iter().filter(|key| {
+            let value = |table| {
+                find(table, &key.name)
+                    .cloned()
+                    .or_else(|| key.default.parse().ok())
+            };
+            match (value(&self.local), value(&self.first)) {
+                // A manager that has joined removes the others from its `members`.
+                (Some(Value::Table(now)), Some(Value::Table(first))) => {
+                    now.iter().any(|(key, it)| first.get(key) != Some(it))
+                }
+                (now, first) => now != first,
+            }
+        });
+        let names = changed.map(|key| key.name);
+        names
+            .filter(|name| !is_live::<R>(name) && !FOLLOWED_KEYS.contains(&&**name))
+            .collect()
     }
 
     /// Combines the file with the delivered values.

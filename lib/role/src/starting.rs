@@ -43,6 +43,8 @@ pub struct Addresses<'a> {
     pub advertise: &'a [String],
     /// The address of the admin port.
     pub admin: &'a str,
+    /// The name of the server for people; empty for that of the machine.
+    pub name: &'a str,
     /// The pages of the role on that port.
     pub pages: &'a [Page],
 }
@@ -54,6 +56,7 @@ pub struct Starting {
     server: Server,
     advertised: Vec<String>,
     admin_address: SocketAddr,
+    name: String,
     readiness: Readiness,
     workers: Workers,
     shutdown: Shutdown,
@@ -138,6 +141,10 @@ impl Starting {
             server,
             advertised,
             admin_address,
+            name: match addresses.name {
+                "" => common::text::host_name(),
+                name => name.to_owned(),
+            },
             readiness: readiness.clone(),
             workers,
             shutdown: shutdown.clone(),
@@ -171,7 +178,16 @@ impl Starting {
     }
 
     /// Sets the reports that the server sends if it runs as a process.
-    pub fn report(&mut self, reports: Reports) {
+    pub fn report(&mut self, mut reports: Reports) {
+        reports.details.name.clone_from(&self.name);
+        reports.details.admin_address = match self.admin_address.ip().is_unspecified() {
+            true => format!(
+                "{}:{}",
+                host_of(self.advertised()),
+                self.admin_address.port()
+            ),
+            false => self.admin_address.to_string(),
+        };
         self.reports = Some(reports);
     }
 
@@ -293,6 +309,11 @@ async fn end_tasks(env: &Env, tasks: Vec<Supervised>, limit: Option<Duration>) {
     }
 }
 
+/// An address without its port and key.
+fn host_of(address: &str) -> &str {
+    address.rsplit_once(':').map_or(address, |(host, _)| host)
+}
+
 async fn serve_admin(
     env: &Env,
     addresses: Addresses<'_>,
@@ -307,5 +328,19 @@ async fn serve_admin(
     let workers = workers.clone();
     let mut pages = addresses.pages.to_vec();
     pages.push(Page::new("/workers", move || Answer::text(workers.page())));
-    http::serve(env, listen, readiness.clone(), pages, shutdown).await
+    let own = addresses
+        .advertise
+        .iter()
+        .map(String::as_str)
+        .chain([addresses.listen]);
+    let names = own.map(host_of).chain([addresses.name]).map(str::to_owned);
+    http::serve(
+        env,
+        listen,
+        names.collect(),
+        readiness.clone(),
+        pages,
+        shutdown,
+    )
+    .await
 }

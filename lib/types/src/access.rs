@@ -137,6 +137,13 @@ pub struct Principal {
     pub invited: bool,
 }
 
+impl Principal {
+    /// Whether this is an invitation for any number of servers (protocol AU23). Each gets its node id when it joins.
+    pub fn is_standing_invitation(&self) -> bool {
+        self.invited && self.role.node_kind().is_some() && self.node.is_none()
+    }
+}
+
 /// What is encrypted between the processes of a protected cluster (AU16).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -106,6 +106,10 @@ pub struct ChunkMeta {
     pub pending: Option<PendingMeta>,
 }
 
+/// A hash of the records of all chunks of a target that has no pending version. Targets with the same digest have the same chunks (protocol S6).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ContentDigest(pub [u8; 16]);
+
 /// The pending version of a chunk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingMeta {

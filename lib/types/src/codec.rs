@@ -85,8 +85,12 @@ pub fn encode_body<T: Serialize>(value: &T) -> Vec<u8> {
 
 /// The same with memory for `more` bytes than most encodings have.
 pub fn encode_body_with<T: Serialize>(value: &T, more: usize) -> Vec<u8> {
-    postcard::to_extend(value, Vec::with_capacity(USUAL_BYTES + more))
-        .expect("types of this crate have known lengths")
+    append_body(Vec::with_capacity(USUAL_BYTES + more), value)
+}
+
+/// Appends the encoding of `value` to `bytes`.
+pub fn append_body<T: Serialize>(bytes: Vec<u8>, value: &T) -> Vec<u8> {
+    postcard::to_extend(value, bytes).expect("types of this crate have known lengths")
 }
 
 /// Decodes the output of `encode_body`. Additional bytes are refused, because they would be fields that this release

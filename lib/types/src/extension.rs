@@ -53,17 +53,27 @@ impl Tag {
     /// In a read of chunks: the client compares the bytes with their checksum, and reads them again without this tag if they differ. So the
     /// storage node need not look at them (protocol ZC4). It has no value.
     pub const CLIENT_VERIFIES: Self = Self::optional(6);
+    /// In a heartbeat: a `HeartbeatNumber`. The heartbeat has only the targets that have changed since that one was answered (protocol M10).
+    pub const CHANGES_SINCE: Self = Self {
+        number: 7,
+        needs: Some(Release([0, 2, 0])),
+    };
+    /// In a heartbeat: a `Vec<(TargetId, ContentDigest)>` for some of its targets that have served last (protocol S6).
+    pub const DIGESTS: Self = Self::optional(8);
+
     /// In the reply to a `Follow`: when the request has arrived, in nanoseconds since 1970 on the clock of the server, as a `u64` (protocol LE12).
     pub const HEARD_AT: Self = Self::optional(9);
 
     /// All tags that this release knows, with their names in `docs/internals/format/extensions.md`.
-    pub const ALL: [(Self, &str); 7] = [
+    pub const ALL: [(Self, &str); 9] = [
         (Self::CACHEABLE, "CACHEABLE"),
         (Self::WRITE_LEASE, "WRITE_LEASE"),
         (Self::CAPABILITIES, "CAPABILITIES"),
         (Self::TERM, "TERM"),
         (Self::EXCEPT, "EXCEPT"),
         (Self::CLIENT_VERIFIES, "CLIENT_VERIFIES"),
+        (Self::CHANGES_SINCE, "CHANGES_SINCE"),
+        (Self::DIGESTS, "DIGESTS"),
         (Self::HEARD_AT, "HEARD_AT"),
     ];
 

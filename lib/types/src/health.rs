@@ -78,6 +78,8 @@ kinds! {
     NodeAway = "node-away", Warning;
     /// A server has missed some heartbeats.
     NodeLate = "node-late", Warning;
+    /// A storage node has failed and returned several times within minutes. It runs, and is taken back after a pause.
+    NodeFlapping = "node-flapping", Warning;
     /// A disk has had an I/O error, or is not mounted.
     DiskFailed = "disk-failed", Warning;
     /// The operations of a disk take five times as long as on the typical disk and more than 20 ms, or one has run for 2 s.
@@ -100,6 +102,10 @@ kinds! {
     MetaRetired = "meta-retired", Warning;
     /// A server has refused a setting.
     SettingRefused = "setting-refused", Warning;
+    /// The file of a server has changed, and the server still runs with the old values.
+    RestartNeeded = "restart-needed", Warning;
+    /// A directory has used 90 % of its quota, of bytes or of files.
+    QuotaNearlyFull = "quota-nearly-full", Warning;
     /// An upgrade has not been finished for 7 days.
     ReleaseMixed = "release-mixed", Warning;
     /// A job needs an operator.
@@ -148,6 +154,21 @@ pub struct Check {
     pub text: String,
     /// What to do.
     pub remedy: String,
+}
+
+/// Something that has happened in the cluster (protocol OP32). The JSON form is a stable interface.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Event {
+    /// When, in nanoseconds since 1970 on the clock of the leader. Each event has a later time than the one before.
+    pub at_ns: u64,
+    /// The id of a check, `job` or `leader`.
+    pub kind: String,
+    /// What it is about, for example `node 3`.
+    pub subject: String,
+    /// Whether a check or job has ended.
+    pub is_end: bool,
+    /// What has happened.
+    pub text: String,
 }
 
 /// The number of chains in each state. The JSON form is a stable interface.

@@ -22,6 +22,7 @@ pub mod report;
 pub mod rpc;
 pub mod status;
 pub mod timeouts;
+pub mod usage;
 pub mod version;
 
 mod key;

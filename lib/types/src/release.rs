@@ -9,4 +9,5 @@ pub const RELEASE: &str = env!("CARGO_PKG_VERSION");
 /// | --- | --- | --- |
 /// | 0 | builds before 0.2.0 | |
 /// | 1 | 0.2.0 | settings in the managers' log, and jobs that change the number of replicas or relieve full disks |
-pub const LEVEL: u16 = 1;
+/// | 2 | 0.2.0 | standing invitations |
+pub const LEVEL: u16 = 2;

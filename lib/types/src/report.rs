@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 use crate::{
     chunk::ChunkId,
     cluster::{node::NodeKind, setting::SettingState},
-    id::{DiskIndex, NodeId},
+    id::{DiskIndex, InodeId, NodeId},
+    namespace::limit::Amount,
 };
 
 /// The report of a server, sent every 2 s.
@@ -70,4 +71,62 @@ pub struct Traffic {
     pub read: u64,
     /// Writes, including those that other replicas forward.
     pub written: u64,
+}
+
+/// What a server sends after each report, to be shown to operators. Managers of earlier builds do not take it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServerDetails {
+    /// Its setting `name`, or the name of its machine.
+    pub name: String,
+    /// The address of its admin port.
+    pub admin_address: String,
+    /// The keys that have changed in its file, and that apply only after a restart.
+    pub awaiting_restart: Vec<String>,
+    /// The disks of a storage node.
+    pub disks: Vec<DiskDetails>,
+    /// The fullest quotas that a metadata server has found, at most `QUOTAS_MAX`.
+    pub quotas: Vec<QuotaUse>,
+}
+
+/// See `ServerDetails::quotas`.
+pub const QUOTAS_MAX: usize = 256;
+
+/// A disk of a storage node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiskDetails {
+    /// The disk.
+    pub disk: DiskIndex,
+    /// Its directory.
+    pub path: String,
+    /// Reads of clients per second.
+    pub reads: u64,
+    /// Writes per second, including those that other replicas forward.
+    pub writes: u64,
+}
+
+/// How much of a quota is used.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QuotaUse {
+    /// Its directory.
+    pub top: InodeId,
+    /// The path of that when the quota was set.
+    pub path: String,
+    /// What it contains.
+    pub used: Amount,
+    /// The limit of its bytes.
+    pub bytes_max: Option<u64>,
+    /// The limit of its files.
+    pub files_max: Option<u64>,
+}
+
+impl QuotaUse {
+    /// The percentage that is used of the limit that is nearer.
+    pub fn percent(&self) -> u64 {
+        let percent = |used: u64, limit: Option<u64>| {
+            let percent =
+                limit.map_or(0, |limit| u128::from(used) * 100 / u128::from(limit.max(1)));
+            u64::try_from(percent).unwrap_or(u64::MAX)
+        };
+        percent(self.used.bytes, self.bytes_max).max(percent(self.used.files, self.files_max))
+    }
 }

@@ -14,6 +14,8 @@ use crate::namespace::{
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// The timeout of one heartbeat of a storage node: half of the default lease, so that a second one can still renew it.
 pub const HEARTBEAT_LIMIT: Duration = Duration::from_millis(1000);
+/// The longest time for which a manager that suspects an overload waits for a silent node (protocol M11).
+pub const SILENCE_TOLERATED: Duration = Duration::from_secs(20);
 /// How often a server sends its report to the manager.
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// How often a client renews its session with the manager (protocol M7).
@@ -54,6 +56,8 @@ const _: () = assert!(exceeds(
     OPERATION_LIMIT,
     &[META_ATTEMPT_LIMIT, SILENCE_LIMIT]
 ));
+// A node that dies during an overload is a pause too.
+const _: () = assert!(exceeds(OPERATION_LIMIT, &[SILENCE_TOLERATED]));
 // Buffered data outlasts the operations that wait for it.
 const _: () = assert!(exceeds(SEND_LIMIT, &[OPERATION_LIMIT]));
 

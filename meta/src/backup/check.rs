@@ -10,6 +10,7 @@ use types::{
     id::{InodeId, ROOT_INODE},
     inode::{FileKind, Inode, InodeData, InodeFlags},
     limit::{Amount, LimitId, LimitKind},
+    rpc::meta::Correction,
     version::TruncateVersion,
 };
 
@@ -83,19 +84,36 @@ pub struct Problems {
     pub count: u64,
     /// Descriptions of the first ones.
     pub described: Vec<String>,
+    /// What each of these is about.
+    pub subjects: Vec<Subject>,
+    describes_all: bool,
+}
+
+/// What a problem is about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Subject {
+    /// A record that cannot be read, or the whole store.
+    Store,
+    /// An inode, which may not exist.
+    Inode(InodeId),
+    /// A name in the first inode, which refers to the second one.
+    Name(InodeId, InodeId),
+    /// A counter, with what makes it right.
+    Counter(Correction),
 }
 
 impl Problems {
-    fn add(&mut self, describe: impl FnOnce() -> String) {
+    fn add(&mut self, subject: Subject, describe: impl FnOnce() -> String) {
         self.count += 1;
-        if self.described.len() < DESCRIBED_MAX {
+        if self.describes_all || self.described.len() < DESCRIBED_MAX {
             self.described.push(describe());
+            self.subjects.push(subject);
         }
     }
 
-    fn expect(&mut self, holds: bool, describe: impl FnOnce() -> String) {
+    fn expect(&mut self, holds: bool, subject: Subject, describe: impl FnOnce() -> String) {
         if !holds {
-            self.add(describe);
+            self.add(subject, describe);
         }
     }
 }
@@ -160,6 +178,13 @@ impl Known {
 }
 
 impl Inodes {
+    /// Describes all problems, and not only the first ones.
+    pub fn describing_all() -> Self {
+        let mut inodes = Self::default();
+        inodes.problems.describes_all = true;
+        inodes
+    }
+
     /// Reads a record in the first pass.
     pub fn read(&mut self, key: &[u8], value: &[u8]) {
         match record::read(key, value) {
@@ -180,7 +205,7 @@ impl Inodes {
                 *counted = counted.plus(part);
             }
             Ok(_) => {}
-            Err(error) => self.problems.add(|| error.to_string()),
+            Err(error) => self.problems.add(Subject::Store, || error.to_string()),
         }
     }
 
@@ -215,7 +240,7 @@ impl Inodes {
         });
         let describe =
             || format!("a quota or cache counts inode {inode}, which does not exist or differs");
-        self.problems.expect(fits, describe);
+        self.problems.expect(fits, Subject::Inode(inode), describe);
     }
 
     fn check_counters(&mut self) {
@@ -226,12 +251,23 @@ impl Inodes {
                     id.top
                 )
             };
-            self.problems.expect(counted == found, describe);
+            let change = Amount {
+                bytes: found.bytes.wrapping_sub(counted.bytes),
+                files: found.files.wrapping_sub(counted.files),
+            };
+            self.problems.expect(
+                counted == found,
+                Subject::Counter(Correction::Limit(*id, change)),
+                describe,
+            );
         }
         for known in &self.all {
             let describe = || format!("inode {} is marked as counted, but is not", known.id);
-            self.problems
-                .expect(known.member == MemberRecord::NotExpected, describe);
+            self.problems.expect(
+                known.member == MemberRecord::NotExpected,
+                Subject::Inode(known.id),
+                describe,
+            );
         }
     }
 
@@ -291,7 +327,7 @@ impl Names {
         let holds = inodes.find(id).is_some_and(can_have_it);
         let describe =
             || format!("{what} belongs to inode {id}, which does not exist or cannot have it");
-        inodes.problems.expect(holds, describe);
+        inodes.problems.expect(holds, Subject::Inode(id), describe);
     }
 
     fn read_name(&mut self, directory: InodeId, name: &[u8], dentry: Dentry) {
@@ -307,25 +343,27 @@ impl Names {
         };
         let above = inodes.find(directory).map(|known| known.kind);
         let is_directory = above == Some(FileKind::Directory);
-        let problems = &mut inodes.problems;
-        problems.expect(is_directory, || {
+        let (problems, subject) = (&mut inodes.problems, Subject::Name(directory, dentry.inode));
+        problems.expect(is_directory, subject, || {
             format!("{} is in an inode that is not a directory", shown())
         });
         let found = inodes
             .all
             .binary_search_by_key(&dentry.inode, |known| known.id);
         let Some(known) = found.ok().and_then(|at| inodes.all.get_mut(at)) else {
-            return problems.add(|| format!("{} refers to an inode that does not exist", shown()));
+            return problems.add(subject, || {
+                format!("{} refers to an inode that does not exist", shown())
+            });
         };
         known.names += 1;
-        problems.expect(known.kind == dentry.kind, || {
+        problems.expect(known.kind == dentry.kind, subject, || {
             format!(
                 "{} refers to an inode of another kind than it states",
                 shown()
             )
         });
         let is_elsewhere = known.kind == FileKind::Directory && known.size != directory.0;
-        problems.expect(!is_elsewhere, || {
+        problems.expect(!is_elsewhere, subject, || {
             let above = known.size;
             format!("{} refers to a directory whose parent is {above}", shown())
         });
@@ -344,7 +382,7 @@ impl Names {
             ..
         } = self.0;
         for known in &all {
-            let id = known.id;
+            let (id, subject) = (known.id, Subject::Inode(known.id));
             let is_kept = known.nlink > 0
                 || match known.kind {
                     FileKind::Directory => {
@@ -353,35 +391,39 @@ impl Names {
                     FileKind::File => sessions.contains(&id),
                     FileKind::Symlink | FileKind::Special(_) => false,
                 };
-            problems.expect(is_kept, || {
+            problems.expect(is_kept, subject, || {
                 format!("inode {id} has no name and is not in use")
             });
             let expected = if id == ROOT_INODE { 0 } else { known.nlink };
-            problems.expect(known.names == expected, || {
+            problems.expect(known.names == expected, subject, || {
                 let found = known.names;
                 format!("inode {id} has {found} names instead of {expected}")
             });
             // Names in a directory that is being removed are not counted.
             let is_counted = known.subdirectories == 0 || known.nlink == 0;
-            problems.expect(is_counted, || {
+            let correction = Correction::Subdirectories(id, known.subdirectories.wrapping_neg());
+            problems.expect(is_counted, Subject::Counter(correction), || {
                 let wrong = known.subdirectories;
                 format!("directory {id} counts {wrong} more directories than it contains")
             });
             let is_finished = !known.is_truncating || garbage.contains(&(id, Garbage::Truncate));
-            problems.expect(is_finished, || {
+            problems.expect(is_finished, subject, || {
                 format!(
                     "inode {id} has an unfinished truncate without an entry in the garbage queue"
                 )
             });
             let is_removed = garbage.contains(&(id, Garbage::Remove));
-            problems.expect(!is_removed, || {
+            problems.expect(!is_removed, subject, || {
                 format!("inode {id} exists, but its chunks are queued for removal")
             });
         }
         let count = all.len() as u64;
         let root = all.binary_search_by_key(&ROOT_INODE, |known| known.id);
-        problems.expect(root.is_ok(), || "there is no root directory".to_owned());
-        problems.expect(counted == count, || {
+        problems.expect(root.is_ok(), Subject::Store, || {
+            "there is no root directory".to_owned()
+        });
+        let correction = Correction::Inodes(count.wrapping_sub(counted).cast_signed());
+        problems.expect(counted == count, Subject::Counter(correction), || {
             format!("the inode counter is {counted}, but there are {count} inodes")
         });
         Checked {

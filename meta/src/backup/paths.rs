@@ -24,6 +24,12 @@ impl Paths {
         }
     }
 
+    /// Whether an inode is `top`, or is known to lie below it.
+    pub fn is_within(&self, inode: InodeId, top: InodeId) -> bool {
+        let above = std::iter::successors(Some(inode), |at| Some(self.0.get(at)?.0));
+        top == ROOT_INODE || above.take(DEPTH_MAX).any(|at| at == top)
+    }
+
     /// Returns the path of an inode, from as far up as the names are known.
     pub fn of(&self, inode: InodeId) -> Vec<u8> {
         let (mut names, mut at) = (Vec::new(), inode);

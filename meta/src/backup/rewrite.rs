@@ -18,9 +18,6 @@ use crate::store::{
     record::{self, Record},
 };
 
-/// The longest path that a program can use (PATH_MAX).
-const PATH_BYTES_MAX: usize = 4096;
-
 /// Writes the records, which come in the order of their keys.
 #[derive(Debug)]
 pub(super) struct Rewriter {
@@ -105,11 +102,9 @@ impl Rewriter {
                 }
                 Some(Change::Lacks { held }) => {
                     *holes = now.saturating_sub(*held);
-                    let mut path = self.paths.of(id);
-                    path.truncate(PATH_BYTES_MAX);
-                    txn.set(&store::lacking::key(id), &path);
+                    let path = self.paths.of(id);
+                    store::lacking::set(txn, &mut inode, &path);
                     self.lacking.push(path);
-                    inode.note_extras();
                 }
                 None => {}
             }

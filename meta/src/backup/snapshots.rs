@@ -40,6 +40,23 @@ struct Snapshot {
     last_used: Instant,
 }
 
+/// A store without snapshots.
+struct Changing(Arc<dyn Kv>);
+
+#[async_trait::async_trait]
+impl Frozen for Changing {
+    async fn page(&self, range: &KeyRange) -> Result<kv::RangePage, kv::KvError> {
+        let (limit, reverse) = (1000, false);
+        let mut txn = self.0.begin();
+        txn.get_range(
+            range.clone(),
+            kv::RangeOptions { limit, reverse },
+            kv::ReadMode::Snapshot,
+        )
+        .await
+    }
+}
+
 impl std::fmt::Debug for Snapshots {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_list().entries(self.kept.lock().keys()).finish()
@@ -61,24 +78,44 @@ impl Snapshots {
     /// When the caller is not the superuser, the store has no snapshots, or there are too many.
     pub fn begin(&self, kv: &dyn Kv, caller: &Caller) -> Result<BeginBackupReply, MetaError> {
         check_caller(caller)?;
-        self.drop_unused();
-        let mut kept = self.kept.lock();
-        if kept.len() >= SNAPSHOTS_MAX && !kept.contains_key(&caller.client) {
-            let why =
-                format!("{SNAPSHOTS_MAX} backups are being made; wait until one of them has ended");
-            return Err(Status::new(StatusCode::Conflict, why).into());
-        }
         let Some(version) = kv.freeze()? else {
             let why = "the namespace is stored in FoundationDB, which does not keep a snapshot for long enough; back it up with \
                        fdbbackup (see \"Backups\" in docs/operate/backups.md)";
             return Err(Status::new(StatusCode::Unsupported, why).into());
         };
-        let last_used = self.env.now();
-        kept.insert(caller.client, Snapshot { version, last_used });
+        self.keep(caller.client, version)?;
         Ok(BeginBackupReply {
             taken_ns: self.env.wall().0,
             format: format::FORMAT,
         })
+    }
+
+    /// The same for a check. If the store has no snapshots, each page is read at its own version. Returns whether it has, and the time.
+    ///
+    /// # Errors
+    /// When the caller is not the superuser, or there are too many snapshots.
+    pub fn begin_check(&self, kv: Arc<dyn Kv>, caller: &Caller) -> Result<(bool, u64), MetaError> {
+        check_caller(caller)?;
+        let frozen = kv.freeze()?;
+        let is_frozen = frozen.is_some();
+        self.keep(
+            caller.client,
+            frozen.unwrap_or_else(|| Arc::new(Changing(kv))),
+        )?;
+        Ok((is_frozen, self.env.wall().0))
+    }
+
+    fn keep(&self, client: ClientId, version: Arc<dyn Frozen>) -> Result<(), MetaError> {
+        self.drop_unused();
+        let mut kept = self.kept.lock();
+        if kept.len() >= SNAPSHOTS_MAX && !kept.contains_key(&client) {
+            let why =
+                format!("{SNAPSHOTS_MAX} backups are being made; wait until one of them has ended");
+            return Err(Status::new(StatusCode::Conflict, why).into());
+        }
+        let last_used = self.env.now();
+        kept.insert(client, Snapshot { version, last_used });
+        Ok(())
     }
 
     /// Reads a page from the snapshot of a client.
@@ -107,8 +144,8 @@ impl Snapshots {
     fn use_of(&self, client: ClientId) -> Result<Arc<dyn Frozen>, MetaError> {
         let mut kept = self.kept.lock();
         let Some(snapshot) = kept.get_mut(&client) else {
-            let why = "this backup is unknown here: the metadata server was restarted, or received no request for two minutes; \
-                       start the backup again";
+            let why = "this backup or check is unknown here: the metadata server was restarted, or received no request for two minutes; \
+                       start it again";
             return Err(Status::new(StatusCode::BadSession, why).into());
         };
         snapshot.last_used = self.env.now();
@@ -135,7 +172,7 @@ impl Snapshots {
 }
 
 /// Only the superuser may read the records: they hold the names and attributes of all users.
-fn check_caller(caller: &Caller) -> Result<(), MetaError> {
+pub(crate) fn check_caller(caller: &Caller) -> Result<(), MetaError> {
     if caller.identity.uid == 0 {
         return Ok(());
     }

@@ -3,3 +3,4 @@
 pub mod accept_loss;
 pub mod list_lacking;
 pub mod note_backup;
+pub mod repair;

@@ -136,5 +136,5 @@ macro_rules! not_for_grants {
 not_for_grants! {
     AcceptLoss, AddDataSet, BindUpload, ChangeDataSet, CreateTree, ImportObjects, LastBackup, ListDataSets, ListLacking,
     ListObjects, ListUploaded, ListUploads, NoteBackup, NoteUpload, PruneDataSet, RemoveTree, SetLayout,
-    ListLimits, SetQuota
+    ListLimits, SetQuota, MarkLacking, CorrectCounter
 }

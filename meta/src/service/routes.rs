@@ -6,17 +6,18 @@ use net::Router;
 use types::{
     rpc::meta::{
         AcceptLoss, AddDataSet, Answer, BeginBackup, BindUpload, ChangeDataSet, Close, CloseAll,
-        CountUse, Create, CreateTree, CreateUnnamed, EndBackup, GetAttr, GetLock, GetQuota,
-        GetWriters, GetXattr, ImportObjects, LastBackup, Link, ListDataSets, ListLacking,
+        CorrectCounter, CountUse, Create, CreateTree, CreateUnnamed, EndBackup, GetAttr, GetLock,
+        GetQuota, GetWriters, GetXattr, ImportObjects, LastBackup, Link, ListDataSets, ListLacking,
         ListLimits, ListObjects, ListUploaded, ListUploads, ListXattrs, Lookup, LookupAll,
-        MakeNode, Mkdir, NoteBackup, NoteUpload, NoteUses, Open, PruneDataSet, Publish, ReadBackup,
-        ReadDir, Recount, RemoveSmallTree, RemoveTree, RemoveXattr, Rename, Reserve, Rmdir, Run,
-        SetAttr, SetCache, SetLayout, SetQuota, SetXattr, StatFs, Symlink, Sync, Unlink, Unreserve,
+        MakeNode, MarkLacking, Mkdir, NoteBackup, NoteUpload, NoteUses, Open, PruneDataSet,
+        Publish, ReadBackup, ReadDir, Recount, RemoveSmallTree, RemoveTree, RemoveXattr, Rename,
+        Reserve, Rmdir, Run, SetAttr, SetCache, SetLayout, SetQuota, SetXattr, StatFs, Symlink,
+        Sync, Unlink, Unreserve,
     },
     status::Status,
 };
 
-use super::{Namespace, capabilities, leasing, lock_waits, peers};
+use super::{Namespace, capabilities, inspection, leasing, lock_waits, peers};
 use crate::{leases::Opened, ops::Operation};
 
 /// The routes of all requests.
@@ -49,6 +50,8 @@ pub fn router(namespace: &Arc<Namespace>) -> Router {
     let router = on::<RemoveTree>(router, namespace);
     let router = on::<ListLacking>(router, namespace);
     let router = on::<AcceptLoss>(router, namespace);
+    let router = on::<MarkLacking>(router, namespace);
+    let router = on::<CorrectCounter>(router, namespace);
     let router = on::<NoteBackup>(router, namespace);
     let router = on::<LastBackup>(router, namespace);
     let router = on::<AddDataSet>(router, namespace);
@@ -66,6 +69,7 @@ pub fn router(namespace: &Arc<Namespace>) -> Router {
     let stat_fs = namespace.clone();
     router
         .merge(backup_routes(namespace))
+        .merge(inspection::routes(namespace))
         .merge(capabilities::routes(namespace))
         .merge(lock_waits::routes(namespace))
         .merge(change_routes(namespace))

@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use common::{
+    env::Instant,
     http::Readiness,
     sync::Mutex,
     worker::{Next, Worker},
@@ -10,7 +11,8 @@ use common::{
 use kv::{Kv, ReadMode};
 use types::{
     id::{DiskIndex, ROOT_INODE},
-    report::{Measurements, MetaState},
+    limit::LimitKind,
+    report::{Measurements, MetaState, QUOTAS_MAX, QuotaUse},
 };
 
 use super::settling::Activity;
@@ -18,6 +20,8 @@ use crate::{error::MetaError, service::Namespace, store};
 
 /// How often the store is checked.
 const INTERVAL: Duration = Duration::from_secs(2);
+/// The quotas are read at least this often, however long that takes.
+const QUOTAS_AGE_MAX: Duration = Duration::from_secs(60);
 /// The managers are told of the retirements in this time.
 const RETIREMENTS_KEPT: Duration = Duration::from_secs(600);
 /// What is said in addition when FoundationDB does not answer. Its library does not say why.
@@ -27,6 +31,49 @@ const ADVICE: &str = "check with `fdbcli --exec status` on this host that the cl
 /// What the checks have found, for the reports to the managers.
 pub(crate) type Measured = Arc<Mutex<Measurements>>;
 
+/// The fullest quotas.
+#[derive(Debug, Default)]
+pub(crate) struct Quotas {
+    found: Vec<QuotaUse>,
+    /// A report has used them, so they are worth reading again.
+    is_used: bool,
+    /// Reading them takes at most a hundredth of the time.
+    not_before: Option<Instant>,
+}
+
+impl Quotas {
+    pub(crate) fn for_report(&mut self) -> Vec<QuotaUse> {
+        self.is_used = true;
+        self.found.clone()
+    }
+}
+
+async fn fullest_quotas(kv: &dyn Kv) -> Result<Vec<QuotaUse>, MetaError> {
+    let (mut fullest, mut after) = (Vec::new(), None);
+    loop {
+        let txn = &mut *kv.begin();
+        let page = store::limit::list(txn, after, 128).await?;
+        let Some((last, _)) = page.last() else {
+            return Ok(fullest);
+        };
+        after = Some(*last);
+        for (id, limits) in page
+            .into_iter()
+            .filter(|(id, _)| id.kind == LimitKind::Quota)
+        {
+            fullest.push(QuotaUse {
+                top: id.top,
+                path: limits.path,
+                used: store::limit::used(txn, id).await?,
+                bytes_max: limits.bytes,
+                files_max: limits.files,
+            });
+        }
+        fullest.sort_by_key(|quota| std::cmp::Reverse(quota.percent()));
+        fullest.truncate(QUOTAS_MAX);
+    }
+}
+
 /// See the module documentation. An embedded store that has failed does not work again until it is reopened.
 pub(crate) struct StoreCheck {
     pub(crate) namespace: Arc<Namespace>,
@@ -34,11 +81,27 @@ pub(crate) struct StoreCheck {
     pub(crate) location: String,
     pub(crate) readiness: Readiness,
     pub(crate) measured: Measured,
+    pub(crate) quotas: Arc<Mutex<Quotas>>,
     /// Set if the namespace is on the chains.
     pub(crate) log: Option<Arc<Mutex<Activity>>>,
 }
 
 impl StoreCheck {
+    async fn read_quotas(&self, kv: &dyn Kv) {
+        let begun = self.namespace.env.now();
+        let is_due =
+            |quotas: &Quotas| quotas.is_used && quotas.not_before.is_none_or(|it| begun >= it);
+        if is_due(&self.quotas.lock()) {
+            let found = fullest_quotas(kv).await.unwrap_or_default();
+            let pause = (100 * (self.namespace.env.now() - begun)).min(QUOTAS_AGE_MAX);
+            *self.quotas.lock() = Quotas {
+                found,
+                is_used: false,
+                not_before: Some(begun + pause),
+            };
+        }
+    }
+
     /// Returns how much longer an ordinary read takes than an urgent one.
     async fn check(&self, kv: &dyn Kv) -> Result<Duration, MetaError> {
         let env = &self.namespace.env;
@@ -79,6 +142,10 @@ impl Worker for StoreCheck {
         match failure.as_ref().filter(|_| !stands_by) {
             Some(failure) => self.readiness.not_ready("kv", failure.clone()),
             None => self.readiness.ready("kv"),
+        }
+        match failure.is_none() && !stands_by {
+            true => self.read_quotas(kv).await,
+            false => self.quotas.lock().found.clear(),
         }
         let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
         let throttled = checked.ok().filter(|_| peers.is_some()).unwrap_or_default();

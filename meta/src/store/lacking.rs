@@ -1,14 +1,16 @@
-//! `LACK` + inode id -> the path that a file had when the namespace was restored from a backup and some of its chunks
+//! `LACK` + inode id -> the path that a file had when a restore or a check found that some of its chunks
 //! were gone. Opening the file for reading fails until an operator accepts the loss or the file is emptied. Its inode
 //! has `HAS_EXTRAS` set.
 
 use kv::{KeyRange, RangeOptions, ReadMode, Transaction};
-use types::id::InodeId;
+use types::{id::InodeId, inode::Inode};
 
 use super::{bad_key, inode_key, split_inode_key};
 use crate::error::MetaError;
 
 pub(crate) const PREFIX: [u8; 4] = *b"LACK";
+/// The longest path that a program can use (PATH_MAX).
+const PATH_BYTES_MAX: usize = 4096;
 
 /// The key of the mark.
 pub fn key(inode: InodeId) -> [u8; 12] {
@@ -18,6 +20,12 @@ pub fn key(inode: InodeId) -> [u8; 12] {
 /// Whether the mark is set.
 pub async fn is_set(txn: &mut dyn Transaction, inode: InodeId) -> Result<bool, MetaError> {
     Ok(txn.get(&key(inode), ReadMode::Snapshot).await?.is_some())
+}
+
+/// Sets the mark. The caller stores the inode.
+pub fn set(txn: &mut dyn Transaction, inode: &mut Inode, path: &[u8]) {
+    txn.set(&key(inode.id), &path[..path.len().min(PATH_BYTES_MAX)]);
+    inode.note_extras();
 }
 
 /// Removes the mark.

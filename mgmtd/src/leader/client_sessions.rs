@@ -13,6 +13,7 @@ use types::{
     session::ClientSession,
     status::{Status, StatusCode},
     timeouts::{SESSION_RENEWAL, exceeds},
+    usage::{ClientReport, ListedClient, Load},
 };
 
 /// The most sessions. More clients are refused, so that memory stays bounded.
@@ -21,6 +22,11 @@ const SESSIONS_MAX: usize = 100_000;
 const KEY_SESSIONS_MAX: usize = 10_000;
 /// The longest description of a session.
 const DESCRIPTION_BYTES_MAX: usize = 1024;
+
+/// The most clients in one page of their list.
+const PAGE: usize = 1000;
+/// The most sessions with which the sources of the load are kept, because these take much more memory than a session.
+const DETAILED_MAX: usize = 20_000;
 
 /// A leader has heard from every running client after this time, because they renew their sessions every 10 s.
 const HEARD_AFTER: Duration = Duration::from_secs(12);
@@ -45,6 +51,34 @@ struct Entry {
     owner: Option<String>,
     /// The address from which it was renewed.
     peer: Option<Arc<str>>,
+    /// Its last report, and when that has arrived.
+    report: Option<(Instant, Arc<ClientReport>)>,
+}
+
+impl Entry {
+    /// Its report, unless the next one is overdue.
+    fn current(&self, now: Instant) -> Option<&Arc<ClientReport>> {
+        let (at, report) = self.report.as_ref()?;
+        (now < *at + 2 * SESSION_RENEWAL).then_some(report)
+    }
+
+    fn listed(&self, now: Instant) -> ListedClient {
+        let report = self.report.as_ref().map(|(_, report)| report);
+        let text = |field: fn(&ClientReport) -> &String| report.map(|it| field(it).clone());
+        let mut description = self.session.description.clone();
+        super::reports::clean(&mut description);
+        ListedClient {
+            id: ListedClient::id_of(self.session.client),
+            key: self.owner.clone(),
+            host: text(|it| &it.host)
+                .or_else(|| self.peer.as_deref().map(str::to_owned))
+                .unwrap_or_default(),
+            mount_point: text(|it| &it.mount_point).unwrap_or_default(),
+            release: text(|it| &it.release).unwrap_or_default(),
+            description,
+            load: self.current(now).map_or(Load::default(), |it| it.load),
+        }
+    }
 }
 
 impl ClientSessions {
@@ -82,6 +116,10 @@ impl ClientSessions {
             renewed: now,
             owner: owner.map(str::to_owned),
             peer: None,
+            report: self
+                .sessions
+                .remove(&session.client)
+                .and_then(|old| old.report),
             session,
         };
         self.sessions.insert(entry.session.client, entry);
@@ -170,6 +208,54 @@ impl ClientSessions {
             .values()
             .map(|entry| entry.session.clone())
             .collect())
+    }
+
+    /// Takes the report of a client that has a session.
+    ///
+    /// # Errors
+    /// Unauthorized when the session belongs to another client.
+    pub(crate) fn take_report(
+        &mut self,
+        now: Instant,
+        client: ClientId,
+        owner: Option<&str>,
+        mut report: ClientReport,
+    ) -> Result<(), Status> {
+        self.check_owner(client, owner)?;
+        if self.sessions.len() > DETAILED_MAX {
+            report.sources = Vec::new();
+        }
+        if let Some(entry) = self.sessions.get_mut(&client) {
+            entry.report = Some((now, Arc::new(report)));
+        }
+        Ok(())
+    }
+
+    /// A page of the clients for operators, and the last one in it if there may be more.
+    pub(crate) fn page(
+        &self,
+        now: Instant,
+        after: Option<ClientId>,
+    ) -> (Vec<ListedClient>, Option<ClientId>) {
+        use std::ops::Bound::{Excluded, Unbounded};
+        let rest = self
+            .sessions
+            .range((after.map_or(Unbounded, Excluded), Unbounded));
+        let page: Vec<_> = rest
+            .filter(|(_, it)| now < it.renewed + self.expiry)
+            .take(PAGE)
+            .collect();
+        let last = page.get(PAGE - 1).map(|(id, _)| **id);
+        (page.iter().map(|(_, it)| it.listed(now)).collect(), last)
+    }
+
+    /// The reports of the clients that have any load, each with the name of its client.
+    pub(crate) fn busy(&self, now: Instant) -> Vec<(String, Arc<ClientReport>)> {
+        let busy = self.sessions.values().filter_map(|entry| {
+            let report = entry.current(now).filter(|it| it.load != Load::default())?;
+            Some((entry.listed(now).name(), report.clone()))
+        });
+        busy.collect()
     }
 
     /// Notes the address from which a client has renewed its session.

@@ -16,14 +16,15 @@ use types::{
     job::Goal,
     node::NodeStatus,
     release::{LEVEL, RELEASE},
+    report::QuotaUse,
     rpc::mgmtd::{DiskSpace, SpaceReply},
     target::{PublicState, Target},
     version::RoutingVersion,
 };
 
 use super::{
-    lease::LeaseTable,
-    reports::{Reports, ServerReports},
+    lease::Heard,
+    reports::{AllDetails, Reports, ServerReports},
 };
 use crate::state::{cluster::Cluster, command::Location, lineage::Behind, placement::Space};
 
@@ -97,12 +98,17 @@ pub(crate) struct Facts {
     pub(crate) maintenance: BTreeMap<NodeId, Duration>,
     /// The removed targets that their nodes have deleted.
     pub(crate) deleted: Vec<TargetId>,
+    /// The removed targets whose grace period is over.
+    pub(crate) expired: Vec<TargetId>,
+    /// The failed nodes that run again, with the time until they are taken back.
+    pub(crate) held_back: BTreeMap<NodeId, Duration>,
     pub(crate) slow: SlowDisks,
     /// No disk has come or gone, no chain has changed and no job has run for so long that a rebalance is considered.
     pub(crate) is_quiet: bool,
     /// The disks that have been above `RELIEF_PERCENT` for a while.
     pub(crate) overfull: BTreeSet<Location>,
     pub(crate) reports: ServerReports,
+    pub(crate) details: AllDetails,
     /// Clients, each with a server that it cannot reach.
     pub(crate) unreachable: Vec<(String, NodeId)>,
     /// For how long some server has not reported the release of this manager, or the cluster has had a lower level.
@@ -141,6 +147,12 @@ impl Facts {
             used: disk.used_bytes,
         };
         usable.map(|(at, disk)| (*at, space(disk))).collect()
+    }
+
+    /// The quotas that the metadata servers have reported, each once.
+    pub(crate) fn quotas(&self) -> impl Iterator<Item = &QuotaUse> {
+        let all = self.details.values().flat_map(|it| &it.quotas);
+        BTreeMap::from_iter(all.map(|quota| (quota.top, quota))).into_values()
     }
 
     /// The servers that are alive and have not reported the release of this manager.
@@ -195,10 +207,6 @@ pub(crate) struct Timers {
     overfull: Since<Location>,
     upgrading: Since<()>,
     pub(crate) reports: Reports,
-    /// The removed targets whose grace period is over.
-    expired: BTreeSet<TargetId>,
-    /// A chain that lacks replicas finds no room. Its own removed targets may be in the way.
-    pub(crate) lacks_space: bool,
     /// The usable disks and the sum of the versions of all chains, and since when they have been the same.
     quiet: Option<((Vec<Location>, u64), Instant)>,
     /// The disks that were slow at each of the last looks.
@@ -210,7 +218,7 @@ impl Timers {
     pub(crate) fn facts(
         &mut self,
         now: Instant,
-        leases: &LeaseTable,
+        leases: &Heard,
         cluster: &Cluster,
         settings: JobSettings,
     ) -> Facts {
@@ -236,12 +244,14 @@ impl Timers {
             bytes: leases.target_bytes(routing),
             away: self.away.update(now, failed.map(|node| node.id)),
             deleted: leases.deleted(cluster),
+            held_back: leases.held_back(now),
             ..Facts::default()
         };
-        let troubled = routing.targets.values().filter(|target| {
-            cluster.state_of(target.id) != Some(PublicState::Serving)
-                && (facts.away.contains_key(&target.node) || facts.has_bad_disk(target))
-        });
+        let members = routing.chains.values().flat_map(|chain| &chain.targets);
+        let out = members.filter(|member| member.state != PublicState::Serving);
+        let troubled = out
+            .filter_map(|member| routing.targets.get(&member.id))
+            .filter(|target| facts.away.contains_key(&target.node) || facts.has_bad_disk(target));
         facts.troubled = self.troubled.update(now, troubled.map(|target| target.id));
         let periods = jobs.maintenance.iter();
         let ages = self
@@ -253,7 +263,7 @@ impl Timers {
         }
         let ages = self.leftovers.update(now, jobs.leftovers.keys().copied());
         let grace = Duration::from_millis(settings.delete_after_ms);
-        self.expired = ages
+        facts.expired = ages
             .into_iter()
             .filter(|(_, age)| *age >= grace)
             .map(|(id, _)| id)
@@ -278,6 +288,7 @@ impl Timers {
 
     fn add_reports(&mut self, now: Instant, cluster: &Cluster, facts: &mut Facts) {
         facts.reports = self.reports.servers(now, &cluster.routing);
+        facts.details = self.reports.details(&cluster.routing);
         facts.unreachable = self.reports.unreachable(now, &cluster.routing);
         let is_upgrading = cluster.level < LEVEL || facts.other_releases(cluster).next().is_some();
         facts.upgrading = self
@@ -344,20 +355,44 @@ impl Timers {
         });
         slow.collect()
     }
+}
+
+/// The removed targets whose grace period is over, by node. Heartbeats look them up.
+#[derive(Debug, Default)]
+pub(crate) struct Deletions {
+    expired: BTreeMap<NodeId, Vec<TargetId>>,
+    /// A chain that lacks replicas finds no room. Its own removed targets may be in the way.
+    lacks_space: bool,
+}
+
+impl Deletions {
+    pub(crate) fn new(cluster: &Cluster, targets: &[TargetId], lacks_space: bool) -> Self {
+        let mut expired = BTreeMap::<_, Vec<_>>::new();
+        for (id, left) in targets
+            .iter()
+            .filter_map(|id| cluster.jobs.leftovers.get_key_value(id))
+        {
+            expired.entry(left.location.node).or_default().push(*id);
+        }
+        Self {
+            expired,
+            lacks_space,
+        }
+    }
 
     /// The removed targets that a node is to delete now (protocol OP4).
-    pub(crate) fn to_delete(&self, cluster: &Cluster, node: NodeId) -> Vec<(TargetId, DiskIndex)> {
-        let expired = self.expired.iter();
-        let own = expired.filter_map(|id| {
-            let left = cluster
-                .jobs
-                .leftovers
-                .get(id)
-                .filter(|left| left.location.node == node)?;
-            let chain = cluster.routing.chains.get(&left.chain)?;
-            (cluster.is_complete(chain) || (self.lacks_space && chain.head().is_some()))
-                .then_some((*id, left.location.disk))
-        });
+    pub(crate) fn of(&self, cluster: &Cluster, node: NodeId) -> Vec<(TargetId, DiskIndex)> {
+        let own = self
+            .expired
+            .get(&node)
+            .into_iter()
+            .flatten()
+            .filter_map(|id| {
+                let left = cluster.jobs.leftovers.get(id)?;
+                let chain = cluster.routing.chains.get(&left.chain)?;
+                (cluster.is_complete(chain) || (self.lacks_space && chain.head().is_some()))
+                    .then_some((*id, left.location.disk))
+            });
         own.collect()
     }
 }

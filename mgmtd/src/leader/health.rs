@@ -7,15 +7,20 @@ mod reported;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    cell::OnceCell,
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
-use common::text;
+use common::text::{self, some_of};
 use types::{
     chain::Chain,
     health::{ChainCount, Check, Kind, Overview},
     id::NodeId,
     job::{JobProgress, Scope},
     node::{Node, NodeKind},
+    routing::RoutingInfo,
     target::PublicState,
 };
 
@@ -29,13 +34,11 @@ use crate::state::{
     placement::{Placement, rack_of},
 };
 
-/// The most chains that a check names. The rest is only counted.
-const NAMED_MAX: usize = 5;
-
 struct Judge<'a> {
     cluster: &'a Cluster,
     facts: &'a Facts,
     checks: Vec<Check>,
+    is_outage: OnceCell<bool>,
 }
 
 /// The health of the cluster, and its jobs.
@@ -45,10 +48,12 @@ pub(crate) fn overview(cluster: &Cluster, facts: &Facts, jobs: Vec<JobProgress>)
         cluster,
         facts,
         checks,
+        is_outage: OnceCell::new(),
     };
     let chains = judge.chains();
     judge.metadata_servers();
     judge.nodes();
+    judge.heartbeats();
     judge.disks();
     judge.fill_levels();
     judge.placement();
@@ -77,13 +82,19 @@ pub(crate) fn overview(cluster: &Cluster, facts: &Facts, jobs: Vec<JobProgress>)
     }
 }
 
-fn some_of(names: impl ExactSizeIterator<Item = String>) -> String {
-    let more = names.len().saturating_sub(NAMED_MAX);
-    let named = names.take(NAMED_MAX).collect::<Vec<_>>().join(", ");
-    match more {
-        0 => named,
-        more => format!("{named} and {more} more"),
-    }
+/// Whether a chain has two targets in one rack. This is much faster than finding out whether that could be avoided.
+fn shares_a_rack(routing: &RoutingInfo) -> bool {
+    let racks = routing
+        .nodes
+        .values()
+        .filter_map(|node| Some((node.id, rack_of(node)?)));
+    let racks: BTreeMap<NodeId, &str> = racks.collect();
+    let targets = routing.targets.values();
+    let used = targets.filter_map(|target| Some((target.chain, *racks.get(&target.node)?)));
+    let mut used: Vec<_> = used.collect();
+    used.sort_by_key(|(chain, _)| *chain);
+    used.chunk_by(|one, other| one.0 == other.0)
+        .any(|chain| (1..chain.len()).any(|at| chain[..at].contains(&chain[at])))
 }
 
 fn name(node: &Node) -> String {
@@ -197,17 +208,20 @@ impl Judge<'_> {
     /// What self-healing is going to do about the targets of a node or disk.
     fn healing(&self, scope: Scope) -> String {
         let (cluster, facts) = (self.cluster, self.facts);
-        let own = cluster
-            .routing
-            .targets
-            .values()
-            .filter(|it| scope.has(it.node, it.disk));
+        let own = facts
+            .troubled
+            .keys()
+            .filter_map(|id| cluster.routing.targets.get(id));
+        let own = own.filter(|it| scope.has(it.node, it.disk));
         match own
             .filter_map(|target| patience(cluster, facts, target.id))
             .min()
         {
             None => String::new(),
-            Some(_) if scope.disk.is_none() && is_outage(cluster, facts) => {
+            Some(_)
+                if scope.disk.is_none()
+                    && *self.is_outage.get_or_init(|| is_outage(cluster, facts)) =>
+            {
                 ". Its replicas are not made elsewhere, because so many nodes are away".to_owned()
             }
             Some(Duration::ZERO) => {
@@ -264,6 +278,10 @@ impl Judge<'_> {
             if self.is_emptied(Scope::node(*id)) || facts.maintenance.contains_key(id) {
                 continue;
             }
+            if let Some(rest) = facts.held_back.get(id) {
+                self.flapping(node, *rest);
+                continue;
+            }
             let (away, healing) = (
                 text::duration(away.as_secs()),
                 self.healing(Scope::node(*id)),
@@ -280,6 +298,25 @@ impl Judge<'_> {
             };
             self.add(Kind::NodeAway, format!("node {id}"), text, remedy);
         }
+    }
+
+    fn flapping(&mut self, node: &Node, rest: Duration) {
+        let text = format!(
+            "{} keeps failing and returning, and is taken back in {} s",
+            name(node),
+            rest.as_secs() + 1
+        );
+        let remedy = "check its log, and whether its machine or its network is overloaded";
+        self.add(
+            Kind::NodeFlapping,
+            format!("node {}", node.id),
+            text,
+            remedy,
+        );
+    }
+
+    fn heartbeats(&mut self) {
+        let (facts, nodes) = (self.facts, &self.cluster.routing.nodes);
         for late in &facts.space.late {
             let Some(node) = nodes.get(&late.node) else {
                 continue;
@@ -325,7 +362,7 @@ impl Judge<'_> {
                 Kind::ManagersFew,
                 "managers",
                 text,
-                "penstock admin manager add --help",
+                "penstock admin access invite mgmtd",
             );
         }
     }
@@ -418,12 +455,7 @@ impl Judge<'_> {
 
     fn placement(&mut self) {
         let (cluster, jobs) = (self.cluster, &self.cluster.jobs);
-        if cluster
-            .routing
-            .nodes
-            .values()
-            .any(|node| rack_of(node).is_some())
-        {
+        if shares_a_rack(&cluster.routing) {
             let leaving = jobs.leaving();
             let layout = Placement::new(&cluster.routing, &self.facts.usable(cluster), &leaving);
             let crowded: Vec<String> = layout

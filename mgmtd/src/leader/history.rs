@@ -72,11 +72,21 @@ fn differing<K: Ord + Copy, V: PartialEq>(
     old: &BTreeMap<K, V>,
     new: &BTreeMap<K, V>,
 ) -> BTreeSet<K> {
-    let gone = old.keys().filter(|key| !new.contains_key(*key));
-    let put = new
-        .iter()
-        .filter(|(key, value)| old.get(*key) != Some(*value));
-    gone.copied().chain(put.map(|(key, _)| *key)).collect()
+    // Both maps are walked in order, which is much faster than looking up each key.
+    let (mut differing, mut old) = (BTreeSet::new(), old.iter().peekable());
+    for (key, value) in new {
+        while let Some((gone, _)) = old.next_if(|(other, _)| *other < key) {
+            differing.insert(*gone);
+        }
+        if old
+            .next_if(|(other, _)| *other == key)
+            .is_none_or(|(_, before)| before != value)
+        {
+            differing.insert(*key);
+        }
+    }
+    differing.extend(old.map(|(gone, _)| *gone));
+    differing
 }
 
 impl Step {

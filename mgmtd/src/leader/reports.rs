@@ -8,7 +8,7 @@ use common::env::Instant;
 use types::{
     id::{ClientId, NodeId},
     node::{NodeKind, NodeStatus},
-    report::{Measurements, ServerReport},
+    report::{Measurements, QUOTAS_MAX, ServerDetails, ServerReport},
     routing::RoutingInfo,
     setting::Effect,
     timeouts::{REPORT_INTERVAL, SESSION_RENEWAL, exceeds},
@@ -30,16 +30,20 @@ const TEXT_MAX: usize = 512;
 /// The last report of each server.
 pub(crate) type ServerReports = BTreeMap<NodeId, Arc<ServerReport>>;
 
+/// The last details of each server.
+pub(crate) type AllDetails = BTreeMap<NodeId, Arc<ServerDetails>>;
+
 /// See the module documentation.
 #[derive(Debug, Default)]
 pub(crate) struct Reports {
+    details: BTreeMap<NodeId, Arc<ServerDetails>>,
     servers: BTreeMap<NodeId, (Instant, Arc<ServerReport>)>,
     /// The description of each client, and the servers that it cannot reach.
     clients: BTreeMap<ClientId, (Instant, String, Vec<NodeId>)>,
 }
 
 /// Makes a text of another machine fit for a terminal.
-fn clean(text: &mut String) {
+pub(super) fn clean(text: &mut String) {
     *text = text
         .chars()
         .filter(|letter| !letter.is_control())
@@ -47,7 +51,7 @@ fn clean(text: &mut String) {
         .collect();
 }
 
-fn cut<T>(list: &mut Vec<T>, length: usize) {
+pub(super) fn cut<T>(list: &mut Vec<T>, length: usize) {
     list.truncate(length);
     list.shrink_to_fit();
 }
@@ -90,6 +94,61 @@ impl Reports {
             }
         }
         self.servers.insert(report.node, (now, Arc::new(report)));
+    }
+
+    /// Takes the details of a server that is in the map.
+    pub(crate) fn take_details(
+        &mut self,
+        node: NodeId,
+        kind: NodeKind,
+        mut details: ServerDetails,
+    ) {
+        cut(&mut details.awaiting_restart, ENTRIES_MAX);
+        cut(
+            &mut details.disks,
+            if kind == NodeKind::Storage {
+                ENTRIES_MAX
+            } else {
+                0
+            },
+        );
+        cut(
+            &mut details.quotas,
+            if kind == NodeKind::Meta {
+                QUOTAS_MAX
+            } else {
+                0
+            },
+        );
+        let texts = [&mut details.name, &mut details.admin_address]
+            .into_iter()
+            .chain(&mut details.awaiting_restart);
+        let paths = details
+            .disks
+            .iter_mut()
+            .map(|it| &mut it.path)
+            .chain(details.quotas.iter_mut().map(|it| &mut it.path));
+        texts.chain(paths).for_each(clean);
+        self.details.insert(node, Arc::new(details));
+    }
+
+    /// The details of the servers in the map. Of one that is away, only its name and the paths of its disks remain.
+    pub(crate) fn details(&mut self, routing: &RoutingInfo) -> AllDetails {
+        self.details.retain(|id, _| routing.nodes.contains_key(id));
+        for (_, details) in self
+            .details
+            .iter_mut()
+            .filter(|(id, _)| !is_alive(routing, **id))
+        {
+            let details = Arc::make_mut(details);
+            details.awaiting_restart.clear();
+            details.quotas.clear();
+            details
+                .disks
+                .iter_mut()
+                .for_each(|it| (it.reads, it.writes) = (0, 0));
+        }
+        self.details.clone()
     }
 
     /// Takes the servers that a client cannot reach.

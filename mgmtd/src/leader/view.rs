@@ -1,19 +1,17 @@
 //! What the leader shows on its admin port: the cluster as the scheduler has seen it last, and the recent events.
 
-use std::{collections::VecDeque, fmt::Write as _, sync::Arc};
+use std::{fmt::Write as _, sync::Arc};
 
-use common::env::WallTime;
 use types::{
-    health::{Check, Kind, Overview, Severity},
+    health::{Event, Kind, Overview},
+    report::QuotaUse,
     routing::RoutingInfo,
     rpc::mgmtd::DiskSpace,
+    usage::Load,
 };
 
-use super::facts::Facts;
+use super::{facts::Facts, traffic::Traffic};
 use crate::metrics;
-
-/// The most events that are kept.
-const EVENTS_MAX: usize = 500;
 
 /// See the module documentation.
 #[derive(Debug, Default)]
@@ -21,57 +19,19 @@ pub(crate) struct View {
     pub(crate) routing: Arc<RoutingInfo>,
     pub(crate) facts: Facts,
     pub(crate) overview: Overview,
-    /// The checks and jobs that have begun or ended while this manager has led, newest first.
-    pub(crate) events: VecDeque<(WallTime, Arc<str>)>,
+    /// The last events, newest first.
+    pub(crate) events: Vec<Event>,
+    pub(crate) traffic: Traffic,
+    /// The clients with the largest loads, the largest first.
+    pub(crate) clients: Vec<(String, Load)>,
 }
 
-/// The checks of `these` that `those` do not have.
-fn only_in<'a>(these: &'a Overview, those: &'a Overview) -> impl Iterator<Item = &'a Check> {
-    these.checks.iter().filter(|check| {
-        let mut others = those.checks.iter();
-        !others.any(|other| (&other.id, &other.subject) == (&check.id, &check.subject))
-    })
+/// A text of another machine as the value of a label.
+fn plain(text: &str) -> String {
+    text.replace(['"', '\\'], "")
 }
 
 impl View {
-    /// The next view. The differences between the two become events.
-    pub(crate) fn followed_by(
-        &self,
-        now: WallTime,
-        routing: Arc<RoutingInfo>,
-        facts: Facts,
-        overview: Overview,
-    ) -> Self {
-        let mut events = self.events.clone();
-        let mut add = |text: String| events.push_front((now, text.into()));
-        for check in only_in(&self.overview, &overview) {
-            add(format!("ended: {} ({})", check.id, check.subject));
-        }
-        for check in only_in(&overview, &self.overview).filter(|it| it.severity != Severity::Note) {
-            add(check.text.clone());
-        }
-        for job in overview.jobs.iter().map(|progress| progress.job) {
-            let before = self.overview.jobs.iter().find(|it| it.job.id == job.id);
-            if before.map_or(job.state.is_active(), |before| {
-                before.job.state != job.state
-            }) {
-                add(format!(
-                    "job {} ({}) is {}",
-                    job.id,
-                    job.goal,
-                    job.state.word()
-                ));
-            }
-        }
-        events.truncate(EVENTS_MAX);
-        Self {
-            routing,
-            facts,
-            overview,
-            events,
-        }
-    }
-
     /// The metrics of the whole cluster, in the text format of Prometheus (protocol OP26). They are not kept in the recorder
     /// of the process, because they must disappear when this manager stops leading, or a disk is removed.
     pub(crate) fn metrics(&self) -> String {
@@ -109,8 +69,6 @@ impl View {
         let left = active.map(|it| (format!(r#"id="{}""#, it.job.id), it.left_bytes as f64));
         gauge(metrics::CLUSTER_JOB_LEFT_BYTES, left.collect());
         let reports = || self.facts.reports.values();
-        // The name of a release comes from another machine.
-        let plain = |name: &str| name.replace(['"', '\\'], "");
         let releases = reports().map(|it| {
             (
                 format!(r#"node="{}",release="{}""#, it.node, plain(&it.release)),
@@ -127,7 +85,93 @@ impl View {
             age.into_iter().collect(),
         );
         self.add_disk_metrics(&mut text);
+        self.add_traffic_metrics(&mut text);
+        self.add_quota_metrics(&mut text);
         text
+    }
+
+    fn add_traffic_metrics(&self, text: &mut String) {
+        let of_nodes = |sums: &mut dyn Iterator<Item = (types::id::NodeId, Vec<[u64; 2]>)>| {
+            let values = sums.flat_map(|(node, disks)| {
+                [(0, "read"), (1, "write")].map(|(index, direction)| {
+                    let sum = disks.iter().fold(0.0, |sum, disk| sum + disk[index] as f64);
+                    (format!(r#"node="{node}",direction="{direction}""#), sum)
+                })
+            });
+            values.collect()
+        };
+        let reports = self
+            .facts
+            .reports
+            .iter()
+            .filter(|(_, it)| !it.measured.traffic.is_empty());
+        let mut bytes = reports.map(|(node, it)| {
+            (
+                *node,
+                it.measured
+                    .traffic
+                    .iter()
+                    .map(|it| [it.read, it.written])
+                    .collect(),
+            )
+        });
+        add_gauge(
+            text,
+            metrics::CLUSTER_BYTES_PER_SECOND,
+            of_nodes(&mut bytes),
+        );
+        let details = self
+            .facts
+            .details
+            .iter()
+            .filter(|(_, it)| !it.disks.is_empty());
+        let mut operations = details.map(|(node, it)| {
+            (
+                *node,
+                it.disks.iter().map(|it| [it.reads, it.writes]).collect(),
+            )
+        });
+        add_gauge(
+            text,
+            metrics::CLUSTER_OPERATIONS_PER_SECOND,
+            of_nodes(&mut operations),
+        );
+        let of_clients = |value: fn(&Load) -> u64| {
+            let clients = self.clients.iter();
+            clients
+                .map(|(name, load)| (format!(r#"client="{}""#, plain(name)), value(load) as f64))
+                .collect()
+        };
+        let bytes = of_clients(|it| it.read_bytes.saturating_add(it.written_bytes));
+        add_gauge(text, metrics::CLUSTER_CLIENT_BYTES_PER_SECOND, bytes);
+        add_gauge(
+            text,
+            metrics::CLUSTER_CLIENT_OPERATIONS_PER_SECOND,
+            of_clients(|it| it.operations),
+        );
+    }
+
+    fn add_quota_metrics(&self, text: &mut String) {
+        let mut gauge = |name, values: fn(&QuotaUse) -> [Option<u64>; 2]| {
+            let values = self.facts.quotas().flat_map(|quota| {
+                let units = ["bytes", "files"].into_iter().zip(values(quota));
+                units.filter_map(|(unit, value)| {
+                    let labels = format!(
+                        r#"inode="{}",path="{}",unit="{unit}""#,
+                        quota.top,
+                        plain(&quota.path)
+                    );
+                    Some((labels, value? as f64))
+                })
+            });
+            add_gauge(text, name, values.collect());
+        };
+        gauge(metrics::CLUSTER_QUOTA_USED, |it| {
+            [Some(it.used.bytes), Some(it.used.files)]
+        });
+        gauge(metrics::CLUSTER_QUOTA_LIMIT, |it| {
+            [it.bytes_max, it.files_max]
+        });
     }
 
     fn add_disk_metrics(&self, text: &mut String) {

@@ -1,11 +1,11 @@
 //! Serves the list of those who may connect, and changes it for operators (protocol section 15).
 
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 
 use common::env::Instant;
 use net::protection::{Identified, KeyError, new_secret};
 use types::{
-    access::{Principal, PublicKey, split_address},
+    access::{Principal, PublicKey, Role, split_address},
     capability::Secret,
     id::NodeId,
     node::{NodeKind, NodeStatus},
@@ -24,6 +24,7 @@ use types::{
 use super::{Manager, Memory, REPLY_TIME, operate};
 use crate::state::{
     access::manager_entry,
+    action::unused_node,
     cluster::Cluster,
     command::{Acted, Action, Asked},
 };
@@ -83,7 +84,7 @@ impl Manager {
             if invited {
                 memory.invitations.insert(key, now);
             }
-            node.or_else(|| role.node_kind().map(|_| unused_node(cluster)))
+            node.or_else(|| role.node_kind().map(|_| unused_node(cluster, role)))
         })?;
         let name = match (name.is_empty(), node) {
             (true, Some(node)) => format!("{}-{node}", role.word()),
@@ -110,15 +111,55 @@ impl Manager {
         }
     }
 
-    /// Lets a manager connect that is to be added to the group.
+    /// Adds an invitation for any number of servers.
+    pub(crate) async fn add_standing_invitation(
+        &self,
+        request: AddPrincipalRequest,
+        asked: Asked,
+        deadline: Instant,
+    ) -> Result<Principal, Status> {
+        let principal = Principal {
+            name: request.name,
+            role: request.role,
+            node: request.node,
+            invited: true,
+        };
+        if !principal.is_standing_invitation() || request.grant.is_some() {
+            let message = "a standing invitation is for servers, and has no node id and no grant";
+            return Err(Status::new(StatusCode::InvalidArgument, message));
+        }
+        let (key, added) = (request.key, principal.clone());
+        self.act(Action::Admit { key, principal }, asked, deadline)
+            .await
+            .map(|_| added)
+    }
+
+    /// Checks that a manager which asks for a new member asks for itself. It has joined with an invitation.
+    pub(crate) fn check_adder(
+        &self,
+        client: Option<&Identified>,
+        request: &AddManagerRequest,
+    ) -> Result<(), Status> {
+        let Some(manager) = client.filter(|client| client.principal.role == Role::Mgmtd) else {
+            return Ok(());
+        };
+        if self.lead(|_, cluster, _| listed_key(cluster, request) == Some(manager.key))? {
+            return Ok(());
+        }
+        let message = "a manager can only add itself to the group, with its own id and key";
+        Err(Status::new(StatusCode::Unauthorized, message))
+    }
+
+    /// Lets a manager connect that is to be added to the group. Returns false if it has joined with an invitation, or needs no key.
     pub(super) async fn admit_manager(
         &self,
         request: &AddManagerRequest,
         asked: Asked,
         deadline: Instant,
-    ) -> Result<(), Status> {
-        if self.cluster().access.principals.is_empty() {
-            return Ok(());
+    ) -> Result<bool, Status> {
+        let cluster = self.cluster();
+        if cluster.access.principals.is_empty() || listed_key(&cluster, request).is_some() {
+            return Ok(false);
         }
         let Ok((_, Some(key))) = split_address(&request.address) else {
             let message = "this cluster is protected: give the address of the manager with its key, HOST:PORT#KEY. The \
@@ -129,7 +170,7 @@ impl Manager {
             key,
             principal: manager_entry(request.id),
         };
-        self.act(action, asked, deadline).await.map(drop)
+        self.act(action, asked, deadline).await.map(|_| true)
     }
 
     /// Replaces the key of an invitation by that of the process that uses it.
@@ -149,6 +190,14 @@ impl Manager {
             let message = "this cluster is open; start the process without --join";
             return Err(Status::new(StatusCode::InvalidArgument, message));
         };
+        if principal.is_standing_invitation() {
+            let invitation = *invitation;
+            self.act(Action::Enter { invitation, key }, asked, deadline)
+                .await?;
+            let entry = self.cluster().access.principals.get(&key).cloned();
+            return entry
+                .ok_or_else(|| Status::new(StatusCode::Conflict, "the key was removed at once"));
+        }
         let age = self.lead(|memory, _, now| {
             let made = memory.invitations.get(invitation).copied();
             made.map(|made| now.saturating_duration_since(made))
@@ -252,6 +301,14 @@ impl Manager {
     }
 }
 
+/// The key in the address of a new member, if the list has it for a manager with that id.
+fn listed_key(cluster: &Cluster, request: &AddManagerRequest) -> Option<PublicKey> {
+    let key = split_address(&request.address).ok()?.1?;
+    let entry = cluster.access.principals.get(&key)?;
+    ((entry.role, entry.node, entry.invited) == (Role::Mgmtd, Some(request.id), false))
+        .then_some(key)
+}
+
 /// The servers that check the keys of their clients. Managers get the list with the log, and only the leader answers.
 pub(super) fn serving(cluster: &Cluster) -> Vec<NodeId> {
     let nodes = cluster.routing.nodes.values();
@@ -282,25 +339,6 @@ fn believable(cluster: &Cluster, version: RoutingVersion) -> RoutingVersion {
         true => version,
         false => RoutingVersion(0),
     }
-}
-
-/// An id that no node has, and none that is about to join.
-fn unused_node(cluster: &Cluster) -> NodeId {
-    let invited = cluster
-        .access
-        .principals
-        .values()
-        .filter_map(|entry| entry.node);
-    let used: BTreeSet<NodeId> = cluster
-        .routing
-        .nodes
-        .keys()
-        .copied()
-        .chain(invited)
-        .chain(cluster.jobs.removed.iter().copied())
-        .collect();
-    let free = (1..).map(NodeId).find(|id| !used.contains(id));
-    free.unwrap_or_default()
 }
 
 /// Checks the heartbeat of a server in a protected cluster. A server reports only itself, and its addresses have its key.

@@ -69,7 +69,7 @@ impl Memory {
     /// Looks at the version in the first heartbeat of a server, which can arrive before its request for the map.
     pub(super) fn compare_first(&mut self, cluster: &Cluster, heartbeat: &Heartbeat) {
         let (node, theirs) = (heartbeat.node, heartbeat.routing_version);
-        if theirs > cluster.routing.version && !self.leases.has_heard(node) {
+        if theirs > cluster.routing.version && !self.leases.heard().has_heard(node) {
             self.stop(behind(cluster, node, theirs));
         }
     }

@@ -119,10 +119,10 @@ impl Manager {
         self.lead(|_, cluster, _| check_addition(&members, cluster, &request))??;
         // The result must reach the caller before its deadline.
         let deadline = deadline - REPLY_TIME;
-        self.admit_manager(&request, asked, deadline).await?;
+        let is_admitted_here = self.admit_manager(&request, asked, deadline).await?;
         if let Err(status) = self.check_its_cluster(&request, deadline).await {
             // Its key would have all rights of a manager.
-            if self.member.members().address(id).is_none() {
+            if is_admitted_here && self.member.members().address(id).is_none() {
                 self.propose(Command::ForgetManager(id), deadline).await?;
             }
             return Err(status);

@@ -2,25 +2,26 @@
 
 use std::{sync::Arc, time::Duration};
 
-use common::{env::Instant, shutdown::ShutdownSignal};
+use common::{env::Instant, shutdown::ShutdownSignal, text::some_of};
 use types::{
     health::Overview,
     id::{JobId, NodeId},
     job::{Goal, JobChange, PlannedMove},
     node::{NodeKind, NodeStatus},
     status::{Status, StatusCode},
+    version::RoutingVersion,
 };
 
 use super::{Manager, operate::unexpected};
 use crate::{
     leader::{
-        facts::{Facts, MISTAKES},
+        facts::{Deletions, Facts, MISTAKES},
         health, schedule,
         view::View,
     },
     state::{
         cluster::Cluster,
-        command::{Acted, Action, Asked, Command},
+        command::{Acted, Action, Asked, Command, Step},
     },
 };
 
@@ -28,6 +29,8 @@ use crate::{
 const INTERVAL: Duration = Duration::from_secs(1);
 /// It pauses at least this long, so that many changes in a row do not keep a processor busy.
 const PAUSE: Duration = Duration::from_millis(10);
+/// In a large cluster, it pauses so many times as long as it has worked.
+const PAUSE_FACTOR: u32 = 4;
 /// How long its entry may take. Then it plans again.
 const PROPOSAL_MAX: Duration = Duration::from_secs(2);
 
@@ -35,14 +38,23 @@ impl Manager {
     /// The state, and what this leader knows besides.
     pub(super) fn facts(&self) -> Result<(Arc<Cluster>, Facts), Status> {
         let settings = *self.job_settings.lock();
-        self.lead(|memory, cluster, now| {
-            let mut facts = memory.timers.facts(now, &memory.leases, cluster, settings);
-            facts.behind = memory.behind;
-            facts.mistake = MISTAKES
-                .into_iter()
-                .find(|name| self.env.makes_mistake(name));
-            (cluster.clone(), facts)
-        })
+        let (heard, timers, behind, cluster, now) = self.lead(|memory, cluster, now| {
+            let heard = memory.leases.heard().clone();
+            (
+                heard,
+                memory.timers.clone(),
+                memory.behind,
+                cluster.clone(),
+                now,
+            )
+        })?;
+        // Heartbeats do not wait for this (protocol M10).
+        let mut facts = timers.lock().facts(now, &heard, &cluster, settings);
+        facts.behind = behind;
+        facts.mistake = MISTAKES
+            .into_iter()
+            .find(|name| self.env.makes_mistake(name));
+        Ok((cluster, facts))
     }
 
     /// The same, for a decision that needs the disks of all nodes.
@@ -128,10 +140,17 @@ impl Manager {
         let rounds = async {
             loop {
                 states.mark_unchanged();
-                if let Err(status) = self.schedule_once().await {
+                let (began, manager) = (self.env.now(), self.clone());
+                let planned = self.env.blocking(move || manager.plan_steps()).await;
+                let pause = PAUSE.max((self.env.now() - began) * PAUSE_FACTOR);
+                let taken = async {
+                    let (version, steps) = planned?;
+                    self.take_steps(version, steps).await
+                };
+                if let Err(status) = taken.await {
                     tracing::trace!(%status, "nothing is scheduled");
                 }
-                self.env.sleep(PAUSE).await;
+                self.env.sleep(pause.min(INTERVAL)).await;
                 tokio::select! {
                     Ok(()) = states.changed() => {}
                     () = self.env.sleep(INTERVAL) => {}
@@ -144,7 +163,8 @@ impl Manager {
         }
     }
 
-    async fn schedule_once(&self) -> Result<(), Status> {
+    /// Runs the scheduler, and updates the view. Returns the steps to take, and the version that they are for. Blocks.
+    fn plan_steps(&self) -> Result<(RoutingVersion, Vec<Step>), Status> {
         let (cluster, facts) = self.facts()?;
         let schedule::Schedule {
             steps,
@@ -154,20 +174,22 @@ impl Manager {
         let (version, is_quiet) = (cluster.routing.version, facts.is_quiet);
         let is_current = facts.behind.is_none();
         let overview = health::overview(&cluster, &facts, jobs);
-        let view =
-            self.view()?
-                .followed_by(self.env.wall(), cluster.routing.clone(), facts, overview);
-        self.lead(|memory, _, _| {
-            memory.view = Arc::new(view);
-            memory.timers.lacks_space = lacks_space;
-            if is_quiet {
-                memory.timers.restart_quiet();
-            }
+        let deletions = Deletions::new(&cluster, &facts.expired, lacks_space);
+        let view = self.next_view(cluster.routing.clone(), facts, overview)?;
+        let timers = self.lead(|memory, _, _| {
+            (memory.view, memory.deletions) = (Arc::new(view), deletions);
+            memory.timers.clone()
         })?;
-        if !steps.is_empty() && is_current {
-            for step in &steps {
-                tracing::info!(?step, "a step of a job");
-            }
+        if is_quiet {
+            timers.lock().restart_quiet();
+        }
+        Ok((version, if is_current { steps } else { Vec::new() }))
+    }
+
+    async fn take_steps(&self, version: RoutingVersion, steps: Vec<Step>) -> Result<(), Status> {
+        if !steps.is_empty() {
+            let named = some_of(steps.iter().map(|step| format!("{step:?}")));
+            tracing::info!(steps = named, "steps of jobs");
             let command = Command::Schedule { version, steps };
             self.propose(command, self.env.now() + PROPOSAL_MAX).await?;
             self.news.notify_one();

@@ -8,13 +8,12 @@
 
 use std::{sync::Arc, time::Duration};
 
-use common::{
-    env::{Env, Instant},
-    shutdown::ShutdownSignal,
-};
+use common::{env::Env, shutdown::ShutdownSignal, text::some_of};
+use types::{node::NodeStatus, status::Status, target::PublicState};
 
 use super::Manager;
 use crate::{
+    leader::lease::{Plan, ROUND_INTERVAL},
     metrics,
     raft::leadership::Leadership,
     state::command::{Command, Observation},
@@ -24,6 +23,12 @@ use crate::{
 const PROPOSAL_MAX: Duration = Duration::from_secs(2);
 /// The pause after a proposal that failed.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
+/// Every node copies and stores each new map. So the leader pauses after a decision, for this long for each node,
+const PAUSE_PER_NODE: Duration = Duration::from_millis(2);
+/// and for this long at most. What happens meanwhile shares the next entry.
+const PAUSE_MAX: Duration = ROUND_INTERVAL;
+/// If more chains change at once, the log has only their number.
+const LOGGED_MAX: usize = 16;
 
 /// Makes decisions while this member leads, until shutdown.
 pub(crate) async fn keep(
@@ -39,29 +44,60 @@ pub(crate) async fn keep(
             env.sleep(RETRY_AFTER).await;
             continue;
         }
-        let plan = manager.lead_if_current(|memory, cluster, now| memory.leases.plan(now, cluster));
-        let wake = match plan {
-            Ok(plan) if plan.observation.is_empty() => plan.next,
+        let began = env.now();
+        let (pause, wake) = match plan(&env, &manager).await {
+            // A stream of news must not keep a processor busy.
+            Ok(plan) if plan.observation.is_empty() => (env.now() - began, plan.next),
             Ok(plan) => match decide(&env, &manager, plan.observation).await {
-                true => continue,
-                false => Some(env.now() + RETRY_AFTER),
+                true => {
+                    let nodes = manager.cluster().routing.nodes.len();
+                    (
+                        PAUSE_PER_NODE * u32::try_from(nodes).unwrap_or(0),
+                        Some(began),
+                    )
+                }
+                false => (RETRY_AFTER, Some(began)),
             },
-            Err(_may_not_decide) => None,
+            Err(_may_not_decide) => (Duration::ZERO, None),
+        };
+        let (now, latest) = (env.now(), env.now() + ROUND_INTERVAL);
+        let due = async {
+            if pause >= Duration::from_millis(1) {
+                env.sleep_until(now + pause.min(PAUSE_MAX)).await;
+            }
+            tokio::select! {
+                () = manager.wait_for_news() => {}
+                () = env.sleep_until(wake.map_or(latest, |wake| wake.min(latest))), if leads => {}
+            }
         };
         tokio::select! {
-            () = manager.wait_for_news() => {}
-            () = until(&env, wake) => {}
+            () = due => {}
             changed = terms.changed() => if changed.is_err() { return },
             () = shutdown.wait() => {}
         }
     }
 }
 
-async fn until(env: &Env, wake: Option<Instant>) {
-    match wake {
-        Some(at) => env.sleep_until(at).await,
-        None => std::future::pending().await,
+/// The chains are looked at without the leader's lock, and on a thread for blocking work (protocol M10).
+async fn plan(env: &Env, manager: &Manager) -> Result<Plan, Status> {
+    let (term, cluster, mut round) = manager.lead_if_current(|memory, cluster, now| {
+        memory.leases.note_round(now);
+        (
+            memory.term,
+            cluster.clone(),
+            memory.leases.begin(now, cluster),
+        )
+    })?;
+    if round.has_work() {
+        let planning = move || {
+            round.plan_chains(&cluster);
+            round
+        };
+        round = env.blocking(planning).await;
     }
+    let finished = manager
+        .lead_if_current(|memory, _, _| (memory.term == term).then(|| memory.leases.finish(round)));
+    finished?.ok_or_else(|| manager.not_leader())
 }
 
 /// Puts a decision into the log. Returns whether it was applied.
@@ -86,8 +122,27 @@ async fn decide(env: &Env, manager: &Manager, observation: Observation) -> bool 
 }
 
 fn log(observation: &Observation) {
-    for (node, status) in &observation.nodes {
-        tracing::info!(%node, ?status, "the status of a node changes");
+    for status in [NodeStatus::Failed, NodeStatus::Alive] {
+        let nodes = observation.nodes.iter().filter(|(_, new)| *new == status);
+        let nodes: Vec<String> = nodes.map(|(node, _)| node.to_string()).collect();
+        if !nodes.is_empty() {
+            tracing::info!(
+                nodes = some_of(nodes.into_iter()),
+                ?status,
+                "the status of nodes changes"
+            );
+        }
+    }
+    let (chains, members) = (
+        observation.chains.len(),
+        observation.chains.iter().flat_map(|it| &it.targets),
+    );
+    if chains > LOGGED_MAX {
+        let targets = PublicState::ALL.map(|state| {
+            let count = members.clone().filter(|it| it.state == state).count();
+            format!("{count} {}", state.word())
+        });
+        return tracing::info!(chains, targets = targets.join(", "), "many chains change");
     }
     for chain in &observation.chains {
         let targets: Vec<String> = chain

@@ -38,8 +38,8 @@ impl Manager {
         self.propose(Command::RecordStoredNamespace(request), deadline)
             .await?;
         let version = self.cluster().routing.version;
-        while let Some(node) =
-            self.lead(|memory, cluster, _| memory.leases.lacking(&cluster.routing, version))?
+        while let Some(node) = self
+            .lead(|memory, cluster, _| memory.leases.heard().lacking(&cluster.routing, version))?
         {
             if self.env.now() + CHECK_INTERVAL >= deadline {
                 return Err(Status::new(

@@ -104,7 +104,7 @@ impl Manager {
         asked: Asked,
         deadline: Instant,
     ) -> Result<Loss, Status> {
-        self.lead(|memory, cluster, now| check_settled(memory, cluster, now))??;
+        self.lead(|memory, cluster, _| check_settled(memory, cluster))??;
         let action = Action::ForceLastServing {
             chain: request.chain,
             target: request.target,
@@ -164,7 +164,7 @@ pub(super) fn unexpected(result: &impl std::fmt::Debug) -> Status {
 /// target.
 fn check_disk(memory: &Memory, request: &AddTargetRequest) -> Result<(), Status> {
     let (node, disk) = (request.node, request.disk);
-    let disks = memory.leases.disks_of(node);
+    let disks = memory.leases.heard().disks_of(node);
     if disks.is_empty() {
         let message = format!(
             "node {node} has not reported its disks to this manager: is it a storage node, and does it run?"
@@ -188,8 +188,8 @@ fn check_disk(memory: &Memory, request: &AddTargetRequest) -> Result<(), Status>
 
 /// Checks that this leader has heard from all storage nodes. Before that, it does not know which targets are about to
 /// return.
-fn check_settled(memory: &Memory, cluster: &Cluster, now: Instant) -> Result<(), Status> {
-    if memory.leases.has_settled(now, cluster) {
+fn check_settled(memory: &Memory, cluster: &Cluster) -> Result<(), Status> {
+    if memory.leases.has_settled(cluster) {
         return Ok(());
     }
     let message = "this manager has not heard from all storage nodes yet; one of the last serving targets may be about to \

@@ -20,7 +20,7 @@ use crate::{
 impl Manager {
     /// Takes the report of a server. Returns its settings.
     pub(crate) fn report(&self, report: ServerReport) -> Result<SettingValues, Status> {
-        self.lead(|memory, cluster, now| {
+        let (timers, values) = self.lead(|memory, cluster, _| {
             let (node, kind) = (report.node, report.kind);
             if cluster
                 .routing
@@ -31,9 +31,13 @@ impl Manager {
                 let message = format!("{} node {node} has sent no heartbeat yet", kind.word());
                 return Err(Status::new(StatusCode::UnknownEntity, message));
             }
-            memory.timers.reports.take(now, report);
-            Ok(settings::values_for(cluster, node, kind))
-        })?
+            Ok((
+                memory.timers.clone(),
+                settings::values_for(cluster, node, kind),
+            ))
+        })??;
+        timers.lock().reports.take(self.env.now(), report);
+        Ok(values)
     }
 
     /// Takes the servers that a client cannot reach.
@@ -43,14 +47,15 @@ impl Manager {
         owner: Option<&str>,
         nodes: Vec<NodeId>,
     ) -> Result<(), Status> {
-        self.lead(|memory, _, now| {
-            let description = memory.sessions.describe(client, owner)?;
-            memory
-                .timers
-                .reports
-                .take_unreachable(now, client, description, nodes);
-            Ok(())
-        })?
+        let (timers, description) = self.lead(|memory, _, _| {
+            (
+                memory.timers.clone(),
+                memory.sessions.describe(client, owner),
+            )
+        })?;
+        let reports = &mut timers.lock().reports;
+        reports.take_unreachable(self.env.now(), client, description?, nodes);
+        Ok(())
     }
 
     /// Replaces the settings of the scheduler.

@@ -3,6 +3,8 @@
 //! It is made on the server, loads nothing from elsewhere, and changes nothing. Names and tags come from other machines;
 //! `maud` escapes every value that it inserts.
 
+mod charts;
+
 use std::collections::BTreeMap;
 
 use common::{env::WallTime, text};
@@ -19,11 +21,15 @@ use types::{
 
 use crate::{
     leader::{facts::used_percent, view::View},
-    state::placement::rack_of,
+    state::{command::Location, placement::rack_of},
 };
 
 /// The most chains that are listed.
 const CHAINS_MAX: usize = 100;
+/// With more storage nodes, each is a small tile.
+const DETAILED_MAX: usize = 12;
+/// The most checks of one kind that are shown.
+const CHECKS_MAX: usize = 5;
 
 /// The whole page. A manager that does not lead says why it cannot show the cluster.
 pub(crate) fn page(view: Result<&View, &Status>, now: WallTime) -> String {
@@ -71,18 +77,78 @@ fn cluster(view: &View, now: WallTime) -> Markup {
             (usable(space.used_bytes)) " of " (usable(space.capacity_bytes)) " used, with " (space.replicas) " replicas. "
             (overview.chains.complete) " of " (overview.chains.total) " chains are complete."
         }
-        @for check in &overview.checks {
-            div.check.(check.severity.word()) { (check.text) div.remedy { (check.remedy) } }
+        @for checks in overview.checks.chunk_by(|one, other| one.id == other.id) {
+            @for check in checks.iter().take(CHECKS_MAX) {
+                div.check.(check.severity.word()) { (check.text) div.remedy { (check.remedy) } }
+            }
+            @if checks.len() > CHECKS_MAX { p.quiet { "and " (checks.len() - CHECKS_MAX) " more like these" } }
         }
         (jobs(&overview.jobs))
+        (charts::charts(&view.traffic, now))
+        (clients(view))
         (storage(view))
         (servers(view))
         (chains(view))
         @if !view.events.is_empty() {
             h2 { "Events" }
             table {
-                @for (at, event) in &view.events {
-                    tr { td.quiet.short { (text::duration(now.0.saturating_sub(at.0) / 1_000_000_000)) " ago" } td { (event) } }
+                @for event in &view.events {
+                    tr { td.quiet.short { (text::date(event.at_ns)) } td { (event.text) } }
+                }
+            }
+            p.quiet { "Older ones: penstock admin events" }
+        }
+    }
+}
+
+fn clients(view: &View) -> Markup {
+    html! {
+        @if !view.clients.is_empty() {
+            h2 { "Busiest clients" }
+            table {
+                @for (name, load) in &view.clients {
+                    tr {
+                        td { (name) }
+                        td.short { "reads " (text::bytes(load.read_bytes)) "/s" }
+                        td.short { "writes " (text::bytes(load.written_bytes)) "/s" }
+                        td.short { (load.operations) " operations/s" }
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// The name of the machine of a server, or its addresses while that is not known.
+fn host(view: &View, node: &Node) -> String {
+    let details = view.facts.details.get(&node.id);
+    details.map_or_else(|| node.hosts(), |it| it.name.clone())
+}
+
+fn disks_of(view: &View, node: NodeId) -> impl Iterator<Item = &DiskSpace> {
+    let at = |disk| Location {
+        node,
+        disk: DiskIndex(disk),
+    };
+    view.facts
+        .disks
+        .range(at(0)..=at(u8::MAX))
+        .map(|(_, disk)| disk)
+}
+
+/// A node of a large cluster: each disk is a bar that shows how full it is.
+fn tile(view: &View, node: &Node) -> Markup {
+    let is_away = node.status == NodeStatus::Failed;
+    html! {
+        div.tile.warning[is_away] title=(format!("node {} at {} {}", node.id, node.hosts(), node.tags.join(", "))) {
+            div { b { (node.id) } " " (host(view, node)) }
+            div.bars {
+                @if is_away { "away" }
+                @for disk in disks_of(view, node.id) {
+                    @let (percent, is_slow) = (used_percent(disk).min(100), view.facts.slow.contains_key(&Location { node: node.id, disk: disk.disk }));
+                    @let state = disk.failure.as_deref().unwrap_or(if is_slow { "slow" } else { "works" });
+                    @let class = if disk.failure.is_some() { "error" } else if is_slow || percent >= 85 { "warning" } else { "good" };
+                    i.(class) style=(format!("--full:{percent}%")) title=(format!("disk {}/{}: {percent} % full, {state}", node.id, disk.disk)) {}
                 }
             }
         }
@@ -124,14 +190,16 @@ fn storage(view: &View) -> Markup {
     }
     html! {
         h2 { "Storage" }
+        @let is_large = racks.values().map(Vec::len).sum::<usize>() > DETAILED_MAX;
         @for (rack, nodes) in racks {
             @if let Some(rack) = rack { h3 { "Rack " (rack) } }
+            div.tiles { @for node in nodes.iter().filter(|_| is_large) { (tile(view, node)) } }
             div.grid {
-                @for node in nodes {
+                @for node in nodes.iter().filter(|_| !is_large) {
                     div.node.warning[node.status == NodeStatus::Failed] {
-                        b { "node " (node.id) } " " span.quiet { (node.hosts()) }
+                        b { "node " (node.id) } " " span.quiet title=(node.hosts()) { (host(view, node)) }
                         @if node.status == NodeStatus::Failed { div { "away" } }
-                        @for report in view.facts.disks.values().filter(|disk| disk.node == node.id) {
+                        @for report in disks_of(view, node.id) {
                             (disk(view, report, targets.get(&(node.id, report.disk)).copied().unwrap_or(0)))
                         }
                         div.quiet { (node.tags.join(", ")) }
@@ -185,7 +253,7 @@ fn servers(view: &View) -> Markup {
         div.grid {
             @for node in view.routing.nodes.values().filter(|node| node.kind != NodeKind::Storage) {
                 div.node.warning[node.status == NodeStatus::Failed] {
-                    b { (node.kind.word()) " " (node.id) } " " span.quiet { (node.hosts()) }
+                    b { (node.kind.word()) " " (node.id) } " " span.quiet title=(node.hosts()) { (host(view, node)) }
                     @if node.status == NodeStatus::Failed { div { "away" } }
                 }
             }

@@ -14,15 +14,16 @@ use types::{
     rpc::{
         Caller, Rpc, Service, callers,
         mgmtd::{
-            AddManager, AddPrincipal, AddTarget, AnnounceKey, AppendTable, ChangeJobs,
-            ChangeSetting, CreateChains, EndClientSession, EnlistManager, EnlistManagerRequest,
-            ExtendClientSession, FinishUpgrade, FollowRouting, ForceLastServing, GetManagers,
-            GetOverview, GetSpace, Heartbeat, HeartbeatReply, Join, ListClientSessions,
-            ListKeyless, ListLosses, ListSettings, ManagersReply, PlanRebalance, RecordNamespace,
-            RecordStoredNamespace, RecoverAdmin, RemoveManager, RemovePrincipal, RemoveTarget,
-            RenewKey, ReportUnreachable, RotateChain, SendHeartbeat, SendReport, SetAdmission,
-            SetEncryption, SetGrant, SetPreferred, StartJob, StartList, TakeVersion,
-            WatchPrincipals, WatchRouting,
+            AddManager, AddPrincipal, AddStandingInvitation, AddTarget, AnnounceKey, AppendTable,
+            ChangeJobs, ChangeSetting, CreateChains, EndClientSession, EnlistManager,
+            EnlistManagerRequest, ExtendClientSession, FinishUpgrade, FollowRouting,
+            ForceLastServing, GetManagers, GetOverview, GetSpace, GetTop, Heartbeat,
+            HeartbeatReply, Join, ListClientSessions, ListClients, ListDetails, ListEvents,
+            ListKeyless, ListLeftovers, ListLosses, ListSettings, ManagersReply, PlanRebalance,
+            RecordNamespace, RecordStoredNamespace, RecoverAdmin, RemoveManager, RemovePrincipal,
+            RemoveTarget, RenewKey, ReportUnreachable, ReportUsage, RotateChain, SendDetails,
+            SendHeartbeat, SendReport, SetAdmission, SetEncryption, SetGrant, SetPreferred,
+            StartJob, StartList, TakeVersion, WatchPrincipals, WatchRouting,
         },
     },
     status::Status,
@@ -83,6 +84,7 @@ pub(crate) fn routes(
     state_routes(manager)
         .merge(operator_routes(manager))
         .merge(report_routes(manager))
+        .merge(observer_routes(manager))
         .merge(session_routes(manager))
         .merge(access_routes(manager))
         .merge(recovery_route(manager))
@@ -167,6 +169,32 @@ fn report_routes(manager: &Arc<Manager>) -> Router {
         .on::<ListSettings, _, _>(move |(), _| std::future::ready(lists.list_settings()))
 }
 
+fn observer_routes(manager: &Arc<Manager>) -> Router {
+    let with = || manager.clone();
+    let (servers, details, usages, clients) = (with(), with(), with(), with());
+    let (tops, events, leftovers) = (with(), with(), with());
+    Router::new()
+        .on::<SendDetails, _, _>(move |(node, kind, details), incoming| {
+            let allowed = check_node(incoming.identified.as_deref(), node, kind);
+            std::future::ready(allowed.and_then(|()| servers.take_details(node, kind, details)))
+        })
+        .on::<ListDetails, _, _>(move |(), _| std::future::ready(details.list_details()))
+        .on::<ReportUsage, _, _>(move |(client, report), incoming| {
+            let allowed = incoming.check_client(client);
+            std::future::ready(
+                allowed.and_then(|()| usages.take_usage(client, owner(&incoming), report)),
+            )
+        })
+        .on::<ListClients, _, _>(move |after, _| std::future::ready(clients.list_clients(after)))
+        .on::<GetTop, _, _>(move |(), _| std::future::ready(tops.watch_top()))
+        .on::<ListEvents, _, _>(move |after, _| std::future::ready(events.list_events(after)))
+        .on::<ListLeftovers, _, _>(move |(), _| {
+            std::future::ready(
+                leftovers.lead(|_, cluster, _| cluster.jobs.leftovers.keys().copied().collect()),
+            )
+        })
+}
+
 fn identity_routes(manager: &Arc<Manager>, membership: &Arc<Membership>) -> Router {
     let (records, stores, enlists) = (manager.clone(), manager.clone(), membership.clone());
     Router::new()
@@ -221,7 +249,7 @@ operator_methods! {
     SetPreferred = set_preferred;
     RotateChain = rotate_chain;
     ForceLastServing = force_last_serving;
-    AddManager = add_manager;
+    AddStandingInvitation = add_standing_invitation;
     RemoveManager = remove_manager;
     AddPrincipal = add_principal;
     RemovePrincipal = remove_principal;
@@ -243,8 +271,18 @@ fn asked(incoming: &Incoming) -> Asked {
 }
 
 fn access_routes(manager: &Arc<Manager>) -> Router {
-    let (watches, joins) = (manager.clone(), manager.clone());
+    let (watches, joins, adds) = (manager.clone(), manager.clone(), manager.clone());
     Router::new()
+        .on::<AddManager, _, _>(move |request, incoming| {
+            let (manager, described) = (adds.clone(), audit::describe(&request));
+            async move {
+                manager.check_adder(incoming.identified.as_deref(), &request)?;
+                let result = manager
+                    .add_manager(request, asked(&incoming), incoming.deadline)
+                    .await;
+                audit::record::<AddManager>(&incoming, &described, result)
+            }
+        })
         .on::<WatchPrincipals, _, _>(move |request, incoming| {
             let manager = watches.clone();
             let client = incoming.identified.as_ref();

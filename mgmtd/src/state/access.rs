@@ -111,7 +111,9 @@ impl Access {
             wrong.push("a key that is to be replaced is not on the list".to_owned());
         }
         for principal in self.principals.values() {
-            if principal.role.node_kind().is_some() != principal.node.is_some() {
+            if principal.role.node_kind().is_some() != principal.node.is_some()
+                && !principal.is_standing_invitation()
+            {
                 let Principal {
                     name, role, node, ..
                 } = principal;

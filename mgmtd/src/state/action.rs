@@ -46,7 +46,7 @@ mod settings;
 pub(crate) mod tests;
 
 pub(crate) use self::{
-    access::begin,
+    access::{begin, unused_node},
     jobs::take_step,
     policy::{enroll, entry_to_enroll, keyless_servers, refusal},
     renewal::finish_renewal,
@@ -92,6 +92,7 @@ pub(crate) fn act(cluster: &mut Cluster, action: &Action) -> Result<(Change, Act
         } => access::admit(cluster, *key, principal, Some(grant)),
         Action::SetGrant { name, grant } => access::set_grant(cluster, name, grant.as_ref()),
         Action::Join { invitation, key } => access::join(cluster, *invitation, *key),
+        Action::Enter { invitation, key } => access::enter(cluster, *invitation, *key),
         Action::Expel { name } => access::expel(cluster, name),
         Action::Encrypt(encryption) => policy::encrypt(cluster, *encryption),
         Action::Renew { name } => renewal::begin(cluster, name),
@@ -443,7 +444,8 @@ fn force(
     Ok((Change::Made, Acted::Forced(loss)))
 }
 
-fn loss(cluster: &Cluster, chain: &Chain, target: TargetId) -> Loss {
+/// The record of a loss for a chain that continues with `target`.
+pub(super) fn loss(cluster: &Cluster, chain: &Chain, target: TargetId) -> Loss {
     // A target that was forced earlier does not hold everything.
     let last = chain.targets.iter().filter(|target| {
         target.state == PublicState::LastServing && !cluster.left_at.contains_key(&target.id)

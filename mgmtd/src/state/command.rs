@@ -199,6 +199,11 @@ pub(crate) enum Action {
         chain: ChainId,
         location: Location,
     },
+    /// Adds a server that has used a standing invitation.
+    Enter {
+        invitation: PublicKey,
+        key: PublicKey,
+    },
 }
 
 impl Action {
@@ -207,6 +212,8 @@ impl Action {
         match self {
             Self::StartJob(goal) => goal.level(),
             Self::Configure(..) => 1,
+            Self::Enter { .. } => 2,
+            Self::Admit { principal, .. } if principal.is_standing_invitation() => 2,
             _ => 0,
         }
     }

@@ -17,8 +17,8 @@ use types::{
 const CHANGES_MAX: usize = 4096;
 
 /// What an operator can do about managers that are behind.
-pub(crate) const REMEDY: &str = "stop the managers, and keep all data directories as they are. Recovery from the maps of the storage nodes is not \
-                                 built yet. If the managers' newest data directories exist, start with these; see \"Managers with an old map\" in \
+pub(crate) const REMEDY: &str = "stop the managers, and keep all data directories as they are. If the managers' newest data directories exist, \
+                                 start with these. Otherwise use `penstock mgmtd --recover`; see \"Managers with an old map\" in \
                                  docs/operate/managers.md";
 
 /// The digest of the map after each change of its chains or tables, oldest first. It is part of the replicated state.

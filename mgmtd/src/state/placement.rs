@@ -21,7 +21,8 @@ use std::{
 
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use types::{
-    id::{ChainId, NodeId, TargetId},
+    chain::CREATED_MAX,
+    id::{ChainId, DiskIndex, NodeId, TargetId},
     node::Node,
     routing::RoutingInfo,
     status::{Status, StatusCode},
@@ -29,8 +30,6 @@ use types::{
 
 use super::command::Location;
 
-/// The most chains that one request creates: the log entry stays far below the largest frame.
-pub(crate) const CHAINS_MAX: u32 = 4096;
 /// The most replicas of a chain. A larger number is certainly a typing error.
 pub(crate) const REPLICAS_MAX: u32 = 16;
 /// The weight of the largest disk. Sizes are rounded to these steps, so that small differences move nothing.
@@ -404,9 +403,9 @@ impl Placement {
     }
 
     fn check_request(&self, count: u32, replicas: u32) -> Result<(), Status> {
-        if !(1..=CHAINS_MAX).contains(&count) || !(1..=REPLICAS_MAX).contains(&replicas) {
+        if !(1..=CREATED_MAX).contains(&count) || !(1..=REPLICAS_MAX).contains(&replicas) {
             let message = format!(
-                "{count} chains of {replicas} targets: a request creates 1 to {CHAINS_MAX} chains of 1 to {REPLICAS_MAX} targets"
+                "{count} chains of {replicas} targets: a request creates 1 to {CREATED_MAX} chains of 1 to {REPLICAS_MAX} targets"
             );
             return Err(Status::new(StatusCode::InvalidArgument, message));
         }
@@ -442,10 +441,13 @@ impl Placement {
                 random.random::<u32>(),
             )
         });
-        let disks = self
-            .disks
-            .keys()
-            .filter(|at| Some(&at.node) == best.map(|(node, _)| node));
+        let disks = best.into_iter().flat_map(|(&node, _)| {
+            let at = |disk| Location {
+                node,
+                disk: DiskIndex(disk),
+            };
+            self.disks.range(at(0)..=at(u8::MAX)).map(|(at, _)| at)
+        });
         if let Some(at) = disks.min_by_key(|at| self.cost(**at, 0)).copied() {
             self.enter(chain, at);
         }

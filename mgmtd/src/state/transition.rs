@@ -97,6 +97,26 @@ pub fn evaluate(
     Some(new)
 }
 
+/// Lets the other targets of the last serving set serve together with the one that `evaluate` has chosen, if they have the same chunks
+/// (protocol S6). They have missed no write, so they need no resync.
+pub(crate) fn with_equal_targets(
+    old: &Chain,
+    mut new: Chain,
+    are_equal: &dyn Fn([TargetId; 2]) -> bool,
+) -> Chain {
+    let has_served_last = |id| old.state_of(id) == Some(PublicState::LastServing);
+    let Some(head) = new.head().filter(|head| has_served_last(*head)) else {
+        return new;
+    };
+    for target in &mut new.targets {
+        if has_served_last(target.id) && are_equal([head, target.id]) {
+            target.state = PublicState::Serving;
+        }
+    }
+    new.targets = in_order(&new.targets);
+    new
+}
+
 /// Groups the targets by state. Within a group they keep their order.
 pub(crate) fn in_order(targets: &[ChainTarget]) -> Vec<ChainTarget> {
     let mut targets = targets.to_vec();

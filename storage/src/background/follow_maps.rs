@@ -1,17 +1,25 @@
 //! Starts and ends the tasks of a node as the map requires: one task for repairs, and several for each target.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
-use common::shutdown::ShutdownSignal;
+use common::{shutdown::ShutdownSignal, text::some_of};
 use types::{routing::RoutingInfo, target::LocalState, version::ChainVersion};
 
 use super::{lifecycle, repair, resync};
 use crate::{
     disk::Disk,
-    node::Node,
+    node::{Node, ROUTINE_PERIOD},
     serve::{confirm, reach},
     target::{Target, View},
 };
+
+/// How long the watch may take to bring a map that a reply to a heartbeat has announced.
+const WATCH_PATIENCE: Duration = Duration::from_millis(200);
+/// How long the managers may take to send it then.
+const FETCH_LIMIT: Duration = Duration::from_millis(500);
 
 impl Node {
     /// Follows the map until shutdown. Each target of this node gets four tasks: one follows its public state, one
@@ -21,17 +29,81 @@ impl Node {
             let run = repair::run(self.clone(), damages, end.clone());
             drop(self.env.spawn("repair", run));
         }
-        let mut maps = self.routing.subscribe();
+        let for_targets = end.clone();
+        tokio::select! {
+            biased;
+            () = end.wait() => {}
+            () = self.keep_targets(&for_targets) => {}
+            () = self.note_applied_maps() => {}
+            () = self.fetch_announced_maps() => {}
+        }
+    }
+
+    async fn keep_targets(self: &Arc<Self>, end: &ShutdownSignal) {
+        let (mut maps, mut seen) = (self.routing.subscribe(), None);
+        let mut summarised = self.env.now();
         loop {
             let map = maps.borrow_and_update().clone();
-            self.retire(&map);
-            self.leave_replaced_disks();
-            self.adopt(&map, &end);
+            if self.leave_replaced_disks() | (seen.replace(map.version) != Some(map.version)) {
+                self.retire(&map);
+                self.adopt(&map, end);
+            }
             self.show_readiness(&map);
+            if self.env.now() >= summarised + ROUTINE_PERIOD {
+                summarised = self.env.now();
+                self.summarise_log();
+            }
             tokio::select! {
                 changed = maps.changed() => if changed.is_err() { return },
                 () = self.env.sleep(Duration::from_millis(500)) => {}
-                () = end.wait() => return,
+            }
+        }
+    }
+
+    /// Finds out which map heartbeats may name. A node that returns gets its lease only when all of its targets use the new one.
+    async fn note_applied_maps(&self) {
+        let (mut maps, mut stored) = (self.routing.subscribe(), None);
+        loop {
+            let map = maps.borrow_and_update().clone();
+            self.map_file.until_usable(map.version).await;
+            for target in self.targets() {
+                let Some(chain) = map.chains.get(&target.chain) else {
+                    continue;
+                };
+                let (mut views, mut retired) = (target.subscribe(), target.retired());
+                // A target that has not seen any map does not serve.
+                let is_current = |view: &Arc<View>| {
+                    view.chain.version >= chain.version || view.chain.version.0 == 0
+                };
+                tokio::select! {
+                    biased;
+                    _ = views.wait_for(is_current) => {}
+                    () = retired.wait() => {}
+                }
+            }
+            self.applied.store(map.version.0, Ordering::SeqCst);
+            // A metadata server waits until all nodes have stored new files of the namespace (NL5).
+            let before = std::mem::replace(&mut stored, map.stored.clone());
+            if before != stored || !self.lease.is_valid(self.env.now()) {
+                self.report_soon();
+            }
+            if maps.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Gets a map that the watch does not bring, because it waits for a manager that is gone.
+    async fn fetch_announced_maps(&self) {
+        let mut announced = self.announced.subscribe();
+        while announced.changed().await.is_ok() {
+            let newest = *announced.borrow_and_update();
+            self.env.sleep(WATCH_PATIENCE).await;
+            let known = self.routing.current().version;
+            if known < newest {
+                self.routing
+                    .refresh(known, self.env.now() + FETCH_LIMIT)
+                    .await;
             }
         }
     }
@@ -42,17 +114,8 @@ impl Node {
         if map.version.0 == 0 {
             return;
         }
-        let mut targets = self.targets.write();
-        let gone: Vec<Arc<Target>> = targets
-            .all
-            .values()
-            .filter(|target| !map.targets.contains_key(&target.id))
-            .cloned()
-            .collect();
-        for target in gone {
-            targets.all.remove(&target.id);
-            targets.of_chain.remove(&target.chain);
-            target.retire();
+        let is_gone = |target: &Target| !map.targets.contains_key(&target.id);
+        for target in self.targets.write().retire(is_gone) {
             tracing::info!(
                 target = target.id.0,
                 chain = target.chain.0,
@@ -63,20 +126,14 @@ impl Node {
     }
 
     /// Ends the targets of disks that are out of service, and in whose place another disk was opened. They begin again on that disk, as they
-    /// would after a restart of the node.
-    fn leave_replaced_disks(&self) {
-        let (disks, mut targets) = (self.disks(), self.targets.write());
-        let is_replaced = |target: &&Arc<Target>| {
+    /// would after a restart of the node. Returns whether there were any.
+    fn leave_replaced_disks(&self) -> bool {
+        let disks = self.disks();
+        let is_replaced = |target: &Target| {
             let mut others = disks.iter().filter(|disk| !Arc::ptr_eq(disk, &target.disk));
             others.any(|disk| disk.index == target.disk.index)
         };
-        let replaced: Vec<Arc<Target>> =
-            targets.all.values().filter(is_replaced).cloned().collect();
-        for target in replaced {
-            targets.all.remove(&target.id);
-            targets.of_chain.remove(&target.chain);
-            target.retire();
-        }
+        !self.targets.write().retire(is_replaced).is_empty()
     }
 
     /// Starts the targets of this node that are new in the map.
@@ -99,12 +156,8 @@ impl Node {
                 local: LocalState::Offline,
                 routing: map.version,
             };
-            let target = Arc::new(Target::new(entry.id, disk, view));
-            {
-                let mut targets = self.targets.write();
-                targets.all.insert(target.id, target.clone());
-                targets.of_chain.insert(target.chain, target.clone());
-            }
+            let target = Arc::new(Target::new(entry.id, disk, view, self.changes.clone()));
+            self.targets.write().add(&target);
             let drive = lifecycle::run(self.clone(), target.clone(), end.clone());
             self.spawn_for(&target, "target", drive);
             let fill = resync::fill_successors(self.clone(), target.clone(), end.clone());
@@ -157,7 +210,7 @@ impl Node {
         if closed.is_empty() {
             self.readiness.ready("targets");
         } else {
-            let list = closed.join(", ");
+            let list = some_of(closed.into_iter());
             self.readiness
                 .not_ready("targets", format!("waiting to come back: {list}"));
         }

@@ -1,7 +1,8 @@
-//! The heartbeat of a storage node (protocol M3, M4): reports disks and targets, and renews the lease.
+//! The heartbeat of a storage node (protocol M3, M4, M10): reports disks and the targets that have changed, and renews the lease.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
+    ops::Bound,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -10,122 +11,223 @@ use common::env::Instant;
 use discovery::MgmtdClient;
 use role::Reporter;
 use types::{
-    id::TargetId,
-    rpc::mgmtd::{Heartbeat, ResyncReport, SendHeartbeat, TargetReport},
+    chunk::ContentDigest,
+    extension::{Extensions, Tag},
+    id::{DiskIndex, TargetId},
+    rpc::mgmtd::{Heartbeat, HeartbeatReply, SendHeartbeat, TargetReport},
     status::{Status, StatusCode},
-    target::LocalState,
+    target::{LocalState, PublicState},
     timeouts::HEARTBEAT_LIMIT,
-    version::RoutingVersion,
+    version::{HeartbeatNumber, RoutingVersion},
 };
 
 use super::{deletion, leaving};
-use crate::{metrics, node::Node, serve::reach};
+use crate::{metrics, node::Node, serve::reach, target::Target};
 
 /// How long one manager may take to answer.
 const ATTEMPT: Duration = Duration::from_millis(500);
+/// The least time between two heartbeats that are sent early, so that many changes in a row share one.
+const EARLY_PAUSE: Duration = Duration::from_millis(50);
+/// Each heartbeat looks at the sizes of so many targets, in turn.
+const SIZES_MAX: usize = 32;
+/// So many digests fit into the extensions of a heartbeat. Further targets return by a comparison with their predecessor.
+const DIGESTS_MAX: usize = 192;
 
 /// Reports the state of a storage node.
 pub(crate) struct Heartbeats {
-    pub(crate) node: Arc<Node>,
-    pub(crate) mgmtd: MgmtdClient,
-    /// The version of the manager's map; 0 if the last heartbeat was not answered.
-    pub(crate) newest: RoutingVersion,
-    /// The serving targets that the last answered heartbeat has reported as closed.
-    pub(crate) closed: BTreeSet<TargetId>,
+    node: Arc<Node>,
+    mgmtd: MgmtdClient,
+    /// The last heartbeat that was answered. `None` if the next one must have all targets.
+    answered: Option<HeartbeatNumber>,
+    /// The last report about each target.
+    reports: BTreeMap<TargetId, TargetReport>,
+    /// The targets whose last report was in no answered heartbeat.
+    unconfirmed: BTreeSet<TargetId>,
+    /// The targets that drive a resync, or cannot reach a successor.
+    busy: BTreeSet<TargetId>,
+    /// The disks that had failed at the last heartbeat.
+    failed_disks: BTreeSet<DiskIndex>,
+    /// The last target whose size was looked at.
+    sized: Option<TargetId>,
+    /// Until when no heartbeat is sent early.
+    quiet_until: Option<Instant>,
 }
 
 impl Reporter for Heartbeats {
-    /// Targets of a disk that failed leave their chains first.
     fn report(&mut self, heartbeat: &mut Heartbeat) {
-        let node = &*self.node;
-        let map = node.routing.current();
-        heartbeat.cluster = map.cluster;
-        // A node that returns gets its lease only when all of its targets use the new map.
-        heartbeat.routing_version = map.version;
-        heartbeat.targets.clear();
-        for target in node.targets() {
-            if let Some(reason) = target.disk.failure() {
-                node.take_out(&target, &format!("its disk failed: {reason}"));
-            }
-            let view = target.view();
-            if view.chain.version.0 == 0 {
-                // The target has not seen any map yet.
-                continue;
-            }
-            heartbeat.routing_version = heartbeat.routing_version.min(view.routing);
-            let used = |engine: &engine::Engine| engine.used_by(target.id);
-            heartbeat.targets.push(TargetReport {
-                target: target.id,
-                chain_version: view.chain.version,
-                state: if target.disk.failure().is_some() {
-                    LocalState::Offline
-                } else {
-                    view.local
-                },
-                used_bytes: target.disk.engine().map_or(0, used),
-                version_sum: target.version_sum.load(Ordering::SeqCst),
-            });
-        }
+        let node = self.node.clone();
+        heartbeat.cluster = node.routing.current().cluster;
+        heartbeat.routing_version = RoutingVersion(node.applied.load(Ordering::SeqCst));
         let disks = node.all_disks();
         heartbeat.disks = disks.values().map(|disk| disk.report()).collect();
-        (heartbeat.resyncs, heartbeat.cut_off) = self.resyncs();
-        heartbeat.deleted = deletion::deleted(node);
+        let failed = disks.values().filter(|disk| disk.failure().is_some());
+        self.note_failed_disks(failed.map(|disk| disk.index).collect());
+        for id in node.changes.take().into_iter().chain(self.next_sizes()) {
+            self.look_at(id);
+        }
+        self.add_targets(heartbeat);
+        self.add_resyncs(heartbeat);
+        heartbeat.deleted = deletion::deleted(&node);
     }
 
     async fn send(&mut self, heartbeat: &Heartbeat, sent: Instant) {
-        let node = &*self.node;
-        self.newest = RoutingVersion(0);
         let limit = sent + HEARTBEAT_LIMIT;
         let call = self
             .mgmtd
             .call_within::<SendHeartbeat>(heartbeat, limit, ATTEMPT);
         match call.await {
-            Ok(reply) => {
-                self.mgmtd.learn_secret(&reply);
-                let lease = Duration::from_millis(reply.lease_ms);
-                node.lease.renew(sent, lease);
-                node.readiness.ready("mgmtd");
-                for step in reply.step_down {
-                    node.step_down(step);
-                }
-                self.newest = reply.routing_version;
-                if !reply.delete.is_empty() || !node.unwanted.borrow().1.is_empty() {
-                    node.unwanted
-                        .send_replace((reply.routing_version, reply.delete));
-                }
-                let closed = leaving::closed(node, heartbeat);
-                let new: Vec<TargetId> = closed.difference(&self.closed).copied().collect();
-                if !new.is_empty() {
-                    let asking = leaving::ask_for_reports(self.node.clone(), new);
-                    drop(node.env.spawn("ask-for-reports", asking));
-                }
-                self.closed = closed;
+            Ok(reply) => self.take_reply(heartbeat, reply, sent),
+            // A new leader does not know the other targets, and a manager of an older release does not know the tag.
+            Err(status)
+                if matches!(status.code, StatusCode::Conflict | StatusCode::Unsupported)
+                    && self.answered.take().is_some() =>
+            {
+                self.quiet_until = None;
+                self.node.report_soon();
             }
             Err(status) => self.failed(&status, sent),
         }
     }
 
-    /// Gets the map if the manager has a newer one: the watch may wait for a manager that is gone, and a node that uses
-    /// an old map is soon declared failed.
     async fn pause(&mut self, due: Instant) {
-        let node = &*self.node;
-        let rest = async {
-            let known = node.routing.current().version;
-            if known < self.newest {
-                // There is time for this even if the reply took as long as the pause.
-                let limit = due.max(node.env.now() + ATTEMPT);
-                node.routing.refresh(known, limit).await;
+        let (env, report) = (&self.node.env, &self.node.report);
+        let early = async {
+            if let Some(until) = self.quiet_until {
+                env.sleep_until(until).await;
             }
-            node.env.sleep_until(due).await;
+            report.notified().await;
         };
         tokio::select! {
-            () = rest => {}
-            () = node.report.notified() => {}
+            () = env.sleep_until(due) => {}
+            () = early => self.quiet_until = Some(env.now() + EARLY_PAUSE),
         }
     }
 }
 
 impl Heartbeats {
+    pub(crate) fn new(node: Arc<Node>, mgmtd: MgmtdClient) -> Self {
+        Self {
+            node,
+            mgmtd,
+            answered: None,
+            reports: BTreeMap::new(),
+            unconfirmed: BTreeSet::new(),
+            busy: BTreeSet::new(),
+            failed_disks: BTreeSet::new(),
+            sized: None,
+            quiet_until: None,
+        }
+    }
+
+    fn note_failed_disks(&mut self, failed_disks: BTreeSet<DiskIndex>) {
+        if !failed_disks.is_subset(&self.failed_disks) {
+            // `report_of` takes them out.
+            let targets = self.node.targets();
+            targets.iter().for_each(|target| target.note_change());
+        }
+        self.failed_disks = failed_disks;
+    }
+
+    fn next_sizes(&mut self) -> Vec<TargetId> {
+        let after = self.sized.map_or(Bound::Unbounded, Bound::Excluded);
+        let following = self.reports.range((after, Bound::Unbounded));
+        let next = following.chain(&self.reports).map(|(id, _)| *id);
+        let next: Vec<TargetId> = next.take(SIZES_MAX.min(self.reports.len())).collect();
+        self.sized = next.last().copied();
+        next
+    }
+
+    /// Updates the report about a target.
+    fn look_at(&mut self, id: TargetId) {
+        let target = self.node.target(id);
+        let Some(report) = target.as_deref().and_then(|it| report_of(&self.node, it)) else {
+            // Only a heartbeat with all targets says that one is gone.
+            if self.reports.remove(&id).is_some() {
+                self.answered = None;
+            }
+            return;
+        };
+        if self.reports.insert(id, report.clone()) != Some(report) {
+            self.unconfirmed.insert(id);
+        }
+        self.busy.insert(id);
+    }
+
+    fn add_targets(&self, heartbeat: &mut Heartbeat) {
+        heartbeat.targets = match self.answered {
+            Some(_) => {
+                let changed = self
+                    .unconfirmed
+                    .iter()
+                    .filter_map(|id| self.reports.get(id));
+                changed.cloned().collect()
+            }
+            None => self.reports.values().cloned().collect(),
+        };
+        let online = heartbeat
+            .targets
+            .iter()
+            .filter(|it| it.state == LocalState::Online);
+        let digests = online.filter_map(|report| {
+            let target = self.node.target(report.target)?;
+            let has_served_last = target.view().public(target.id) == PublicState::LastServing;
+            Some((target.id, target.digest().filter(|_| has_served_last)?))
+        });
+        let digests: Vec<(TargetId, ContentDigest)> = digests.take(DIGESTS_MAX).collect();
+        heartbeat.extensions = Extensions::NONE;
+        if let Some(number) = self.answered {
+            let set = heartbeat.extensions.set(Tag::CHANGES_SINCE, &number);
+            set.expect("a number fits into an empty list");
+        }
+        if !digests.is_empty() && heartbeat.extensions.set(Tag::DIGESTS, &digests).is_err() {
+            tracing::debug!("the digests do not fit into the heartbeat");
+        }
+    }
+
+    /// Adds the progress of the resyncs that this node drives, and the successors that it cannot reach.
+    fn add_resyncs(&mut self, heartbeat: &mut Heartbeat) {
+        let (node, mut resyncs, mut cut_off) = (&*self.node, Vec::new(), Vec::new());
+        let now = node.env.now();
+        self.busy.retain(|id| {
+            let Some(target) = node.target(*id) else {
+                return false;
+            };
+            let report = target.resync.lock().as_mut().map(|it| it.report(now));
+            let is_busy = report.is_some() || !target.reach.lock().lost().is_empty();
+            resyncs.extend(report);
+            cut_off.extend(reach::cut_off(&target));
+            is_busy
+        });
+        let left = resyncs.iter().map(|r| r.total_bytes - r.done_bytes).sum();
+        metrics::resync_left(left, resyncs.iter().map(|r| r.left_chunks).sum());
+        (heartbeat.resyncs, heartbeat.cut_off) = (resyncs, cut_off);
+    }
+
+    fn take_reply(&mut self, heartbeat: &Heartbeat, reply: HeartbeatReply, sent: Instant) {
+        let node = &*self.node;
+        self.mgmtd.learn_secret(&reply);
+        node.lease
+            .renew(sent, Duration::from_millis(reply.lease_ms));
+        node.readiness.ready("mgmtd");
+        self.answered = Some(heartbeat.number);
+        self.unconfirmed.clear();
+        for step in reply.step_down {
+            node.step_down(step);
+        }
+        if reply.routing_version > node.routing.current().version {
+            node.announced.send_replace(reply.routing_version);
+        }
+        if !reply.delete.is_empty() || !node.unwanted.borrow().1.is_empty() {
+            node.unwanted
+                .send_replace((reply.routing_version, reply.delete));
+        }
+        let closed = leaving::closed(node, heartbeat);
+        if !closed.is_empty() {
+            let asking = leaving::ask_for_reports(self.node.clone(), closed);
+            drop(node.env.spawn("ask-for-reports", asking));
+        }
+    }
+
     fn failed(&self, status: &Status, sent: Instant) {
         let node = &*self.node;
         if status.code == StatusCode::StaleHeartbeat {
@@ -142,18 +244,20 @@ impl Heartbeats {
                 .not_ready("mgmtd", format!("no lease: {status}"));
         }
     }
+}
 
-    /// The progress of the resyncs that this node drives, and the successors that it cannot reach.
-    fn resyncs(&self) -> (Vec<ResyncReport>, Vec<TargetId>) {
-        let (mut resyncs, mut cut_off) = (Vec::new(), Vec::new());
-        let now = self.node.env.now();
-        for target in self.node.targets() {
-            let progress = &mut *target.resync.lock();
-            resyncs.extend(progress.as_mut().map(|progress| progress.report(now)));
-            cut_off.extend(reach::cut_off(&target));
-        }
-        let left = resyncs.iter().map(|r| r.total_bytes - r.done_bytes).sum();
-        metrics::resync_left(left, resyncs.iter().map(|r| r.left_chunks).sum());
-        (resyncs, cut_off)
+/// `None` if the target has not seen any map yet.
+fn report_of(node: &Node, target: &Target) -> Option<TargetReport> {
+    if let Some(reason) = target.disk.failure() {
+        node.take_out(target, &format!("its disk failed: {reason}"));
     }
+    let view = Some(target.view()).filter(|view| view.chain.version.0 > 0)?;
+    let used = |engine: &engine::Engine| engine.used_by(target.id);
+    Some(TargetReport {
+        target: target.id,
+        chain_version: view.chain.version,
+        state: view.local,
+        used_bytes: target.disk.engine().map_or(0, used),
+        version_sum: target.version_sum.load(Ordering::SeqCst),
+    })
 }

@@ -20,7 +20,7 @@ const REPORT_LIMIT: Duration = Duration::from_millis(500);
 const LEAVE_LIMIT: Duration = Duration::from_millis(2500);
 
 /// The targets that a heartbeat reports as closed, and on which their chains still rely.
-pub(crate) fn closed(node: &Node, heartbeat: &Heartbeat) -> BTreeSet<TargetId> {
+pub(crate) fn closed(node: &Node, heartbeat: &Heartbeat) -> Vec<TargetId> {
     let closed = heartbeat.targets.iter().filter(|report| {
         let serves = |target: Arc<Target>| target.view().public(target.id) == PublicState::Serving;
         report.state == LocalState::Offline && node.target(report.target).is_some_and(serves)

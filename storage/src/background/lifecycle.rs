@@ -12,6 +12,7 @@ use common::shutdown::ShutdownSignal;
 use engine::Engine;
 use types::{
     chunk::ChunkMeta,
+    id::DiskId,
     routing::RoutingInfo,
     rpc::storage::ChannelDone,
     status::Status,
@@ -23,7 +24,7 @@ use crate::{
     node::Node,
     replica::{
         dedup::DedupTable,
-        sync::{FIRST_CHUNK, next_page, version_sum},
+        sync::{Digesting, FIRST_CHUNK, next_page, version_sum},
         update,
     },
     target::{
@@ -38,34 +39,39 @@ const PAGE: usize = 1024;
 const RETRY: Duration = Duration::from_millis(200);
 /// Follows the maps until shutdown.
 pub(crate) async fn run(node: Arc<Node>, target: Arc<Target>, mut end: ShutdownSignal) {
-    let mut maps = node.routing.subscribe();
+    let (mut maps, mut views) = (node.routing.subscribe(), target.subscribe());
     loop {
+        views.mark_unchanged();
         let map = maps.borrow_and_update().clone();
         let applied = tokio::select! {
             applied = apply(&node, &target, &map) => applied,
             () = end.wait() => return,
         };
-        let again = match applied {
-            Ok(()) => Duration::MAX,
-            Err(status) => {
-                tracing::warn!(target = target.id.0, %status, "cannot follow the map yet");
-                RETRY
-            }
-        };
+        if let Err(status) = applied {
+            tracing::warn!(target = target.id.0, %status, "cannot follow the map yet");
+            node.env.sleep(RETRY).await;
+            continue;
+        }
+        let seen = concerns(&target, &map);
+        drop(map);
         tokio::select! {
-            changed = maps.changed() => if changed.is_err() { return },
-            () = node.env.sleep(again.min(Duration::from_secs(3600))) => {}
+            changed = maps.wait_for(|map| concerns(&target, map) != seen) => if changed.is_err() { return },
+            _ = views.changed() => {}
             () = end.wait() => return,
         }
     }
 }
 
+/// What `apply` uses of a map. Most maps change nothing of that.
+fn concerns(target: &Target, map: &RoutingInfo) -> Option<(ChainVersion, Option<DiskId>)> {
+    let (chain, entry) = (map.chains.get(&target.chain)?, map.targets.get(&target.id)?);
+    Some((chain.version, entry.opened_on))
+}
+
 /// Takes all steps that the map requires.
 async fn apply(node: &Node, target: &Target, map: &RoutingInfo) -> Result<(), Status> {
-    let Some(chain) = map.chains.get(&target.chain) else {
-        return Ok(());
-    };
-    let Some(entry) = map.targets.get(&target.id) else {
+    let chain = map.chains.get(&target.chain);
+    let Some((chain, entry)) = chain.zip(map.targets.get(&target.id)) else {
         // The target was removed; the node ends its tasks soon.
         return Ok(());
     };
@@ -108,7 +114,9 @@ async fn apply(node: &Node, target: &Target, map: &RoutingInfo) -> Result<(), St
         }
         if !is_there {
             engine.create_target(target.id, target.chain).await?;
-            tracing::info!(target = target.id.0, chain = target.chain.0, "target made");
+            if node.may_log() {
+                tracing::info!(target = target.id.0, chain = target.chain.0, "target made");
+            }
             // A new target is empty: it has no pending versions, and no channels to read.
             publish(node, target, view.local, next(LocalState::Online));
             continue;
@@ -148,7 +156,7 @@ fn publish(node: &Node, target: &Target, expected: LocalState, next: View) -> bo
     published.is_some()
 }
 
-/// Waits for updates under way to end, and reads the table of channels and the sum of versions (DU4) from the records again.
+/// Waits for updates under way to end, and reads the table of channels, the sum of versions (DU4) and the digest (S6) from the records again.
 ///
 /// A target that served last keeps its table, because the chain continues with its data. Any other target is
 /// resynced, which may undo updates that are in its table. So its table is cleared, and that is durable before a
@@ -170,15 +178,17 @@ async fn reopen(
         engine.clear_channels(target.id).await?;
         *target.dedup.lock() = DedupTable::default();
     }
-    let (mut from, mut sum) = (Some(FIRST_CHUNK), 0_u64);
+    let (mut from, mut sum, mut digest) = (Some(FIRST_CHUNK), 0_u64, Digesting::default());
     while let Some(start) = from {
         let page = engine.list(target.id, start, PAGE)?;
         remember(node, target, &page);
         sum = sum.saturating_add(version_sum(&page));
+        digest.add(&page);
         from = next_page(&page, PAGE);
         tokio::task::yield_now().await;
     }
     target.version_sum.store(sum, Ordering::SeqCst);
+    target.set_digest(digest.finish());
     Ok(())
 }
 
@@ -240,6 +250,7 @@ async fn settle_all(
     version: ChainVersion,
 ) -> Result<(), Status> {
     let _alone = target.open_lock.write().await;
+    target.set_digest(None);
     let (mut from, mut count) = (Some(FIRST_CHUNK), 0_usize);
     while let Some(start) = from {
         let page = engine.list(target.id, start, PAGE)?;

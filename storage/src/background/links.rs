@@ -17,6 +17,11 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// The shortest of this many counts, so that a link is not slow because it is busy for a moment.
 const SAMPLES: usize = 5;
 
+/// The most links that are measured in one round, in turn. As many again are measured because they were slow.
+const LINKS_MAX: usize = 8;
+/// A link whose last round trip took longer is measured in each round, in microseconds.
+const SLOW_MICROS: u64 = 20_000;
+
 /// The last round trips to each node, in microseconds.
 #[derive(Debug, Default)]
 pub(crate) struct Links(Mutex<BTreeMap<NodeId, VecDeque<u64>>>);
@@ -34,9 +39,9 @@ impl Links {
     /// Measures until shutdown.
     pub(crate) async fn measure(&self, node: &Node, mut end: ShutdownSignal) {
         let rounds = async {
-            loop {
+            for round in 0.. {
                 node.env.sleep(INTERVAL).await;
-                self.measure_once(node).await;
+                self.measure_once(node, round).await;
             }
         };
         tokio::select! {
@@ -45,14 +50,31 @@ impl Links {
         }
     }
 
-    async fn measure_once(&self, node: &Node) {
+    /// Forgets the nodes that are no successors any more, and returns those to measure.
+    fn choose(&self, successors: &BTreeSet<NodeId>, round: usize) -> BTreeSet<NodeId> {
+        let mut links = self.0.lock();
+        links.retain(|id, _| successors.contains(id));
+        let slow = links
+            .iter()
+            .filter(|(_, times)| times.front() > Some(&SLOW_MICROS));
+        let first = round * LINKS_MAX % successors.len().max(1);
+        let in_turn = successors.iter().cycle().skip(first).take(LINKS_MAX);
+        in_turn
+            .chain(slow.map(|(id, _)| id).take(LINKS_MAX))
+            .copied()
+            .collect()
+    }
+
+    async fn measure_once(&self, node: &Node, round: usize) {
         let (map, targets) = (node.routing.current(), node.targets());
         let successors = targets.iter().filter_map(|target| {
             let next = map.node_of(target.view().chain.successor(target.id)?.id)?;
             Some((next.id, next.addresses.first()?))
         });
-        let mut asked = Vec::new();
-        for (id, address) in successors.collect::<BTreeSet<_>>() {
+        let (successors, mut asked): (BTreeMap<_, _>, _) = (successors.collect(), Vec::new());
+        let chosen = self.choose(&successors.keys().copied().collect(), round);
+        for id in chosen.iter().copied() {
+            let address = successors[&id];
             asked.push(async move {
                 let begun = node.env.now();
                 probe::release(&node.endpoint, address, begun + INTERVAL)
@@ -65,7 +87,8 @@ impl Links {
         // A node that does not answer is not slow. It is away or cut off, which other checks show.
         let answered = join_all(asked).await.into_iter().flatten();
         let mut links = self.0.lock();
-        let mut before = std::mem::take(&mut *links);
+        let before = chosen.iter().filter_map(|id| links.remove_entry(id));
+        let mut before: BTreeMap<_, _> = before.collect();
         for (id, micros) in answered {
             let mut times = before.remove(&id).unwrap_or_default();
             times.truncate(SAMPLES - 1);

@@ -1,6 +1,8 @@
 //! Resyncs a returning target (protocol section 8). Its predecessor does this, which is the last serving target of
 //! the chain.
 //!
+//! A target that has missed no write has the same digest as its predecessor, and needs no walk (S6). Otherwise:
+//!
 //! The resync walks through both lists of chunks in order, page by page. Each chunk that differs is sent whole while
 //! its chunk lock is held, so it is ordered with the writes of clients. Writes that arrive meanwhile are forwarded to
 //! the syncing target anyway (W9). At the end the target gets the table of channels (W2), because a chunk carries
@@ -35,21 +37,22 @@ use types::{
         BulkIndex, Rpc,
         storage::{
             AdoptChannels, AdoptChannelsRequest, CHANNELS_LENGTH_MAX, Change, FinishSync,
-            FinishSyncRequest, ForwardRequest, ForwardUpdate, ListChunks, ListChunksRequest,
+            FinishSyncRequest, ForwardRequest, ForwardUpdate, GetDigest, ListChunks,
+            ListChunksRequest,
         },
     },
     status::{Status, StatusCode},
     target::PublicState,
 };
 
-pub(crate) use self::receive::{adopt_channels, finish_sync, list_chunks};
+pub(crate) use self::receive::{adopt_channels, digest, finish_sync, list_chunks};
 use self::walk::{Walk, is_about_one_chunk};
 use crate::{
     metrics,
     node::Node,
     replica::{
         role::{Standing, address_of},
-        sync::{Page, compare, next_page},
+        sync::{Digesting, FIRST_CHUNK, Page, compare, next_page},
         version::size_class,
     },
     serve::{change, confirm, reach},
@@ -91,6 +94,7 @@ pub(crate) async fn fill_successors(node: Arc<Node>, target: Arc<Target>, mut en
             let walk = Walk::resume(walked.take(), successor, version);
             if walk.is_new() {
                 *target.resync.lock() = Some(Progress::new(successor));
+                target.note_change();
             }
             let walk = walked.insert(walk);
             let changed =
@@ -124,13 +128,20 @@ async fn fill(node: &Node, target: &Target, walk: &mut Walk) {
     if walk.finished {
         return;
     }
-    tracing::info!(
-        target = target.id.0,
-        successor,
-        version,
-        from = %walk.cursor,
-        "resync begins"
-    );
+    if walk.is_new() && is_equal(node, target, walk).await == Ok(true) {
+        // If this fails, the walk does it again.
+        if end(node, target, walk, Vec::new()).await.is_ok() {
+            tracing::debug!(
+                target = target.id.0,
+                successor,
+                "the successor has missed no write"
+            );
+            return target.reach.lock().filled(walk.successor);
+        }
+    }
+    if node.may_log() {
+        tracing::info!(target = target.id.0, successor, version, from = %walk.cursor, "resync begins");
+    }
     let first = || Backoff::new(PAUSE_MIN, PAUSE_MAX);
     let mut backoff = first();
     let mut left_backoff = Backoff::new(LEFT_PAUSE_MIN, LEFT_PAUSE_MAX);
@@ -158,14 +169,43 @@ async fn fill(node: &Node, target: &Target, walk: &mut Walk) {
     target.reach.lock().filled(walk.successor);
     let counts = target.resync.lock().as_ref().map(Progress::counts);
     let (compared, sent) = counts.unwrap_or_default();
-    tracing::info!(
-        target = target.id.0,
-        successor,
-        version,
-        compared,
-        sent,
-        "resync is done"
+    if node.may_log() {
+        tracing::info!(
+            target = target.id.0,
+            successor,
+            version,
+            compared,
+            sent,
+            "resync is done"
+        );
+    }
+}
+
+/// Whether the successor has missed no write (S6). Each chunk here is looked at after the successor has begun to get all writes, as in a walk.
+async fn is_equal(node: &Node, target: &Target, walk: &Walk) -> Result<bool, Status> {
+    let Some(theirs) = ask::<GetDigest>(node, walk, &naming(target, walk)).await? else {
+        return Ok(false);
+    };
+    let (engine, mut mine, mut from) = (
+        target.disk.engine()?,
+        Digesting::default(),
+        Some(FIRST_CHUNK),
     );
+    while let Some(start) = from {
+        let page = engine.list(target.id, start, PAGE)?;
+        mine.add(&page);
+        from = next_page(&page, PAGE);
+        tokio::task::yield_now().await;
+    }
+    Ok(mine.finish() == Some(theirs) || node.env.makes_mistake("trust-any-digest"))
+}
+
+fn naming(target: &Target, walk: &Walk) -> FinishSyncRequest {
+    FinishSyncRequest {
+        chain: target.chain,
+        chain_version: walk.version,
+        target: walk.successor,
+    }
 }
 
 /// Handles one page, or the end.
@@ -225,12 +265,7 @@ async fn end(
     // From now on the successor serves the chunks that were equal, so the head must have committed them.
     confirm::everything(node, target).await?;
     send_channels(node, target, walk).await?;
-    let request = FinishSyncRequest {
-        chain: target.chain,
-        chain_version: walk.version,
-        target: walk.successor,
-    };
-    ask::<FinishSync>(node, walk, &request).await?;
+    ask::<FinishSync>(node, walk, &naming(target, walk)).await?;
     walk.finished = true;
     Ok(Stepped::End)
 }

@@ -167,20 +167,16 @@ fn judge(
         }
         Ok(Some(Mark::New {
             replaces: Some(lost),
-        })) => {
-            let why = match taken.get(lost) {
-                Some(there) => format!("that is not lost: it is {}", there.display()),
-                None if !membership.in_use.contains(lost) => {
-                    "no chain has a target there".to_owned()
-                }
-                None => return Ok((*lost, Verdict::New)),
-            };
-            refuse(format!(
-                "this new disk was to replace disk {lost}, but {why}; run `penstock admin disk init {}` again, without \
+        })) => match taken.get(lost) {
+            Some(there) => refuse(format!(
+                "this new disk was to replace disk {lost}, but that is not lost: it is {}; run `penstock admin disk init {}` again, without \
                  --replace or with another number",
+                there.display(),
                 found.dir.display()
-            ))
-        }
+            )),
+            // Its replicas may have been made elsewhere by now. Then a rebalance fills the new disk.
+            None => Ok((*lost, Verdict::New)),
+        },
         Ok(Some(Mark::New { replaces: None })) => Ok((free()?, Verdict::New)),
         Ok(None) if membership.is_new() => Ok((free()?, Verdict::Unmarked)),
         Ok(None) => Err(Refusal::Unmarked),
@@ -324,10 +320,8 @@ mod tests {
         );
         let there = admitted(&[0], &[used(1, 0), replacing(0)]);
         expect(&there, &[(0, "known"), (1, "that is not lost: it is /0")]);
-        expect(
-            &admitted(&[0], &[replacing(7)]),
-            &[(0, "no chain has a target there")],
-        );
+        // The cluster has healed, so no chain has a target there any more.
+        expect(&admitted(&[0], &[replacing(7)]), &[(7, "new")]);
     }
 
     #[test]

@@ -27,8 +27,30 @@ const LOOK_LIMIT: Duration = Duration::from_secs(30);
 const INCOMPLETE: &str = "it should have targets, but its records are missing. If it is being copied, start the node again when that has ended. \
                           If it is lost, empty the directory, and see `penstock admin disk init --help`";
 
+/// Reads the marks of the configured directories. The default disk stays in use while it has targets, also if `disks` was set since.
+pub(crate) async fn look_at_all(
+    env: &Env,
+    config: &StorageConfig,
+    membership: &Membership,
+) -> Vec<FoundDirectory> {
+    let (mut found, default) = (look(env, config.disk_dirs()).await, config.default_disk());
+    if !membership.is_new() && found.iter().all(|it| it.dir != default) {
+        let id_of = |it: &FoundDirectory| match &it.mark {
+            Ok(Some(Mark::Used(owner))) => Some(owner.id),
+            _ => None,
+        };
+        // It may have been copied to one of the others.
+        let is_needed =
+            |id| membership.opened.contains(&id) && found.iter().all(|it| id_of(it) != Some(id));
+        let mut default = look(env, vec![default]).await;
+        default.retain(|it| id_of(it).is_some_and(is_needed));
+        found.extend(default);
+    }
+    found
+}
+
 /// Reads the marks. Changes nothing.
-pub(crate) async fn look(env: &Env, dirs: Vec<PathBuf>) -> Vec<FoundDirectory> {
+async fn look(env: &Env, dirs: Vec<PathBuf>) -> Vec<FoundDirectory> {
     let look = async |dir: PathBuf| {
         let read = {
             let dir = dir.clone();

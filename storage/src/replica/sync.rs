@@ -6,7 +6,7 @@
 use std::cmp::Ordering;
 
 use types::{
-    chunk::{ChunkId, ChunkMeta},
+    chunk::{ChunkId, ChunkMeta, ContentDigest},
     id::InodeId,
 };
 
@@ -69,6 +69,33 @@ pub(crate) fn version_sum(chunks: &[ChunkMeta]) -> u64 {
         pending.map_or(meta.commit_version, |pending| pending.update_version)
     };
     chunks.iter().map(|meta| u64::from(newest(meta).0)).sum()
+}
+
+/// Computes the digest of a target from its pages (protocol S6). It covers what `compare` looks at.
+#[derive(Debug, Default)]
+pub(crate) struct Digesting {
+    hasher: blake3::Hasher,
+    has_pending: bool,
+}
+
+impl Digesting {
+    /// Adds the next page.
+    pub(crate) fn add(&mut self, chunks: &[ChunkMeta]) {
+        let mut bytes = Vec::new();
+        for meta in chunks {
+            self.has_pending |= meta.pending.is_some();
+            let content = meta.exists.then_some((meta.length, meta.checksum));
+            bytes = types::codec::append_body(bytes, &(meta.id, meta.commit_version, content));
+        }
+        self.hasher.update(&bytes);
+    }
+
+    /// `None` if a chunk has a pending version.
+    pub(crate) fn finish(&self) -> Option<ContentDigest> {
+        let hash = self.hasher.finalize();
+        let start = hash.as_bytes().first_chunk().filter(|_| !self.has_pending);
+        start.copied().map(ContentDigest)
+    }
 }
 
 /// The lowest chunk id.

@@ -1,15 +1,15 @@
 //! Lists the chunks that a file has on a chain (protocol K5), for a client that removes them one by one, and the
 //! files that have chunks on a chain, for an operator who looks for chunks without a file (N7).
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use common::env::Instant;
 use types::{
     chunk::{ChunkId, ChunkMeta},
-    id::{ChainId, InodeId},
+    id::{ChainId, DiskIndex, InodeId, TargetId},
     rpc::storage::{
-        FoundChunk, HeldOfFile, LastChunk, ListFilesReply, ListFilesRequest, MeasureFilesReply,
-        QueryChunksReply, QueryChunksRequest,
+        CheckChunksReply, FoundChunk, HeldOfFile, LastChunk, ListChunksReply, ListChunksRequest,
+        ListFilesReply, ListFilesRequest, MeasureFilesReply, QueryChunksReply, QueryChunksRequest,
     },
     status::Status,
     version::ChainVersion,
@@ -27,6 +27,8 @@ const LIMIT_MAX: usize = 1024;
 const PAGE: usize = 1024;
 /// Pages read for one answer at most. A page may hold nothing but the last versions of removed chunks.
 const PAGES_MAX: usize = 64;
+/// How long one answer verifies chunks.
+const VERIFY_TIME: Duration = Duration::from_millis(500);
 
 /// A page of a file's chunks. Only the head answers, because every update starts there.
 ///
@@ -124,6 +126,57 @@ pub(crate) async fn measure_files(
         from = next_page(&page, PAGE);
     }
     Ok(MeasureFilesReply { files, next: from })
+}
+
+/// A page of the chunks of a serving target, for an operator who compares the replicas (protocol CK2).
+///
+/// # Errors
+/// When the target does not serve.
+pub(crate) async fn check_chunks(
+    node: &Node,
+    request: &ListChunksRequest,
+    verifies: bool,
+    deadline: Instant,
+) -> Result<CheckChunksReply, Status> {
+    let (target, version) = (node.target_of(request.chain)?, request.chain_version);
+    let view = node.catch_up(&target, version, deadline).await;
+    node.check(&target, &view, |standing: &Standing<'_>| {
+        standing.check_serving(version)
+    })?;
+    let (engine, limit) = (
+        target.disk.engine()?,
+        (request.limit as usize).clamp(1, LIMIT_MAX),
+    );
+    let mut chunks = engine.list(target.id, request.from, limit)?;
+    let mut next = next_page(&chunks, limit);
+    let (mut damaged, until) = (Vec::new(), node.env.now() + VERIFY_TIME);
+    for position in (0..chunks.len()).filter(|_| verifies) {
+        let chunk = chunks[position].id;
+        if position > 0 && node.env.now() >= until {
+            next = Some(chunk);
+            chunks.truncate(position);
+            break;
+        }
+        if let Some(error) = engine.scrub_chunk(target.key(chunk)).await? {
+            node.report_damage(&target, chunk, &error.into());
+            damaged.push(chunk);
+        }
+    }
+    let page = ListChunksReply { chunks, next };
+    Ok(CheckChunksReply { page, damaged })
+}
+
+/// The targets on the disks that work.
+pub(crate) fn list_targets(node: &Node) -> Vec<(DiskIndex, TargetId)> {
+    let mut all = Vec::new();
+    for disk in node.disks().iter() {
+        let targets = disk
+            .engine()
+            .map(|engine| engine.targets())
+            .unwrap_or_default();
+        all.extend(targets.into_iter().map(|target| (disk.index, target)));
+    }
+    all
 }
 
 /// The target of a chain, when it is the head.

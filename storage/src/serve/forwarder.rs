@@ -137,10 +137,11 @@ impl<'a> Forwarder<'a> {
         let mut views = self.target.subscribe();
         let moved = views.wait_for(|now| now.chain.version != view.chain.version);
         let waited = async {
+            let known = self.node.routing.current().version;
             if let Some(Detail::Routing(theirs)) = failure.map(|status| &status.detail)
-                && *theirs > view.routing
+                && *theirs > known
             {
-                self.node.routing.refresh(view.routing, until).await;
+                self.node.routing.refresh(known, until).await;
             }
             env.sleep_until(until).await;
         };

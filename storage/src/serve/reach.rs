@@ -162,6 +162,7 @@ pub(crate) fn give_up(node: &Node, target: &Target, lost: TargetId, why: &Status
             status = %why,
             "the successor does not answer: it has to leave the chain, whose writes wait for it"
         );
+        target.note_change();
         node.report_soon();
     }
 }

@@ -49,7 +49,9 @@ macro_rules! messages {
 messages! {
     storage::UpdateChunks, storage::ForwardUpdate, storage::ForwardAll, storage::ReadChunks, storage::ConfirmVersions,
     storage::QueryLastChunk, storage::ListChunks, storage::FinishSync, storage::AdoptChannels,
-    storage::QueryChunks, storage::ListFiles,
+    storage::QueryChunks, storage::ListFiles, storage::GetDigest, storage::CheckChunks,
+    meta::InspectFile, meta::MarkLacking, meta::CorrectCounter, meta::SumUsage,
+    manager::SendDetails, manager::ReportUsage, manager::ListClients, manager::GetTop, manager::ListEvents,
     meta::Lookup, meta::GetAttr, meta::SetAttr, meta::Create, meta::Open, meta::Close, meta::Sync,
     meta::Mkdir, meta::Symlink, meta::Link, meta::Unlink, meta::Rmdir, meta::Rename, meta::ReadDir,
     meta::StatFs, meta::GetXattr, meta::ListXattrs, meta::SetXattr, meta::RemoveXattr, meta::MakeNode,

@@ -1,6 +1,10 @@
 //! What all parts of a run share: the clock, randomness, the network, and the record of events.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::AtomicU64},
+    time::Duration,
+};
 
 use client::{Client, ClientOptions};
 use common::{buf::BufPool, env::Env, shutdown::ShutdownSignal};
@@ -27,6 +31,8 @@ pub(crate) struct Context {
     pub(crate) first_list: Option<BTreeMap<String, FirstPrincipal>>,
     pub(crate) log: EventLog,
     pub(crate) history: History,
+    /// The nanoseconds of processor time that the managers have used, if that is measured.
+    pub(crate) meter: Option<Arc<AtomicU64>>,
     notes: Notes,
 }
 
@@ -44,6 +50,7 @@ impl Context {
             first_list: scenario.protected.then(|| keys::first_list(scenario)),
             log: notes.log.clone(),
             history: notes.history.clone(),
+            meter: None,
             notes,
         }
     }

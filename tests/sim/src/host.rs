@@ -1,4 +1,4 @@
-//! A storage node with its disk, which can be started, killed, and lose power.
+//! A storage node with its disks, which can be started, killed, and lose power.
 //!
 //! After each start it listens under a new name, like a process that has moved to another address. So all messages of
 //! the previous process can be blocked permanently.
@@ -7,7 +7,7 @@ mod slow_device;
 
 use std::{sync::Arc, time::Duration};
 
-use common::shutdown::Shutdown;
+use common::{buf::BufPool, env::Env, shutdown::Shutdown};
 use engine::{
     Engine, EngineConfig, ScrubBudget,
     device::{
@@ -42,9 +42,9 @@ pub(crate) struct Host {
     id: u32,
     starts: u32,
     power: Arc<PowerSwitch>,
+    /// That of the first disk. Faults and checks concern only that one.
     disk: DiskId,
-    device: MemDevice,
-    store: MemStore,
+    disks: Vec<(MemDevice, MemStore)>,
     disk_latency_max: Duration,
     capacity_bytes: u64,
     tags: Vec<String>,
@@ -70,8 +70,9 @@ impl Host {
             id,
             starts: 0,
             disk: DiskId(u128::from(id) << 32),
-            device: MemDevice::new(&context.env, power.clone()),
-            store: MemStore::new(power.clone()),
+            disks: (0..scenario.disks)
+                .map(|_| empty_disk(&context.env, &power))
+                .collect(),
             power,
             disk_latency_max: scenario.disk_latency_max,
             capacity_bytes: scenario.disk_bytes,
@@ -131,25 +132,11 @@ impl Host {
         let endpoint = self
             .context
             .endpoint_of(&format!("storage-{}", self.id), &name);
-        let env = &self.context.env;
-        let buffers = endpoint.buffers().clone();
-        let config = EngineConfig {
-            preallocate_bytes: 1 << 20,
-            log_bytes: 1 << 20,
-            small_update_bytes: 8 << 10,
-            reserve_bytes: 0,
-            capacity_bytes: self.capacity_bytes,
-            ..EngineConfig::default()
-        };
-        let power = self.power.clone();
-        let device = SlowDevice::new(env, self.device.clone(), power, self.disk_latency_max);
-        let device = FaultyDevice::new(Arc::new(device));
-        let (disk, store) = (device.clone(), Arc::new(self.store.clone()));
-        let opened = Engine::open_on(env, device, store, config, buffers).await;
-        let engine =
-            opened.map_err(|error| format!("the disk of {name} does not open: {error}"))?;
-        let checked = check_content(&engine).await;
-        checked.map_err(|error| format!("the disk of {name} after opening: {error}"))?;
+        let mut opened = Vec::new();
+        for disk in &self.disks {
+            opened.push(self.open(&name, disk, endpoint.buffers().clone()).await?);
+        }
+        let (engine, disk) = opened[0].clone();
         if std::mem::take(&mut self.is_empty) {
             let made = engine.create_target(UNLISTED, ChainId(u32::MAX)).await;
             made.map_err(|error| format!("the new disk of {name}: {error}"))?;
@@ -161,20 +148,14 @@ impl Host {
             mgmtd: self.context.managers.clone(),
             ..StorageConfig::default()
         };
-        let opened = OpenedDisk {
-            index: DiskIndex(0),
-            id: self.disk,
+        let opened = (0..).zip(opened).map(|(index, (engine, _))| OpenedDisk {
+            index: DiskIndex(index),
+            id: DiskId(self.disk.0 + (u128::from(index) << 16)),
             dir: name.clone().into(),
-            engine: Ok(engine.clone()),
-        };
-        let shutdown = Shutdown::new();
-        let served = storage::serve_on(
-            config,
-            env.clone(),
-            endpoint,
-            vec![opened],
-            shutdown.clone(),
-        );
+            engine: Ok(engine),
+        });
+        let (env, shutdown) = (self.context.env.clone(), Shutdown::new());
+        let served = storage::serve_on(config, env, endpoint, opened.collect(), shutdown.clone());
         let node = served
             .await
             .map_err(|error| format!("{name} does not start: {error}"))?;
@@ -188,15 +169,47 @@ impl Host {
         Ok(())
     }
 
+    async fn open(
+        &self,
+        name: &str,
+        disk: &(MemDevice, MemStore),
+        buffers: BufPool,
+    ) -> Result<(Engine, Arc<FaultyDevice>), String> {
+        let config = EngineConfig {
+            preallocate_bytes: 1 << 20,
+            log_bytes: 1 << 20,
+            small_update_bytes: 8 << 10,
+            reserve_bytes: 0,
+            capacity_bytes: self.capacity_bytes,
+            ..EngineConfig::default()
+        };
+        let (env, power) = (&self.context.env, self.power.clone());
+        let device = SlowDevice::new(env, disk.0.clone(), power, self.disk_latency_max);
+        let device = FaultyDevice::new(Arc::new(device));
+        let opened = Engine::open_on(
+            env,
+            device.clone(),
+            Arc::new(disk.1.clone()),
+            config,
+            buffers,
+        )
+        .await;
+        let engine =
+            opened.map_err(|error| format!("the disk of {name} does not open: {error}"))?;
+        let checked = check_content(&engine).await;
+        checked.map_err(|error| format!("the disk of {name} after opening: {error}"))?;
+        Ok((engine, device))
+    }
+
     /// The present content of its disk.
     pub(crate) fn snapshot(&self) -> (MemDevice, MemStore) {
-        (self.device.snapshot(), self.store.snapshot())
+        (self.disks[0].0.snapshot(), self.disks[0].1.snapshot())
     }
 
     /// Makes the disk of a node that does not run lose everything that was written after a snapshot.
     pub(crate) fn revert(&mut self, device: MemDevice, store: MemStore) {
-        self.device = device.kill(self.power.clone());
-        self.store = store.kill(&self.context.env, self.power.clone());
+        let (env, power) = (&self.context.env, &self.power);
+        self.disks[0] = (device.kill(power.clone()), store.kill(env, power.clone()));
     }
 
     /// Does what a node does after SIGTERM, before it ends.
@@ -221,21 +234,25 @@ impl Host {
             self.disk.0 += 1;
             self.is_empty = true;
         }
-        (self.device, self.store) = match how {
-            End::Killed => (
-                self.device.kill(power.clone()),
-                self.store.kill(env, power.clone()),
-            ),
-            End::PowerLost => (
-                self.device.crash(env, power.clone()),
-                self.store.crash(env, power.clone()),
-            ),
-            End::DiskLost => (
-                MemDevice::new(env, power.clone()),
-                MemStore::new(power.clone()),
-            ),
-        };
+        for disk in &mut self.disks {
+            let (device, store) = &*disk;
+            *disk = match how {
+                End::Killed => (device.kill(power.clone()), store.kill(env, power.clone())),
+                End::PowerLost => (
+                    device.crash(env, power.clone()),
+                    store.crash(env, power.clone()),
+                ),
+                End::DiskLost => empty_disk(env, power),
+            };
+        }
     }
+}
+
+fn empty_disk(env: &Env, power: &Arc<PowerSwitch>) -> (MemDevice, MemStore) {
+    (
+        MemDevice::new(env, power.clone()),
+        MemStore::new(power.clone()),
+    )
 }
 
 /// Checks that records, slots and every stored byte of a disk are as they were written (E6).

@@ -39,6 +39,7 @@ penstock-sim [OPTIONS]
   --servers    short runs with three metadata servers on FoundationDB, which hang, die and are cut off
   --chains     short runs with two metadata servers whose namespace is on the chains
   --scaling    no faults: print how many files 1 to 16 metadata servers create on FoundationDB
+  --large N D  print what large events cost the managers of N nodes with D disks each, and 1,000 clients
   --log        print the whole log of each seed that breaks a rule
   --trace      print the logs of the servers to standard error
   --help       this text
@@ -261,13 +262,54 @@ fn scaling() -> Result<(), String> {
     Ok(())
 }
 
+/// Prints one line for each event.
+fn large(numbers: &[String]) -> Result<(), String> {
+    let parsed = |nodes: &String, disks: &String| nodes.parse().ok().zip(disks.parse().ok());
+    let size = numbers
+        .first()
+        .zip(numbers.get(1))
+        .and_then(|(nodes, disks)| parsed(nodes, disks));
+    let size = size.filter(|(nodes, disks)| *nodes >= 10 && *disks > 0);
+    let (nodes, disks) = size
+        .ok_or("--large needs the number of nodes, at least 10, and that of the disks of each")?;
+    println!(
+        "| event | seconds | sent by the managers | their CPU, ms | % of a core | maps | changes of chains |"
+    );
+    println!("| --- | --- | --- | --- | --- | --- | --- |");
+    sim::scaling::large::measure(
+        sim::scaling::large::Size {
+            nodes,
+            disks,
+            clients: 1000,
+        },
+        &mut |cost| {
+            println!(
+                "| {} | {:.1} | {} | {} | {:.1} | {} | {} |",
+                cost.event,
+                cost.time.as_secs_f64(),
+                common::text::bytes(cost.sent_bytes),
+                cost.processor_time.as_millis(),
+                100.0 * cost.processor_time.div_duration_f64(cost.time),
+                cost.maps,
+                cost.chain_changes
+            );
+        },
+    )
+}
+
 fn main() -> ExitCode {
-    if std::env::args().nth(1).as_deref() == Some("--scaling") {
-        return scaling()
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    let measured = match arguments.first().map(String::as_str) {
+        Some("--scaling") => Some(scaling()),
+        Some("--large") => Some(large(&arguments[1..])),
+        _ => None,
+    };
+    if let Some(measured) = measured {
+        return measured
             .inspect_err(|error| eprintln!("penstock-sim: {error}"))
             .map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
-    match parse(std::env::args().skip(1)) {
+    match parse(arguments.into_iter()) {
         Ok(Some(options)) => {
             if options.trace
                 && let Err(error) = logging::init("info", LogFormat::Text)

@@ -35,8 +35,12 @@ pub(crate) fn addresses(group: u32) -> Vec<String> {
 
 impl Manager {
     pub(crate) fn new(context: &Context, index: u32, data: PathBuf, jobs: JobSettings) -> Self {
+        let mut context = context.clone();
+        if let Some(meter) = context.meter.clone() {
+            context.env = context.env.with_meter(meter);
+        }
         Self {
-            context: context.clone(),
+            context,
             index,
             data,
             jobs,

@@ -56,7 +56,7 @@ const MAPS_MAX: u32 = 2000;
 /// - `skip-confirmation`: the removal of a key returns before the servers have confirmed it (AU4).
 ///
 /// The crash tests of the engine use one more, `reuse-early` (E5).
-pub const MISTAKES: [&str; 11] = [
+pub const MISTAKES: [&str; 12] = [
     "skip-lease",
     "acknowledge-early",
     "serve-pending",
@@ -68,6 +68,7 @@ pub const MISTAKES: [&str; 11] = [
     "share-space",
     "skip-heartbeat",
     "trust-first-disk",
+    "trust-any-digest",
 ];
 
 /// The same for clients that use files.

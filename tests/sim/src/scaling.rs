@@ -3,6 +3,8 @@
 //! The servers and clients are the real ones. The database has the delays of a healthy cluster, and a key can be used 20,000 times a second. A
 //! server needs `SERVICE_TIME` for each request, one at a time.
 
+pub mod large;
+
 use std::{
     sync::{
         Arc,

@@ -47,8 +47,10 @@ pub enum Operator {
 pub struct Scenario {
     /// Members of the manager group.
     pub managers: u32,
-    /// Storage nodes with one disk each.
+    /// Storage nodes.
     pub storage: u32,
+    /// The disks of each.
+    pub disks: u8,
     /// Replicas per chain.
     pub replicas: u32,
     /// Chains.
@@ -102,6 +104,7 @@ impl Scenario {
         Self {
             managers: if env.random_below(3) == 0 { 3 } else { 1 },
             storage: small(u64::from(replicas), u64::from(replicas.max(3)) + 2),
+            disks: 1,
             replicas,
             chains: small(1, 3),
             clients: small(2, 6),

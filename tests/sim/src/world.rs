@@ -60,6 +60,12 @@ impl World {
     /// What did not start.
     pub(crate) async fn start(env: &Env, scenario: Scenario) -> Result<Self, String> {
         let context = Context::new(env, manager::addresses(scenario.managers), &scenario);
+        Self::start_in(context, scenario).await
+    }
+
+    /// The same on a network that exists already.
+    pub(crate) async fn start_in(context: Context, scenario: Scenario) -> Result<Self, String> {
+        let env = &context.env.clone();
         let dir = memory_dir().map_err(|error| format!("no directory for managers: {error}"))?;
         let (mgmtd, routing) = view_of(&context, context.endpoint(OPERATOR));
         let shutdown = Shutdown::new();
@@ -185,9 +191,8 @@ impl World {
                 return Ok(());
             }
             if env.now() > end {
-                return Err(format!(
-                    "not recovered after {RECOVERY_LIMIT:?}: {missing:?}"
-                ));
+                let missing = common::text::some_of(missing.into_iter());
+                return Err(format!("not recovered after {RECOVERY_LIMIT:?}: {missing}"));
             }
             // A node may become ready without a new map, so there is also a time limit.
             let _changed = env.timeout(LOOK_EVERY, maps.changed()).await;

@@ -53,3 +53,29 @@ fn the_clients_of_other_servers_do_not_notice_a_dead_one() {
         );
     }
 }
+
+/// Protocol M10, S6 and S7, with a tenth of the size of 3FS. `penstock-sim --large 180 16` has the whole size.
+#[test]
+fn large_events_change_each_chain_only_as_often_as_necessary() {
+    let (size, mut costs) = (
+        sim::scaling::large::Size {
+            nodes: 20,
+            disks: 8,
+            clients: 20,
+        },
+        Vec::new(),
+    );
+    sim::scaling::large::measure(size, &mut |cost| costs.push(cost)).unwrap();
+    // 640 chains, and 96 targets on each node. A target that returns is syncing for a moment, unless all have died together.
+    let changes: Vec<u64> = costs.iter().map(|cost| cost.chain_changes).collect();
+    assert_eq!(
+        changes[..8],
+        [0, 0, 0, 96, 2 * 96, 192, 2 * 192, 0],
+        "{costs:#?}"
+    );
+    assert!(changes[8] <= 2 * 640, "{costs:#?}");
+    assert!(
+        costs.iter().all(|cost| cost.time.as_secs() <= 20),
+        "{costs:#?}"
+    );
+}

@@ -286,12 +286,32 @@ impl Attacker {
         capability: Option<Capability>,
         client: ClientId,
     ) -> bool {
+        self.updates(
+            chain,
+            head,
+            chunk,
+            Update::Extend { length: 1 },
+            capability,
+            client,
+        )
+    }
+
+    /// Whether a head runs an update without a payload.
+    pub(super) fn updates(
+        &self,
+        chain: &Chain,
+        head: TargetId,
+        chunk: ChunkId,
+        update: Update,
+        capability: Option<Capability>,
+        client: ClientId,
+    ) -> bool {
         let item = storage::UpdateItem {
             chain: chain.id,
             chain_version: chain.version,
             chunk,
             chunk_size: 1 << 20,
-            update: Update::Extend { length: 1 },
+            update,
             payload: None,
             checksum: Checksum::default(),
             tag: UpdateTag {

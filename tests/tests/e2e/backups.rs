@@ -58,9 +58,9 @@ fn lose_and_restore(cluster: &Cluster, backup: &Path) -> Ended {
         if state == "dead" { Ok(()) } else { Err(state) }
     });
     cluster.kill("meta-1");
-    let data = cluster.dir().join("meta-1/data");
-    fs::remove_dir_all(&data).expect("the directory can be removed");
-    let to = data.display().to_string();
+    let dir = cluster.dir().join("meta-1");
+    fs::remove_dir_all(dir.join("data")).expect("the directory can be removed");
+    let to = dir.display().to_string();
     let restored = admin(cluster, "restore", backup, &["--to", &to]).expect_ok("restore");
     cluster.start("meta-1");
     cluster.start("mount");
@@ -170,6 +170,11 @@ fn a_lost_namespace_comes_back_from_a_backup_made_under_load() {
     again.expect_error(1, &["exists"]);
     let removed = change_files(&cluster);
     lose_and_restore(&cluster, &backup);
+    let found = super::check::findings(&cluster, "");
+    assert!(
+        found.contains(&"missing-chunks /removed".to_owned()),
+        "{found:?}"
+    );
     tree::expect_equal(&copy, &kept);
     check_changed(&cluster, &removed);
     fs::write(kept.join("new"), "new").expect("new files can be made");

@@ -235,7 +235,15 @@ fn an_existing_store_moves_to_the_chains_and_a_backup_replaces_them_only_on_comm
     fs::write(&config, on_chains).expect("it can be written");
     fs::remove_dir_all(&directory).expect("it can be removed");
     cluster
-        .command(&["admin", "backup", "restore", &backup, "--to", &directory])
+        .command(&[
+            "admin",
+            "backup",
+            "restore",
+            &backup,
+            "--data-only",
+            "--to",
+            &directory,
+        ])
         .expect_ok("restore");
     until_refused(&cluster, "backup continue");
     choose(&cluster, directory.as_ref());
@@ -303,7 +311,14 @@ fn a_chosen_store_that_is_killed_before_or_after_its_record_replaces_the_namespa
     cluster.kill("meta-1");
     fs::remove_dir_all(&directory).expect("it can be removed");
     for to in [&directory, &other] {
-        command(&["restore", &backup, "--to", &to.to_string_lossy()]).expect_ok("restore");
+        command(&[
+            "restore",
+            &backup,
+            "--data-only",
+            "--to",
+            &to.to_string_lossy(),
+        ])
+        .expect_ok("restore");
     }
     let choice = choose(&cluster, &directory);
 

@@ -60,10 +60,7 @@ fn an_old_manager_that_has_overtaken_the_lost_versions_destroys_nothing() {
         matches!(numbers[..], [2, theirs, own] if own > theirs),
         "{check}"
     );
-    assert!(
-        check["remedy"].to_string().contains("not built yet"),
-        "{check}"
-    );
+    assert!(check["remedy"].to_string().contains("--recover"), "{check}");
 
     // What the manual says.
     cluster.kill_all();

@@ -1,5 +1,4 @@
-//! `penstock admin file lost` and `accept-loss`: files that have lacked chunks since the namespace was restored from a
-//! backup.
+//! `penstock admin file lost` and `accept-loss`: files that a restore or a check has found to lack chunks.
 
 use anyhow::Context as _;
 use client::Client;
@@ -14,13 +13,13 @@ use crate::out;
 
 /// One file. The JSON form is a stable interface.
 #[derive(Debug, Serialize)]
-struct Lost {
-    inode: InodeId,
+pub(crate) struct Lost {
+    pub(crate) inode: InodeId,
     path: String,
 }
 
-/// Lists the files that lack chunks.
-pub(super) async fn list(client: &Client, json: bool) -> anyhow::Result<()> {
+/// The files that are marked as lacking chunks.
+pub(crate) async fn all(client: &Client) -> anyhow::Result<Vec<Lost>> {
     let (mut lost, mut request) = (Vec::new(), ListLackingRequest { after: None });
     loop {
         let page = ask::<ListLacking>(client, &request).await?;
@@ -30,12 +29,23 @@ pub(super) async fn list(client: &Client, json: bool) -> anyhow::Result<()> {
             path: String::from_utf8_lossy(&path).into_owned(),
         }));
         if !page.more {
-            break;
+            return Ok(lost);
         }
     }
+}
+
+/// Lists them.
+pub(super) async fn list(client: &Client, json: bool) -> anyhow::Result<()> {
+    let mut lost = all(client).await?;
     lost.sort_by(|one, other| one.path.cmp(&other.path));
     if json {
         return out::json(&lost);
+    }
+    if lost.is_empty() {
+        // Not on standard output, from which programs read the paths.
+        out::progress(
+            "no file is marked as lost; `penstock admin check --repair` looks for such files",
+        );
     }
     for file in &lost {
         out::say(&file.path);

@@ -80,6 +80,12 @@ impl FileSystem {
         ranges: Vec<FileRange<'a>>,
         lending: Lending,
     ) -> BoxFuture<'a, Vec<Result<usize, Status>>> {
+        for range in &ranges {
+            self.count_own(
+                range.handle,
+                types::usage::Load::read(range.into.len() as u64),
+            );
+        }
         self.read_all(ranges, Some(lending))
     }
 

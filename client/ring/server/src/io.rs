@@ -24,6 +24,7 @@ use handover::HandoverRecord;
 use ring::{Completion, Direction, protocol::layout::COPIED_MAX};
 use rustix::io::Errno;
 use types::checksum::Checksum;
+use types::usage::Load;
 
 use crate::{
     failure::Failure,
@@ -46,6 +47,8 @@ const PIECES_MAX: usize = 16;
 #[derive(Debug)]
 pub(crate) struct Kind {
     pub(crate) user: u32,
+    /// The process that has connected; 0 if it is not known.
+    pub(crate) process: u32,
     pub(crate) stalls: Arc<UserStalls>,
     pub(crate) direction: Direction,
     pub(crate) priority: i32,
@@ -55,6 +58,22 @@ pub(crate) struct Kind {
     pub(crate) verifies: AtomicBool,
     /// Whether the program can find out when this process has ended (`Queue::introduce`).
     pub(crate) is_introduced: AtomicBool,
+}
+
+impl Kind {
+    /// Counts I/Os on one file for `penstock top`.
+    fn count(&self, shared: &RingSessions, io: &Io, bytes: u64, operations: u64) {
+        let load = match self.direction {
+            Direction::Read => Load::read(bytes),
+            Direction::Write => Load::write(bytes),
+        };
+        let (user, thread) = (self.user, self.process);
+        shared.files.usage().count(
+            files::Asker { user, thread },
+            io.file.open.inode,
+            Load { operations, ..load },
+        );
+    }
 }
 
 /// The results of a ring that its program does not have yet.
@@ -140,6 +159,7 @@ impl SingleIo {
         {
             return Err(Errno::IO);
         }
+        self.kind.count(&self.shared, &self.io, self.io.length, 1);
         let performed = match self.io.length {
             0 => Ok(Done::verified(0)),
             1..=SMALL_BYTES => self.perform_small().await,

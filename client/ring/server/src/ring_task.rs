@@ -421,6 +421,7 @@ mod tests {
         let (of_meta, of_storage) = (endpoint.clone(), endpoint.clone());
         let options = StorageOptions::default();
         let client = Client {
+            usage: client::Usage::default(),
             leases: MetaLeases::new(env),
             mgmtd: MgmtdClient::new(env, endpoint.clone(), Vec::new(), id),
             meta: MetaClient::new(env, of_meta, routing.clone(), id),
@@ -454,6 +455,7 @@ mod tests {
         };
         let kind = Kind {
             user: USER,
+            process: 0,
             stalls: stalls.clone(),
             direction: Direction::Read,
             priority: 0,

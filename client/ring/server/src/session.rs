@@ -474,6 +474,7 @@ impl Session {
             tables: self.tables.clone(),
             kind: Arc::new(IoKind {
                 user: self.user,
+                process: self.process.map_or(0, i32::unsigned_abs),
                 stalls: self.stalls.clone(),
                 direction: options.direction,
                 priority: options.priority,

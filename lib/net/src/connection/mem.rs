@@ -54,6 +54,8 @@ struct NameTable {
     faults: Mutex<Faults>,
     /// For some hosts: the time for one request, and when the last one is done.
     queues: Mutex<BTreeMap<String, (Duration, Option<common::env::Instant>)>>,
+    /// For some hosts: the bytes in the bodies of their requests and replies.
+    sent: Mutex<BTreeMap<String, u64>>,
 }
 
 impl fmt::Debug for MemNetwork {
@@ -115,6 +117,18 @@ impl MemNetwork {
             .queues
             .lock()
             .insert(host.to_owned(), (time, None));
+    }
+
+    /// The bytes in the requests and replies that a host has sent since the previous call, without headers and bulk data. The first call returns 0.
+    pub fn take_sent(&self, host: &str) -> u64 {
+        let mut sent = self.shared.sent.lock();
+        sent.insert(host.to_owned(), 0).unwrap_or(0)
+    }
+
+    fn count_sent(&self, host: &str, bytes: usize) {
+        if let Some(sent) = self.shared.sent.lock().get_mut(host) {
+            *sent += bytes as u64;
+        }
     }
 
     /// The same network, for calls from this host. A host that listens has the name under which it does so.
@@ -353,6 +367,7 @@ impl Connection for MemConnection {
             while let Ok(some) = results.try_recv() {
                 self.forward_results(some, &request.results).await?;
             }
+            self.count_sent(&message, reply.as_ref().ok());
             self.travel_back().await?;
             reply.map_err(|_| self.gone())?
         };
@@ -403,6 +418,13 @@ struct Message {
 }
 
 impl MemConnection {
+    fn count_sent(&self, request: &Message, reply: Option<&Result<Vec<u8>, Status>>) {
+        self.network
+            .count_sent(&self.network.host, request.body.len());
+        self.network
+            .count_sent(&self.name, reply.into_iter().flatten().map(Vec::len).sum());
+    }
+
     /// Waits for the time that a message takes from the server to the caller.
     async fn travel_back(&self) -> Result<(), Status> {
         match self.travel(Leg::Reply).await {

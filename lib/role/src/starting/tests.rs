@@ -13,6 +13,7 @@ async fn listen(env: &Env, shutdown: &Shutdown) -> Starting {
         listen: "127.0.0.1:0",
         advertise: &[],
         admin: "127.0.0.1:0",
+        name: "",
         pages: &[],
     };
     let endpoint = crate::tcp_endpoint(env, None);

@@ -9,6 +9,17 @@ use crate::{
     version::{ChainTableVersion, ChainVersion},
 };
 
+/// The most chains that one request creates: the log entry stays far below the largest frame.
+pub const CREATED_MAX: u32 = 4096;
+
+/// How many chains are created unless an operator names a number: 12 targets on each disk, so that it still has enough after the cluster has doubled.
+pub fn default_count(disks: usize, replicas: u32) -> u32 {
+    let count = (disks * 12).div_ceil(replicas.max(1) as usize);
+    u32::try_from(count)
+        .unwrap_or(u32::MAX)
+        .clamp(1, CREATED_MAX)
+}
+
 /// A target as a member of its chain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ChainTarget {

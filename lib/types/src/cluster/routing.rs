@@ -53,14 +53,14 @@ pub struct MapDigest {
 impl RoutingInfo {
     /// The digest of this map. Managers store digests, so the fields are named here: a new field of the map must not change them.
     pub fn digest(&self) -> MapDigest {
-        let mut checksum = Checksum::default();
+        let mut bytes = Vec::with_capacity(16 * self.chains.len());
         for chain in self.chains.values() {
-            let targets: Vec<_> = chain.targets.iter().map(|it| (it.id, it.state)).collect();
-            checksum = checksum.append(&codec::encode_body(&(chain.id, chain.version, targets)));
+            bytes = codec::append_body(bytes, &(chain.id, chain.version, &chain.targets));
         }
         for (key, table) in &self.tables {
-            checksum = checksum.append(&codec::encode_body(&(key, &table.chains)));
+            bytes = codec::append_body(bytes, &(key, &table.chains));
         }
+        let checksum = Checksum::of(&bytes);
         let version = self.version;
         MapDigest { version, checksum }
     }

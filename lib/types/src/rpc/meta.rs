@@ -1,6 +1,7 @@
 //! The methods and messages of the metadata service. Names are bytes, because Linux does not define an encoding.
 //! Retries of changes with the same `Caller::request` take effect only once (protocol N2).
 
+mod checks;
 mod data_sets;
 mod deferred;
 mod leases;
@@ -11,6 +12,7 @@ mod publishing;
 use serde::{Deserialize, Serialize};
 
 pub use self::{
+    checks::{Correction, FileState, MarkLackingRequest, UsageReply, UsageRequest},
     data_sets::{
         AddDataSetRequest, BindUploadRequest, ChangeDataSetRequest, CountUseRequest, DataSetChange,
         IMPORTED_MAX, ImportRequest, LISTED_MAX, ListObjectsReply, ListObjectsRequest,
@@ -196,6 +198,16 @@ methods! { Meta:
     Answer = 83, "meta.answer", u64 => (), by CLIENTS;
     /// Finds the inodes of many names in one directory. The client must not cache the result.
     LookupAll = 84, "meta.lookup_all", NamesRequest => Vec<Option<Inode>>, by CLIENTS;
+    /// Like `BeginBackup`, also on FoundationDB. Returns whether all pages will have one version, and the time in nanoseconds since 1970 (protocol CK1).
+    BeginCheck = 85, "meta.begin_check", () => (bool, u64), by ADMINS;
+    /// An inode as it is stored, with its writers. It recalls no lease (protocol CK4).
+    InspectFile = 86, "meta.inspect_file", InodeRequest => Option<FileState>, by ADMINS;
+    /// Marks a file as lacking chunks. Returns false if it has changed (protocol CK5).
+    MarkLacking = 87, "meta.mark_lacking", MarkLackingRequest => bool, by ADMINS;
+    /// Adds to a counter that is wrong (protocol CK5).
+    CorrectCounter = 88, "meta.correct_counter", Correction => (), by ADMINS;
+    /// Sums up a part of what is below a directory. It recalls no lease.
+    SumUsage = 89, "meta.sum_usage", UsageRequest => UsageReply, by ADMINS;
 }
 
 /// The most names in a request of `LookupAll`.

@@ -15,13 +15,13 @@ use crate::{
     },
     extension::Extensions,
     grant::Grant,
-    health::Overview,
+    health::{Event, Overview},
     id::{
         BootId, ChainId, ChainTableId, ClientId, ClusterId, DiskId, DiskIndex, JobId, NamespaceId,
         NodeId, TargetId,
     },
     namespace::session::ClientSession,
-    report::ServerReport,
+    report::{ServerDetails, ServerReport},
     rpc::{
         access::{
             AddPrincipalRequest, Keyless, PrincipalList, RecoverAdminRequest, RemovePrincipalReply,
@@ -34,6 +34,7 @@ use crate::{
             RemoveTargetRequest, RotateChainReply, RotateChainRequest, SetPreferredRequest,
         },
     },
+    usage::{ClientReport, ListedClient, Top, Watched},
     version::{ChainTableVersion, ChainVersion, HeartbeatNumber, RoutingVersion},
 };
 
@@ -68,8 +69,8 @@ methods! { Mgmtd:
     ForceLastServing = 14, "mgmtd.force_last_serving", ForceLastServingRequest => Loss, by ADMINS;
     /// What may have been lost by forced changes so far, oldest first.
     ListLosses = 15, "mgmtd.list_losses", () => Vec<Loss>, by VIEWERS;
-    /// Adds a member to the manager group.
-    AddManager = 16, "mgmtd.add_manager", AddManagerRequest => (), by ADMINS;
+    /// Adds a member to the manager group. A manager may only add itself.
+    AddManager = 16, "mgmtd.add_manager", AddManagerRequest => (), by ADMINS.and(MANAGERS);
     /// Removes a member from the manager group.
     RemoveManager = 17, "mgmtd.remove_manager", RemoveManagerRequest => RemovePrincipalReply, by ADMINS;
     /// Returns a new routing version, which no other caller gets. The map itself does not change.
@@ -84,7 +85,7 @@ methods! { Mgmtd:
     AddPrincipal = 22, "mgmtd.add_principal", AddPrincipalRequest => Principal, by ADMINS;
     /// Removes the entry with this name. Returns when no server accepts its key any more.
     RemovePrincipal = 23, "mgmtd.remove_principal", String => RemovePrincipalReply, by ADMINS;
-    /// Replaces the key of an invitation, with which the caller has connected, by the caller's own key.
+    /// Replaces the key of an invitation, with which the caller has connected, by the caller's own key. A standing invitation stays.
     Join = 24, "mgmtd.join", PublicKey => Principal, by INVITED;
     /// Replaces the grant of the client with this name. Returns when no server uses the old one any more.
     SetGrant = 25, "mgmtd.set_grant", (String, Option<Grant>) => RemovePrincipalReply, by ADMINS;
@@ -125,6 +126,22 @@ methods! { Mgmtd:
     /// Records the files of the namespace, or refuses with `Conflict`. Returns a version of the map that has them, when all storage nodes that
     /// are alive have stored it (protocol NL1 and NL5). Repeating it only waits.
     RecordStoredNamespace = 46, "mgmtd.record_stored_namespace", RecordStoredNamespaceRequest => RoutingVersion, by META;
+    /// Takes the details of a server. Returns the addresses of the managers.
+    SendDetails = 47, "mgmtd.details", (NodeId, NodeKind, ServerDetails) => Vec<String>, by SERVERS;
+    /// The details of the servers that are alive.
+    ListDetails = 48, "mgmtd.list_details", () => Vec<(NodeId, ServerDetails)>, by VIEWERS;
+    /// Adds an invitation that works for any number of servers, until it is removed (protocol AU23).
+    AddStandingInvitation = 49, "mgmtd.add_standing_invitation", AddPrincipalRequest => Principal, by ADMINS;
+    /// Takes the report of a client that has a session.
+    ReportUsage = 50, "mgmtd.report_usage", (ClientId, ClientReport) => Watched, by CLIENTS;
+    /// A page of the clients that this leader has heard of, after one with this id.
+    ListClients = 51, "mgmtd.list_clients", Option<ClientId> => (Vec<ListedClient>, Option<ClientId>), by VIEWERS;
+    /// The largest loads. For the next seconds, clients report more often.
+    GetTop = 52, "mgmtd.get_top", () => Top, by VIEWERS;
+    /// The events after this time, oldest first.
+    ListEvents = 53, "mgmtd.list_events", u64 => Vec<Event>, by MANAGERS.and(VIEWERS);
+    /// The targets that were removed from their chains, and whose data is going to be deleted.
+    ListLeftovers = 54, "mgmtd.list_leftovers", () => Vec<TargetId>, by VIEWERS;
 }
 
 /// See `RecordStoredNamespace`.

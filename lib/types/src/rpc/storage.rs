@@ -6,9 +6,9 @@ use serde::{Deserialize, Serialize};
 use crate::{
     capability::Capability,
     checksum::Checksum,
-    chunk::{ChunkId, ChunkMeta, Update, UpdateTag},
+    chunk::{ChunkId, ChunkMeta, ContentDigest, Update, UpdateTag},
     cluster::layout::Layout,
-    id::{ChainId, InodeId, TargetId},
+    id::{ChainId, DiskIndex, InodeId, TargetId},
     rpc::{
         BulkIndex,
         callers::{ADMINS, CLIENTS, META, STORAGE},
@@ -45,6 +45,12 @@ methods! { Storage:
     ReportNow = 13, "storage.report_now", () => (), by STORAGE;
     /// Replica to successor: several small changes, each as with `ForwardUpdate` (BA7).
     ForwardAll = 14, "storage.forward_all", Vec<ForwardRequest> => ForwardAllReply, by STORAGE;
+    /// Resync: the digest of the syncing target, unless it has a pending or damaged chunk, or has changed since it was opened (S6).
+    GetDigest = 15, "storage.get_digest", FinishSyncRequest => Option<ContentDigest>, by STORAGE;
+    /// Operator to a serving target: a page of its chunks. With `true`, their data is read and verified too (CK2).
+    CheckChunks = 16, "storage.check_chunks", (ListChunksRequest, bool) => CheckChunksReply, by ADMINS;
+    /// Operator to a node: the targets on its disks (CK3).
+    ListTargets = 17, "storage.list_targets", () => Vec<(DiskIndex, TargetId)>, by ADMINS;
 }
 
 /// Ranges, updates or pages in one request at most.
@@ -393,7 +399,7 @@ pub struct MeasureFilesReply {
     pub next: Option<ChunkId>,
 }
 
-/// Asks a syncing target for a page of its chunks.
+/// Asks a target for a page of its chunks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListChunksRequest {
     /// The chain.
@@ -415,6 +421,15 @@ pub struct ListChunksReply {
     pub chunks: Vec<ChunkMeta>,
     /// Where the next page starts; `None` at the end.
     pub next: Option<ChunkId>,
+}
+
+/// See `CheckChunks`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckChunksReply {
+    /// The page.
+    pub page: ListChunksReply,
+    /// The chunks in it whose data is damaged. Their repair from another replica has begun.
+    pub damaged: Vec<ChunkId>,
 }
 
 /// The resync has ended.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use common::text;
-use types::{node::NodeKind, release::RELEASE, setting::Effect};
+use types::{node::NodeKind, release::RELEASE, report::QuotaUse, setting::Effect};
 
 use super::{Judge, Kind, micros, some_of};
 use crate::leader::facts::usual_and_slow;
@@ -14,6 +14,8 @@ const UPGRADE_NOTE: Duration = Duration::from_secs(10);
 const UPGRADE_WARNING: Duration = Duration::from_secs(7 * 24 * 3600);
 /// A healthy FoundationDB gives a read version within milliseconds.
 const THROTTLED_MS: u32 = 250;
+/// A quota is nearly full from this percentage on.
+const QUOTA_PERCENT: u64 = 90;
 
 impl Judge<'_> {
     pub(super) fn reported(&mut self) {
@@ -22,6 +24,8 @@ impl Judge<'_> {
         self.refusals();
         self.stores();
         self.settings();
+        self.restarts();
+        self.quotas();
         self.releases();
     }
 
@@ -195,6 +199,58 @@ impl Judge<'_> {
                     format!("set another value, or remove it: penstock admin config unset {key}");
                 self.add(Kind::SettingRefused, format!("node {node}"), text, remedy);
             }
+        }
+    }
+
+    fn restarts(&mut self) {
+        for (node, details) in self
+            .facts
+            .details
+            .iter()
+            .filter(|(_, it)| !it.awaiting_restart.is_empty())
+        {
+            let keys = &details.awaiting_restart;
+            let named = some_of(keys.iter().map(|key| format!("`{key}`")));
+            let text = format!(
+                "the file of node {node} has changed, but it still runs with the old values of {named}"
+            );
+            let mut remedy =
+                format!("restart it when this says yes: penstock admin node ok-to-stop {node}");
+            if keys.iter().any(|key| key == "disks") {
+                remedy += ". A new disk needs no restart, but `penstock admin disk init DIR` on its machine";
+            }
+            self.add(Kind::RestartNeeded, format!("node {node}"), text, remedy);
+        }
+    }
+
+    fn quotas(&mut self) {
+        let full = self
+            .facts
+            .quotas()
+            .filter(|it| it.percent() >= QUOTA_PERCENT);
+        let full: Vec<String> = full
+            .map(|it| {
+                let unit = if (QuotaUse {
+                    files_max: None,
+                    ..it.clone()
+                })
+                .percent()
+                    == it.percent()
+                {
+                    "bytes"
+                } else {
+                    "files"
+                };
+                format!("{} ({} % of its {unit})", it.path, it.percent())
+            })
+            .collect();
+        if !full.is_empty() {
+            let text = format!(
+                "quotas are nearly used up, and then programs get EDQUOT: {}",
+                some_of(full.into_iter())
+            );
+            let remedy = "see what fills them: penstock admin file usage PATH. Or raise them: penstock admin quota set --help";
+            self.add(Kind::QuotaNearlyFull, "quotas", text, remedy);
         }
     }
 

@@ -29,12 +29,12 @@ fn overview_of(model: &Model) -> Overview {
 }
 
 fn view_of(model: &Model) -> View {
-    View::default().followed_by(
-        WallTime(0),
-        model.cluster.routing.clone(),
-        model.facts.clone(),
-        overview_of(model),
-    )
+    View {
+        routing: model.cluster.routing.clone(),
+        facts: model.facts.clone(),
+        overview: overview_of(model),
+        ..View::default()
+    }
 }
 
 /// The errors and warnings.
@@ -154,9 +154,19 @@ fn the_page_shows_texts_of_other_machines_as_text() {
     let mut model = Model::new(3, 1, 0).with_chains(2, 3);
     model.join(3, 1, Some(format!("rack={HOSTILE}")));
     model.disk(2, 0).failure = Some(HOSTILE.to_owned());
-    let page = page::page(Ok(&view_of(&model)), WallTime(0));
+    let mut view = view_of(&model);
+    view.clients
+        .push((HOSTILE.to_owned(), types::usage::Load::OPERATION));
+    view.events.push(types::health::Event {
+        at_ns: 0,
+        kind: String::new(),
+        subject: String::new(),
+        is_end: false,
+        text: HOSTILE.to_owned(),
+    });
+    let page = page::page(Ok(&view), WallTime(0));
     assert_eq!(page.matches("<script>").count(), 1, "{page}");
-    assert_eq!(page.matches("&lt;script&gt;").count(), 4, "{page}");
+    assert_eq!(page.matches("&lt;script&gt;").count(), 5, "{page}");
 }
 
 /// OP26.

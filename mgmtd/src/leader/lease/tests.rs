@@ -1,13 +1,17 @@
 //! Leases and plans with an explicit clock: no test sleeps.
 
+mod overload;
 mod world;
 
 use std::sync::Arc;
 
 use types::{
-    id::{ChainId, ChainTableId, ClientId, DiskIndex, RequestId},
-    node::NodeKind,
-    version::ChainVersion,
+    chain::Chain,
+    id::{BootId, ChainId, ChainTableId, ClientId, DiskId, DiskIndex, RequestId, TargetId},
+    rpc::mgmtd::{DiskReport, ResyncReport, TargetReport},
+    status::StatusCode,
+    target::{LocalState, PublicState},
+    version::{ChainVersion, HeartbeatNumber},
 };
 
 use self::world::World;
@@ -52,7 +56,7 @@ async fn a_silent_node_fails_when_lease_and_margin_are_over_and_not_before() {
 async fn a_node_that_misses_heartbeats_is_late_until_it_fails() {
     let mut world = World::settled();
     let late = |world: &World| {
-        let late = world.table.late(world.now, &world.cluster.routing);
+        let late = world.table.heard().late(world.now, &world.cluster.routing);
         let late = late.iter().map(|late| (late.node.0, late.silent_ms));
         late.collect::<Vec<_>>()
     };
@@ -283,7 +287,7 @@ async fn a_report_about_an_older_chain_version_is_ignored() {
 async fn a_new_leader_changes_no_chain_before_all_alive_nodes_reported() {
     let mut world = World::settled();
     world.at(10_000);
-    world.table = LeaseTable::new(TIMES, world.now);
+    world.table = LeaseTable::new(TIMES, world.now, None);
     world.report(1, LocalState::UpToDate).unwrap();
     world.report(2, LocalState::Offline).unwrap();
     assert_eq!(world.at(12_499).decide(), 0);
@@ -296,7 +300,7 @@ async fn a_new_leader_changes_no_chain_before_all_alive_nodes_reported() {
 async fn a_new_leader_declares_silent_nodes_failed_after_lease_and_margin() {
     let mut world = World::settled();
     world.at(10_000);
-    world.table = LeaseTable::new(TIMES, world.now);
+    world.table = LeaseTable::new(TIMES, world.now, None);
     world.at(12_000).report(1, LocalState::UpToDate).unwrap();
     world.report(2, LocalState::UpToDate).unwrap();
     assert_eq!(world.at(12_499).decide(), 0);
@@ -320,7 +324,7 @@ async fn a_first_report_about_an_older_chain_is_unknown_and_changes_nothing_for_
     world.report(2, LocalState::Offline).unwrap();
     world.confirm().decide();
     world.at(10_000);
-    world.table = LeaseTable::new(TIMES, world.now);
+    world.table = LeaseTable::new(TIMES, world.now, None);
     world.report(1, LocalState::UpToDate).unwrap();
     world.report(2, LocalState::Online).unwrap();
     world
@@ -342,7 +346,7 @@ async fn a_node_that_never_fetches_the_map_counts_as_offline_in_the_end() {
     world.report(2, LocalState::Offline).unwrap();
     world.confirm().decide();
     world.at(10_000);
-    world.table = LeaseTable::new(TIMES, world.now);
+    world.table = LeaseTable::new(TIMES, world.now, None);
     for ms in [10_000, 11_000, 12_000, 12_500] {
         world.at(ms).report(1, LocalState::UpToDate).unwrap();
         world.report(2, LocalState::Offline).unwrap();
@@ -414,7 +418,8 @@ async fn a_target_that_cannot_be_resynced_stays_out_while_its_predecessor_report
     assert_eq!(
         world
             .table
-            .unreachable_targets(world.now, &world.cluster.routing),
+            .heard()
+            .unreachable_targets(&world.cluster.routing),
         [TargetId(3)]
     );
     world.report(3, LocalState::Online).unwrap();
@@ -453,7 +458,8 @@ async fn no_report_takes_out_a_target_that_holds_everything() {
     assert!(
         world
             .table
-            .unreachable_targets(world.now, &world.cluster.routing)
+            .heard()
+            .unreachable_targets(&world.cluster.routing)
             .is_empty()
     );
 }
@@ -464,7 +470,7 @@ async fn a_serving_target_steps_down_when_the_one_before_it_cannot_reach_it() {
     let asked = |world: &World| {
         let of = |node| {
             let table = &world.table;
-            table.out_of_reach(world.now, NodeId(node), &world.cluster.routing)
+            table.out_of_reach(NodeId(node), &world.cluster.routing)
         };
         (1..=3).flat_map(of).collect::<Vec<_>>()
     };
@@ -495,9 +501,9 @@ async fn a_resync_is_known_while_the_node_that_drives_it_lives() {
         ..ResyncReport::default()
     }];
     world.send(&heartbeat).unwrap();
-    assert_eq!(world.table.resyncs(world.now), heartbeat.resyncs);
+    assert_eq!(world.table.heard().resyncs(), heartbeat.resyncs);
     world.at(2500).decide();
-    assert!(world.table.resyncs(world.now).is_empty());
+    assert!(world.table.heard().resyncs().is_empty());
 }
 
 #[tokio::test(start_paused = true)]

@@ -13,7 +13,10 @@ use types::{
 
 use super::*;
 use crate::{
-    leader::{facts::Timers, lease::LeaseTable},
+    leader::{
+        facts::{Deletions, Timers},
+        lease::Heard,
+    },
     state::{
         apply::apply,
         command::{Action, Asked, Command, Observation, Registration},
@@ -462,23 +465,27 @@ async fn old_data_is_deleted_late_and_only_if_its_chain_is_complete_or_needs_the
     model.start(drain(drained.0));
     model.run();
     let (now, mut timers) = (common::env::Env::seeded(1).now(), Timers::default());
-    let leases = LeaseTable::new(crate::MgmtdConfig::default().lease_times(), now);
+    let heard = Heard::new(crate::MgmtdConfig::default().lease_times(), now);
+    let mut expired = Vec::new();
+    let deleted = |model: &Model, expired: &[TargetId]| {
+        let lacks_space = schedule(&model.cluster, &model.facts).lacks_space;
+        Deletions::new(&model.cluster, expired, lacks_space)
+            .of(&model.cluster, drained)
+            .len()
+    };
     for (minutes, count) in [(0, 0), (9, 0), (10, 1)] {
-        timers.facts(
-            now + MINUTE * minutes,
-            &leases,
-            &model.cluster,
-            model.facts.settings,
-        );
-        assert_eq!(timers.to_delete(&model.cluster, drained).len(), count);
+        let at = now + MINUTE * minutes;
+        expired = timers
+            .facts(at, &heard, &model.cluster, model.facts.settings)
+            .expired;
+        assert_eq!(deleted(&model, &expired), count);
     }
     model.kill(dead.0);
-    assert_eq!(timers.to_delete(&model.cluster, drained), []);
+    assert_eq!(deleted(&model, &expired), 0);
     model.change(JobChange::Undrain(Scope::node(drained)));
     model.disk(drained.0, 0).used_bytes = CAPACITY * 92 / 100;
     model.start(Goal::Remove(dead));
-    timers.lacks_space = schedule(&model.cluster, &model.facts).lacks_space;
-    assert_eq!(timers.to_delete(&model.cluster, drained).len(), 1);
+    assert_eq!(deleted(&model, &expired), 1);
 }
 
 /// OP14.

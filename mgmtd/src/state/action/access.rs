@@ -1,6 +1,6 @@
 //! Changes of the list of those who may connect.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use types::{
     access::{Principal, PublicKey, Role},
@@ -107,7 +107,9 @@ pub(crate) fn admit(
             "the list has {PRINCIPALS_MAX} entries, which is the maximum"
         ));
     }
-    check_node(cluster, *role, *node)?;
+    if !principal.is_standing_invitation() {
+        check_node(cluster, *role, *node)?;
+    }
     if let Some(grant) = grant {
         check_grant(principal, grant)?;
         cluster.access.grants.insert(name.clone(), grant.clone());
@@ -197,7 +199,10 @@ pub(crate) fn join(
     key: PublicKey,
 ) -> Result<(Change, Acted), Outcome> {
     let principals = &cluster.access.principals;
-    let Some(principal) = principals.get(&invitation).filter(|entry| entry.invited) else {
+    let Some(principal) = principals
+        .get(&invitation)
+        .filter(|entry| entry.invited && !entry.is_standing_invitation())
+    else {
         let message = "the invitation was used or removed; ask for a new one".to_owned();
         return Err(refuse(StatusCode::UnknownEntity, message));
     };
@@ -214,6 +219,76 @@ pub(crate) fn join(
     cluster.access.principals.remove(&invitation);
     cluster.access.principals.insert(key, joined);
     Ok((Change::Made, Acted::Admitted))
+}
+
+/// Adds a server that has used a standing invitation, with an id of its own (protocol AU23).
+pub(crate) fn enter(
+    cluster: &mut Cluster,
+    invitation: PublicKey,
+    key: PublicKey,
+) -> Result<(Change, Acted), Outcome> {
+    let principals = &cluster.access.principals;
+    let Some(&Principal { role, .. }) = principals
+        .get(&invitation)
+        .filter(|it| it.is_standing_invitation())
+    else {
+        let message = "the invitation was removed; ask for a new one".to_owned();
+        return Err(refuse(StatusCode::UnknownEntity, message));
+    };
+    if principals
+        .get(&key)
+        .is_some_and(|it| it.role == role && !it.invited)
+    {
+        return Ok((Change::NotNeeded, Acted::Admitted));
+    }
+    if cluster.access.was_removed(key) {
+        let message =
+            "the key of this server was removed; start it with an empty directory".to_owned();
+        return Err(refuse(StatusCode::Conflict, message));
+    }
+    let node = unused_node(cluster, role);
+    let usual = format!("{}-{node}", role.word());
+    let name = match cluster.access.key_of(&usual) {
+        Some(_) => format!("{usual}-{:.8}", key.to_string()),
+        None => usual,
+    };
+    let (node, invited) = (Some(node), false);
+    admit(
+        cluster,
+        key,
+        &Principal {
+            name,
+            role,
+            node,
+            invited,
+        },
+        None,
+    )
+}
+
+/// An id that no node has, and none that is about to join.
+pub(crate) fn unused_node(cluster: &Cluster, role: Role) -> NodeId {
+    let invited = cluster
+        .access
+        .principals
+        .values()
+        .filter_map(|entry| entry.node);
+    let used: BTreeSet<NodeId> = cluster
+        .routing
+        .nodes
+        .keys()
+        .copied()
+        .chain(invited)
+        .chain(cluster.jobs.removed.iter().copied())
+        .collect();
+    // `members` of other managers may still have a removed one, with its old address. So a manager gets an id above those.
+    let removed = u32::try_from(cluster.access.former.len()).unwrap_or(0);
+    let first = match used.last().filter(|_| role == Role::Mgmtd && removed > 0) {
+        Some(highest) => highest.0.checked_add(removed + 1).unwrap_or(1),
+        None => 1,
+    };
+    let free = (first..=u32::MAX).map(NodeId).find(|id| !used.contains(id));
+    free.unwrap_or_default()
 }
 
 /// Removes an entry.

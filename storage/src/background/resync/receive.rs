@@ -6,6 +6,7 @@ use std::sync::{Arc, atomic::Ordering};
 use common::env::Instant;
 use tokio::sync::RwLockReadGuard;
 use types::{
+    chunk::ContentDigest,
     id::{ChainId, TargetId},
     rpc::storage::{
         AdoptChannelsRequest, CHANNELS_LENGTH_MAX, FinishSyncRequest, ListChunksReply,
@@ -85,6 +86,20 @@ pub(crate) async fn list_chunks(
     Ok(ListChunksReply { chunks, next })
 }
 
+/// The digest of this target, for its predecessor.
+///
+/// # Errors
+/// When this target is not syncing.
+pub(crate) async fn digest(
+    node: &Node,
+    request: &FinishSyncRequest,
+    deadline: Instant,
+) -> Result<Option<ContentDigest>, Status> {
+    let version = request.chain_version;
+    let target = syncing_target(node, request.chain, request.target, version, deadline).await?;
+    Ok(target.digest())
+}
+
 /// The predecessor sends the updates that are done (W2). They are durable when this returns, and count with
 /// everything else from `finish_sync` on.
 ///
@@ -139,7 +154,9 @@ pub(crate) async fn finish_sync(
             "the resync has undone more committed versions than this log names"
         );
     }
-    tracing::info!(target = target.id.0, version = version.0, "up to date");
+    if node.may_log() {
+        tracing::info!(target = target.id.0, version = version.0, "up to date");
+    }
     node.report_soon();
     Ok(())
 }

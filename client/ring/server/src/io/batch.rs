@@ -35,7 +35,11 @@ impl Batch {
     pub(crate) async fn perform(mut self, results: &Results) {
         let (shared, kind) = (self.shared.clone(), self.kind.clone());
         let (files, started) = (&shared.files, shared.files.env().now());
-        let bytes = self.reads.iter().flatten().map(|(io, ..)| io.bytes()).sum();
+        let bytes: usize = self.reads.iter().flatten().map(|(io, ..)| io.bytes()).sum();
+        // All for the first file, so that a batch takes the lock once.
+        if let Some((first, ..)) = self.reads.iter().flatten().next() {
+            kind.count(&shared, first, bytes as u64, self.reads.len() as u64);
+        }
         let memory = shared.budget.take(kind.user, kind.priority, bytes).await;
         // The time limit begins after this. Otherwise I/Os would fail only because there are many.
         let errno = match files.admit(kind.user, Needs::Storage).await {

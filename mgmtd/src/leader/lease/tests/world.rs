@@ -13,13 +13,20 @@ pub(super) struct World {
     pub(super) numbers: BTreeMap<(u32, u64), u64>,
     /// The sum of versions that each node reports.
     pub(super) sums: BTreeMap<u32, u64>,
+    /// The test has skipped time with `at`. That stands for heartbeats that it does not care about, so none counts as late.
+    has_skipped: bool,
 }
 
 impl World {
     /// Three storage nodes, and one chain with targets 1, 2, 3 on nodes 1, 2, 3. The leader has heard from all nodes.
     pub(super) fn settled() -> Self {
+        Self::of_size(3, 1)
+    }
+
+    /// The same with more nodes, and more chains on nodes 1, 2, 3.
+    pub(super) fn of_size(nodes: u32, chains: usize) -> Self {
         let mut cluster = Cluster::default();
-        for id in 1..=3 {
+        for id in 1..=nodes {
             let registration = Registration {
                 id: NodeId(id),
                 kind: NodeKind::Storage,
@@ -32,7 +39,7 @@ impl World {
             node: NodeId(node),
             disk: DiskIndex(0),
         };
-        let chains = vec![(1..=3).map(location).collect()];
+        let chains = vec![(1..=3).map(location).collect(); chains];
         let table = ChainTableId(1);
         let asked = Asked {
             client: ClientId(1),
@@ -49,14 +56,15 @@ impl World {
         let start = common::env::Env::seeded(1).now();
         let mut world = Self {
             cluster,
-            table: LeaseTable::new(TIMES, start),
+            table: LeaseTable::new(TIMES, start, None),
             start,
             now: start,
             numbers: BTreeMap::new(),
             sums: BTreeMap::new(),
+            has_skipped: false,
         };
-        for node in 1..=3 {
-            world.report(node, LocalState::UpToDate).unwrap();
+        for node in 1..=nodes {
+            world.report_all(node, 1, LocalState::UpToDate).unwrap();
         }
         world.decide();
         assert!(
@@ -71,7 +79,7 @@ impl World {
     }
 
     pub(super) fn at(&mut self, ms: u64) -> &mut Self {
-        self.now = self.start + Duration::from_millis(ms);
+        (self.now, self.has_skipped) = (self.start + Duration::from_millis(ms), true);
         self
     }
 
@@ -105,7 +113,17 @@ impl World {
     }
 
     pub(super) fn send(&mut self, heartbeat: &Heartbeat) -> Result<Accepted, Status> {
-        self.table.heartbeat(self.now, heartbeat, &self.cluster)
+        let accepted = self.table.heartbeat(self.now, heartbeat, &self.cluster);
+        if let Some(lease) = self
+            .table
+            .heard
+            .nodes
+            .get_mut(&heartbeat.node)
+            .filter(|_| self.has_skipped)
+        {
+            lease.was_late = None;
+        }
+        accepted
     }
 
     /// Node n reports its target n, with the present map.
@@ -132,6 +150,38 @@ impl World {
         self.send(&heartbeat)
     }
 
+    /// A node reports all of its targets, with the present map.
+    pub(super) fn report_all(
+        &mut self,
+        node: u32,
+        boot: u64,
+        state: LocalState,
+    ) -> Result<Accepted, Status> {
+        let heartbeat = self.heartbeat_with_all(node, boot, state);
+        self.send(&heartbeat)
+    }
+
+    pub(super) fn heartbeat_with_all(
+        &mut self,
+        node: u32,
+        boot: u64,
+        state: LocalState,
+    ) -> Heartbeat {
+        let (mut heartbeat, routing) = (self.heartbeat(node, boot), &self.cluster.routing);
+        let own = routing
+            .targets
+            .values()
+            .filter(|it| it.node == NodeId(node));
+        heartbeat.targets.extend(own.map(|target| TargetReport {
+            target: target.id,
+            chain_version: routing.chains[&target.chain].version,
+            state,
+            used_bytes: 0,
+            version_sum: 0,
+        }));
+        heartbeat
+    }
+
     /// Node 1 sends a heartbeat a moment later, as it does when another node has closed a target (OP16).
     pub(super) fn confirm(&mut self) -> &mut Self {
         self.now += Duration::from_millis(1);
@@ -152,7 +202,9 @@ impl World {
     }
 
     pub(super) fn plan(&mut self) -> Plan {
-        self.table.plan(self.now, &self.cluster)
+        let mut round = self.table.begin(self.now, &self.cluster);
+        round.plan_chains(&self.cluster);
+        self.table.finish(round)
     }
 
     /// Plans and applies, like the keeper, until nothing changes. Returns the number of entries.

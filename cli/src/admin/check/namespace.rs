@@ -1,0 +1,134 @@
+//! Reads all records of the namespace, twice, and checks their invariants (protocol CK1).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::Context as _;
+use client::Client;
+use meta::{
+    backup::{
+        check::{Inodes, Problems},
+        paths::Paths,
+        source::Source as _,
+    },
+    store::record::{self, Record},
+};
+use types::{
+    id::{ClientId, InodeId},
+    inode::{Inode, InodeData, InodeFlags},
+    layout::Layout,
+    rpc::{backup::ReadBackupRequest, meta::BeginCheck},
+};
+
+use crate::admin::file::ask;
+
+/// What the chunks of a file are compared with.
+#[derive(Debug)]
+pub(super) struct File {
+    pub(super) layout: Layout,
+    /// Its length, unless its chunks may rightly reach further.
+    pub(super) length: Option<u64>,
+    /// The bytes that its chunks hold at least.
+    pub(super) data: u64,
+}
+
+impl File {
+    /// `None` if the inode is no file. It must have no writer.
+    pub(super) fn of(inode: &Inode) -> Option<Self> {
+        let InodeData::File {
+            layout, truncating, ..
+        } = &inode.data
+        else {
+            return None;
+        };
+        // The chunks of a data set are fetched when they are needed.
+        let is_settled = truncating.is_none() && inode.data_set.is_none();
+        let is_counted = is_settled && inode.flags.contains(InodeFlags::HOLES_KNOWN);
+        Some(Self {
+            layout: layout.clone(),
+            length: is_settled.then(|| inode.length()),
+            data: if is_counted { inode.used() } else { 0 },
+        })
+    }
+}
+
+/// One look at the namespace.
+#[derive(Debug, Default)]
+pub(super) struct Scan {
+    /// Whether all records have one version.
+    pub(super) is_frozen: bool,
+    /// When it began, on the clock of the server.
+    pub(super) began_ns: u64,
+    pub(super) files: BTreeMap<InodeId, File>,
+    /// The inodes whose chunks are about to be removed.
+    pub(super) garbage: BTreeSet<InodeId>,
+    /// The files without a name that are open, with their sizes and clients.
+    pub(super) kept: BTreeMap<InodeId, (u64, Vec<ClientId>)>,
+    /// The names of all directories, and of the files that were wanted.
+    pub(super) paths: Paths,
+    pub(super) problems: Problems,
+}
+
+impl Scan {
+    pub(super) async fn take(
+        client: &Client,
+        is_wanted: impl Fn(InodeId) -> bool,
+    ) -> anyhow::Result<Self> {
+        let (mut scan, mut inodes) = (Self::default(), Inodes::describing_all());
+        (scan.is_frozen, scan.began_ns) = ask::<BeginCheck>(client, &())
+            .await
+            .context("begin to read the namespace")?;
+        let first = |key: &[u8], value: &[u8]| {
+            inodes.read(key, value);
+            if let Ok(Record::Inode(inode)) = record::read(key, value) {
+                scan.files
+                    .extend(File::of(&inode).map(|file| (inode.id, file)));
+                if inode.nlink == 0 && inode.layout().is_some() {
+                    scan.kept.insert(inode.id, (inode.used(), Vec::new()));
+                }
+            }
+        };
+        read_all(client, first).await?;
+        let mut names = inodes.into_names();
+        // After the inodes, so that a file that is removed meanwhile is found in one of the two.
+        let second = |key: &[u8], value: &[u8]| {
+            names.read(key, value);
+            match record::read(key, value) {
+                Ok(Record::Garbage(entry)) => drop(scan.garbage.insert(entry.inode)),
+                Ok(Record::Session(session)) => {
+                    scan.kept
+                        .entry(session.inode)
+                        .and_modify(|it| it.1.push(session.client));
+                }
+                Ok(Record::Name {
+                    directory,
+                    name,
+                    dentry,
+                }) => {
+                    let is_wanted = is_wanted(dentry.inode);
+                    scan.paths.note(directory, &name, dentry, is_wanted);
+                }
+                _ => {}
+            }
+        };
+        read_all(client, second).await?;
+        // Otherwise the server drops the snapshot after a while.
+        let _dropped = client.end().await.is_ok();
+        scan.kept.retain(|_, (_, clients)| !clients.is_empty());
+        scan.problems = names.finish().problems;
+        Ok(scan)
+    }
+}
+
+async fn read_all(client: &Client, mut take: impl FnMut(&[u8], &[u8])) -> anyhow::Result<()> {
+    let mut request = ReadBackupRequest { after: Vec::new() };
+    loop {
+        let page = client.read(&request).await.context("read the namespace")?;
+        page.records
+            .iter()
+            .for_each(|(key, value)| take(key, value));
+        match page.records.last().filter(|_| page.more) {
+            Some((last, _)) => request.after.clone_from(last),
+            None => return Ok(()),
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! What operators read of the namespace without disturbing programs. These requests commit nothing, so they recall no lease, and do not
+//! see what a writer has not reported yet.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use kv::{Kv as _, ReadMode};
+use net::Router;
+use types::{
+    id::InodeId,
+    inode::FileKind,
+    limit::Amount,
+    rpc::meta::{BeginCheck, FileState, InspectFile, SumUsage, UsageReply, UsageRequest},
+    status::Status,
+};
+
+use super::Namespace;
+use crate::{backup::snapshots::check_caller, error::MetaError, store};
+
+/// The names that are read at once.
+const PAGE: usize = 256;
+/// One request sums up for this long, which is far less than a transaction may take, or until it has found this many directories.
+const BUDGET: (Duration, usize) = (Duration::from_millis(100), 1024);
+
+pub(super) fn routes(namespace: &Arc<Namespace>) -> Router {
+    let (begins, files, sums) = (namespace.clone(), namespace.clone(), namespace.clone());
+    Router::new()
+        .on::<BeginCheck, _, _>(move |(), incoming| {
+            let begun = begins
+                .snapshots
+                .begin_check(Arc::new(begins.kv.clone()), &incoming.caller);
+            std::future::ready(begun.map_err(Status::from))
+        })
+        .on::<InspectFile, _, _>(move |request, incoming| {
+            let namespace = files.clone();
+            async move {
+                check_caller(&incoming.caller)?;
+                Ok(inspect(&namespace, request.inode).await?)
+            }
+        })
+        .on::<SumUsage, _, _>(move |request, incoming| {
+            let namespace = sums.clone();
+            async move {
+                check_caller(&incoming.caller)?;
+                Ok(sum_up(&namespace, request).await?)
+            }
+        })
+}
+
+async fn inspect(namespace: &Namespace, id: InodeId) -> Result<Option<FileState>, MetaError> {
+    let txn = &mut *namespace.kv.begin();
+    let Some(inode) = store::inode::load(txn, id, ReadMode::Snapshot).await? else {
+        return Ok(None);
+    };
+    let sessions = store::session::list(txn, id, ReadMode::Snapshot).await?;
+    Ok(Some(FileState {
+        inode,
+        clients: sessions.iter().map(|session| session.client).collect(),
+        is_unreported: store::unreported::is_set(txn, id).await?,
+    }))
+}
+
+async fn sum_up(namespace: &Namespace, first: UsageRequest) -> Result<UsageReply, MetaError> {
+    let until = namespace.env.now() + BUDGET.0;
+    let (mut reply, mut by_user) = (UsageReply::default(), BTreeMap::<u32, Amount>::new());
+    reply.rest.push(first);
+    while let Some(request) = reply.rest.pop() {
+        let txn = &mut *namespace.kv.begin();
+        let (names, more) =
+            store::dentry::list(txn, request.directory, &request.after, PAGE).await?;
+        store::inode::prefetch(txn, names.iter().map(|(_, it)| it.inode)).await?;
+        if let Some((after, _)) = names.last().filter(|_| more) {
+            let after = after.clone();
+            reply.rest.push(UsageRequest { after, ..request });
+        }
+        for (name, dentry) in names {
+            let Some(inode) = store::inode::load(txn, dentry.inode, ReadMode::Snapshot).await?
+            else {
+                continue;
+            };
+            let bytes = store::limit::data_of(&inode) / u64::from(inode.nlink.max(1));
+            let sum = by_user.entry(inode.uid).or_default();
+            *sum = sum.plus(Amount { bytes, files: 1 });
+            let (directory, after, descends) = (inode.id, Vec::new(), request.descends);
+            match (inode.kind(), descends) {
+                (FileKind::Directory, true) => reply.rest.push(UsageRequest {
+                    directory,
+                    after,
+                    descends,
+                }),
+                (FileKind::Directory, false) => reply.directories.push((name, directory)),
+                _ => {}
+            }
+        }
+        if namespace.env.now() >= until || reply.rest.len() + reply.directories.len() >= BUDGET.1 {
+            break;
+        }
+        tokio::task::yield_now().await;
+    }
+    reply.by_user = by_user.into_iter().collect();
+    Ok(reply)
+}

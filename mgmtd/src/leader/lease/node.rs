@@ -1,0 +1,227 @@
+//! What the leader knows about one node from its heartbeats.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::Arc,
+};
+
+use common::env::Instant;
+use types::{
+    chunk::ContentDigest,
+    extension::Tag,
+    id::{BootId, TargetId},
+    routing::RoutingInfo,
+    rpc::mgmtd::{DiskReport, Heartbeat, ResyncReport, TargetReport},
+    status::{Status, StatusCode},
+    target::LocalState,
+    version::{ChainVersion, HeartbeatNumber, RoutingVersion},
+};
+
+/// The number of earlier starts that are remembered for each node. Heartbeats of older ones cannot still be in the
+/// network.
+const BOOTS_REMEMBERED: usize = 8;
+
+/// Cheap to clone: the reports about targets and disks are shared.
+#[derive(Clone, Debug)]
+pub(super) struct NodeLease {
+    boot: BootId,
+    replaced: VecDeque<BootId>,
+    number: Option<HeartbeatNumber>,
+    /// When this start of the node was first heard from, or when it returned after a failure.
+    pub(super) since: Instant,
+    /// When the last heartbeat arrived.
+    pub(super) renewed: Instant,
+    /// When a heartbeat has last arrived after more than half a lease.
+    pub(super) was_late: Option<Instant>,
+    /// Whether the node was declared failed and was not taken back since.
+    pub(super) lapsed: bool,
+    /// When it is taken back, if it has returned.
+    pub(super) back_at: Option<Instant>,
+    /// The map that the node uses. A storage node has stored it.
+    pub(super) map: RoutingVersion,
+    pub(super) disks: Arc<[DiskReport]>,
+    pub(super) targets: Arc<BTreeMap<TargetId, Known>>,
+    /// Whether `targets` has all that this start of the node has reported.
+    is_complete: bool,
+    /// The removed targets that it has deleted.
+    pub(super) deleted: Vec<TargetId>,
+    pub(super) resyncs: Vec<ResyncReport>,
+    /// The successors that the node's targets cannot reach.
+    pub(super) cut_off: BTreeSet<TargetId>,
+}
+
+/// What is known about a target.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Known {
+    /// The reported state, and the version of the chain that it is for. `None` if no report was for the version of its time.
+    pub(super) state: Option<(LocalState, ChainVersion)>,
+    /// Since when the node reports it as Offline.
+    pub(super) down: Option<Instant>,
+    /// The space that it uses.
+    pub(super) bytes: u64,
+    /// The sum of its versions (DU4).
+    pub(super) sum: u64,
+    /// The digest that was reported with `state` (S6).
+    pub(super) digest: Option<ContentDigest>,
+}
+
+/// See `LeaseTable::check_order`.
+pub(super) fn check_order(known: Option<&NodeLease>, heartbeat: &Heartbeat) -> Result<(), Status> {
+    let (node, same_boot) = (heartbeat.node, known.filter(|it| it.boot == heartbeat.boot));
+    let last = same_boot.and_then(|it| it.number);
+    let why = match (known, last) {
+        (Some(known), _) if known.replaced.contains(&heartbeat.boot) => Some(format!(
+            "boot {} was replaced by boot {}",
+            heartbeat.boot, known.boot
+        )),
+        (_, Some(last)) if heartbeat.number < last => {
+            Some(format!("number {} came after {last}", heartbeat.number))
+        }
+        _ => None,
+    };
+    if let Some(why) = why {
+        let message = format!("heartbeat of node {node} is stale: {why}");
+        return Err(Status::new(StatusCode::StaleHeartbeat, message));
+    }
+    let since = heartbeat.extensions.get(Tag::CHANGES_SINCE);
+    let since: Option<HeartbeatNumber> =
+        since.map_err(|error| Status::new(StatusCode::Malformed, error.to_string()))?;
+    if since.is_none() || (since <= last && same_boot.is_some_and(|it| it.is_complete)) {
+        return Ok(());
+    }
+    let message =
+        format!("this manager does not know the other targets of node {node}; report all of them");
+    Err(Status::new(StatusCode::Conflict, message).refused())
+}
+
+impl NodeLease {
+    pub(super) fn new(boot: BootId, now: Instant, lapsed: bool) -> Self {
+        Self {
+            boot,
+            replaced: VecDeque::new(),
+            number: None,
+            since: now,
+            renewed: now,
+            was_late: None,
+            lapsed,
+            back_at: None,
+            map: RoutingVersion(0),
+            disks: Arc::default(),
+            targets: Arc::default(),
+            is_complete: false,
+            deleted: Vec::new(),
+            resyncs: Vec::new(),
+            cut_off: BTreeSet::new(),
+        }
+    }
+
+    /// Whether this is not the last heartbeat again.
+    pub(super) fn is_new(&self, heartbeat: &Heartbeat) -> bool {
+        (self.boot, self.number) != (heartbeat.boot, Some(heartbeat.number))
+    }
+
+    /// Returns whether the heartbeat is the first one of another start.
+    pub(super) fn restart(&mut self, heartbeat: &Heartbeat, now: Instant) -> bool {
+        if self.boot == heartbeat.boot {
+            return false;
+        }
+        tracing::info!(node = %heartbeat.node, boot = %heartbeat.boot, "a node was restarted");
+        self.replaced.push_back(self.boot);
+        if self.replaced.len() > BOOTS_REMEMBERED {
+            self.replaced.pop_front();
+        }
+        self.boot = heartbeat.boot;
+        self.since = now;
+        self.forget_reports();
+        true
+    }
+
+    /// Takes what a heartbeat reports. Returns whether a state has changed, or the version that it belongs to.
+    pub(super) fn renew(
+        &mut self,
+        now: Instant,
+        heartbeat: &Heartbeat,
+        routing: &RoutingInfo,
+    ) -> bool {
+        self.number = Some(heartbeat.number);
+        (self.renewed, self.map) = (now, heartbeat.routing_version);
+        let ids = |disks: &[DiskReport]| disks.iter().map(|it| it.id).collect::<Vec<_>>();
+        let mut news = ids(&self.disks) != ids(&heartbeat.disks);
+        self.disks = heartbeat.disks.as_slice().into();
+        self.resyncs.clone_from(&heartbeat.resyncs);
+        self.deleted.clone_from(&heartbeat.deleted);
+        let cut_off = heartbeat.cut_off.iter().copied().collect();
+        news |= std::mem::replace(&mut self.cut_off, cut_off) != self.cut_off;
+        if !heartbeat.extensions.has(Tag::CHANGES_SINCE) {
+            let (named, before): (BTreeSet<_>, _) = (
+                heartbeat.targets.iter().map(|it| it.target).collect(),
+                self.targets.len(),
+            );
+            Arc::make_mut(&mut self.targets).retain(|id, _| named.contains(id));
+            news |= self.targets.len() < before;
+            self.is_complete = true;
+        }
+        let digests = heartbeat
+            .extensions
+            .get::<Vec<(TargetId, ContentDigest)>>(Tag::DIGESTS);
+        let digests: BTreeMap<_, _> = digests.into_iter().flatten().flatten().collect();
+        // A target that the map lacks was removed. Without this, a node could fill the memory.
+        let listed = heartbeat
+            .targets
+            .iter()
+            .filter(|it| routing.targets.contains_key(&it.target));
+        for report in listed {
+            let before = self.targets.get(&report.target).copied();
+            let known = judge(
+                now,
+                report,
+                digests.get(&report.target).copied(),
+                before,
+                routing,
+            );
+            news |= before.map(|it| it.state) != Some(known.state);
+            Arc::make_mut(&mut self.targets).insert(report.target, known);
+        }
+        news
+    }
+
+    fn forget_reports(&mut self) {
+        self.targets = Arc::default();
+        self.is_complete = false;
+        self.resyncs.clear();
+        self.cut_off.clear();
+    }
+
+    /// Marks the node as failed and forgets its reports. When it returns, it must report again.
+    pub(super) fn lapse(&mut self) {
+        self.lapsed = true;
+        self.forget_reports();
+    }
+}
+
+/// Evaluates a report, given what was known before from the same start of the node.
+fn judge(
+    now: Instant,
+    report: &TargetReport,
+    digest: Option<ContentDigest>,
+    before: Option<Known>,
+    routing: &RoutingInfo,
+) -> Known {
+    let target = routing.targets.get(&report.target);
+    let chain = target.and_then(|target| routing.chains.get(&target.chain));
+    let is_current = chain.is_some_and(|chain| report.chain_version >= chain.version);
+    let is_down = report.state == LocalState::Offline;
+    let (state, digest) = match before.filter(|it| it.state.is_some()) {
+        Some(before) if !is_current => (before.state, None),
+        // A target that is not open is Offline at any version of the chain.
+        None if !is_current && !is_down => (None, None),
+        _ => (Some((report.state, report.chain_version)), digest),
+    };
+    Known {
+        state,
+        down: is_down.then(|| before.and_then(|it| it.down).unwrap_or(now)),
+        bytes: report.used_bytes,
+        sum: report.version_sum,
+        digest,
+    }
+}
