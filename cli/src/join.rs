@@ -32,6 +32,7 @@ use crate::{args::ServeArgs, error::Usage, invitation::Invitation, out};
 
 /// How long the managers may take to answer.
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
+const NEEDS_PORT: &str = "--listen: others must find this manager again, so it needs a fixed port";
 /// The usual admin port of a role is so much higher than its port for requests.
 const ADMIN_PORTS_AFTER: u16 = 10;
 /// The file with the settings, in the directory of the server.
@@ -51,7 +52,7 @@ pub(crate) async fn prepare(env: &Env, role: Role, args: &ServeArgs) -> anyhow::
     // A server that has lost only its key keeps its configuration.
     let is_configured = dir.join(CONFIG).exists();
     if role == Role::Mgmtd && args.listen.as_ref().is_some_and(|it| it.ends_with(":0")) {
-        bail!(Usage(manager::NEEDS_PORT.to_owned()));
+        bail!(Usage(NEEDS_PORT.to_owned()));
     }
     let keys = match (setting(dir, "key"), setting(dir, "data")) {
         (None, None) => KeyStore::new(&usual, Path::new("")),

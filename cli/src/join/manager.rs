@@ -15,7 +15,7 @@ use types::{
     rpc::mgmtd::{AddManager, AddManagerRequest, GetManagers},
 };
 
-use super::{ANSWER_LIMIT, CONFIG, base_config, path_value, write_config};
+use super::{ANSWER_LIMIT, CONFIG, NEEDS_PORT, base_config, path_value, write_config};
 use crate::{args::MgmtdArgs, error::Usage, invitation::Invitation, out};
 
 /// The node id of the first manager.
@@ -28,8 +28,6 @@ const FOUNDING: &str = "founding";
 const COPY_LIMIT: Duration = Duration::from_secs(60);
 /// The pause before it asks again.
 const PAUSE: Duration = Duration::from_secs(1);
-pub(super) const NEEDS_PORT: &str =
-    "--listen: others must find this manager again, so it needs a fixed port";
 
 /// Creates the directory of the first manager of a new cluster, and the cluster file of its first operator. Does nothing
 /// later.

@@ -102,7 +102,7 @@ fn check(role: Role, args: &ServeArgs, file: &Path) -> anyhow::Result<()> {
         );
     }
     if role == Role::Mgmtd && args.listen.as_ref().is_some_and(|it| it.ends_with(":0")) {
-        bail!(Usage(super::manager::NEEDS_PORT.to_owned()));
+        bail!(Usage(super::NEEDS_PORT.to_owned()));
     }
     for address in args
         .listen

@@ -147,6 +147,10 @@ pub(crate) async fn check_chunks(
         target.disk.engine()?,
         (request.limit as usize).clamp(1, LIMIT_MAX),
     );
+    if limit == 1 && !target.is_follower() {
+        // An update can be committed at the tail before the head has a record of it. So a second look waits for its end.
+        drop(target.lock_chunk(&node.env, request.from, deadline).await?);
+    }
     let mut chunks = engine.list(target.id, request.from, limit)?;
     let mut next = next_page(&chunks, limit);
     let (mut damaged, until) = (Vec::new(), node.env.now() + VERIFY_TIME);

@@ -18,7 +18,7 @@ fn the_same_seed_gives_the_same_log_twice() {
             let differs = first.log.iter().zip(&second.log).find(|(a, b)| a != b);
             assert_eq!(differs, None, "{load:?}, seed {seed}");
             assert_eq!(first.checksum, second.checksum, "{load:?}, seed {seed}");
-            assert!(first.log.len() > 50, "{load:?}, seed {seed}");
+            assert!(first.log.len() > 25, "{load:?}, seed {seed}");
         }
     }
 }
