@@ -8,8 +8,8 @@ use net::Gone;
 
 use crate::context::Context;
 
-/// The first node id of the managers.
-const FIRST_ID: u32 = 201;
+/// The first node id of the managers. It is above those of the storage nodes, also in the largest clusters.
+const FIRST_ID: u32 = 10_001;
 
 pub(crate) struct Manager {
     context: Context,

@@ -1,9 +1,9 @@
 //! Operators can find out which program causes the load, and what fills a directory (protocol OP31).
 
-use std::{fs, os::unix::fs::chown, process::Command};
+use std::{fs, os::unix::fs::chown, process::Command, time::Duration};
 
 use serde_json::{Value, json};
-use tests::{cluster::Cluster, metrics, process::Killed};
+use tests::{cluster::Cluster, metrics, process::Killed, wait};
 
 use super::{
     health::until_check,
@@ -116,11 +116,9 @@ fn usage_is_summed_by_directory_and_user_and_a_full_quota_is_reported() {
             .contains("/team/a (92 % of its files)"),
         "{check}"
     );
-    assert_eq!(
-        metrics::sum(
-            &cluster.service("mgmtd-1").admin_address,
-            "penstock_cluster_quota_limit"
-        ),
-        650.0
-    );
+    let address = cluster.service("mgmtd-1").admin_address;
+    wait::until("the limit as a metric", Duration::from_secs(20), || {
+        let limit = metrics::sum(&address, "penstock_cluster_quota_limit");
+        (limit == 650.0).then_some(()).ok_or(limit.to_string())
+    });
 }

@@ -21,6 +21,8 @@ use crate::{
 
 /// The operations of one user that run at a time. One is enough here.
 const OPERATIONS_MAX: usize = 16;
+/// How often a name may lead to a removed file. With a planted mistake it can do so for ever.
+const LOOKUPS_MAX: u32 = 100;
 /// The only program of each client.
 const OWNER: LockOwner = LockOwner(1);
 
@@ -112,7 +114,9 @@ impl Mount {
         }
         let name = format!("file-{chunk}").into_bytes();
         let done = self.files.operation(async {
+            let mut lookups = 0;
             loop {
+                lookups += 1;
                 let done = match action {
                     Action::Write {
                         first,
@@ -143,7 +147,7 @@ impl Mount {
                         return Ok(vec![0; ROW_BYTES]);
                     }
                     // It was removed after its name was looked up. The kernel looks it up again.
-                    Err(status) if status.code == StatusCode::Stale => {}
+                    Err(status) if status.code == StatusCode::Stale && lookups < LOOKUPS_MAX => {}
                     done => return done,
                 }
             }
