@@ -36,13 +36,13 @@ impl Process {
     /// The process that currently has this id; `None` when there is none or it is a zombie.
     pub(crate) fn of(pid: u32) -> Option<Self> {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        let (state, start_ticks) = parse_stat(&stat)?;
+        let (state, threads, start_ticks) = parse_stat(&stat)?;
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
         let gone = match state {
             'X' => true,
             // The main thread has ended. Other threads may still be in the kernel, for example in a sync, and hold
-            // files and locks.
-            'Z' => fs::read_dir(format!("/proc/{pid}/task")).map_or(0, Iterator::count) <= 1,
+            // files and locks. A listing of /proc/PID/task can miss threads while others end.
+            'Z' => threads <= 1,
             _ => false,
         };
         (!gone).then(|| Self {
@@ -134,14 +134,15 @@ fn owner(pid: u32) -> Option<u32> {
     users.split_ascii_whitespace().nth(1)?.parse().ok()
 }
 
-/// Reads the state and the start time from /proc/PID/stat. The name in parentheses may contain any characters, so the
-/// fields are counted from its end.
-fn parse_stat(stat: &str) -> Option<(char, u64)> {
+/// Reads the state, the number of threads and the start time from /proc/PID/stat. The name in parentheses may contain
+/// any characters, so the fields are counted from its end.
+fn parse_stat(stat: &str) -> Option<(char, u32, u64)> {
     let (_, fields) = stat.rsplit_once(')')?;
     let mut fields = fields.split_ascii_whitespace();
     let state = fields.next()?.chars().next()?;
-    let start_ticks = fields.nth(18)?.parse().ok()?;
-    Some((state, start_ticks))
+    let threads = fields.nth(16)?.parse().ok()?;
+    let start_ticks = fields.nth(1)?.parse().ok()?;
+    Some((state, threads, start_ticks))
 }
 
 /// How long a process that a command starts may run.
@@ -233,8 +234,8 @@ mod tests {
             .collect::<Vec<_>>()
             .join(" ");
         let stat = format!("42 (a) b) (c) S {rest}");
-        // Field 3 is the state. Field 22 is the start time, the 19th field after the state.
-        assert_eq!(parse_stat(&stat), Some(('S', 19)));
+        // Field 3 is the state, and field 20 the number of threads. Field 22 is the start time, the 19th field after the state.
+        assert_eq!(parse_stat(&stat), Some(('S', 17, 19)));
         assert_eq!(parse_stat("42 (x"), None);
     }
 

@@ -104,6 +104,8 @@ fn check(role: Role, args: &ServeArgs, file: &Path) -> anyhow::Result<()> {
     if role == Role::Mgmtd && args.listen.as_ref().is_some_and(|it| it.ends_with(":0")) {
         bail!(Usage(super::NEEDS_PORT.to_owned()));
     }
+    // The ports stay bound until all are tried, because two options may name the same one.
+    let mut listeners = Vec::new();
     for address in args
         .listen
         .clone()
@@ -114,7 +116,7 @@ fn check(role: Role, args: &ServeArgs, file: &Path) -> anyhow::Result<()> {
             Err(error) if !is_used || error.kind() != ErrorKind::AddrInUse => {
                 bail!("cannot listen at {address}: {error}; choose another address")
             }
-            _ => {}
+            bound => listeners.push(bound),
         }
     }
     Ok(())

@@ -72,7 +72,13 @@ impl Plan {
                 alive.id
             );
         }
-        let lost: Vec<NodeId> = servers().map(|node| node.id).collect();
+        let mut lost: Vec<NodeId> = servers().map(|node| node.id).collect();
+        if lost.is_empty() {
+            // An earlier restore has removed the server from the map, together with its old key.
+            let keys = listed(cluster).await?.principals.into_values();
+            let keys = keys.filter(|it| it.role == Role::Meta && !it.invited);
+            lost.extend(keys.filter_map(|it| it.node));
+        }
         let node = match (args.node.map(NodeId), &lost[..]) {
             (Some(node), _)
                 if map
