@@ -76,6 +76,12 @@ impl Since {
     }
 }
 
+/// Where the next process finds the parts of `Cuts::summary`.
+const KEPT_CUTS: [(Counter, Counter); 2] = [
+    (Counter::EarlierCutOld, Counter::EarlierCutSince),
+    (Counter::LastCutOld, Counter::LastCutSince),
+];
+
 /// What a metadata server has answered, and since when that is known.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reply<T> {
@@ -170,18 +176,44 @@ impl MetaLeases {
         }
     }
 
-    /// Continues to count the silence of the previous process, which a new server does not know, and lets the next process do the same.
+    /// Continues with the silence and the cuts of the previous process, which no server knows, and lets the next process do the same.
     pub(crate) fn kept_in(mut self, handover: &Handover) -> Self {
-        let polled = handover.counter(Counter::Polled);
-        if let Some(polled @ 1..) = polled.map(|polled| polled.load(Ordering::Relaxed)) {
-            let silence = Duration::from_nanos(monotonic_ns().saturating_sub(polled));
-            self.state
-                .lock()
-                .cuts
-                .resume(silence, Moment::now(&self.env));
+        let load = |counter| {
+            let value = handover.counter(counter)?.load(Ordering::Acquire);
+            (value > 0).then_some(value)
+        };
+        let age = |time: u64| Duration::from_nanos(monotonic_ns().saturating_sub(time));
+        {
+            let cuts = &mut self.state.lock().cuts;
+            if let Some(polled) = load(Counter::Polled) {
+                cuts.resume(age(polled), Moment::now(&self.env));
+            }
+            cuts.heard_ns = load(Counter::Heard);
+            for (old, since) in KEPT_CUTS {
+                let (age, now) = (load(old).map(age), self.env.now());
+                if let Some(old) = age.and_then(|age| now.checked_sub(age)) {
+                    cuts.resume_cut(old, load(since).unwrap_or(0), now);
+                }
+            }
         }
         self.handover = handover.clone();
         self
+    }
+
+    /// Leaves a number to the next process.
+    fn keep(&self, counter: Counter, value: u64) {
+        if let Some(counter) = self.handover.counter(counter) {
+            counter.store(value, Ordering::Release);
+        }
+    }
+
+    /// The same for a time.
+    fn keep_time(&self, counter: Counter, time: Instant) {
+        if self.handover.is_kept() {
+            let age = self.env.now().saturating_duration_since(time);
+            let age = u64::try_from(age.as_nanos()).unwrap_or(u64::MAX);
+            self.keep(counter, monotonic_ns().saturating_sub(age));
+        }
     }
 
     /// Leases that no server can end, for tests.
@@ -398,6 +430,7 @@ impl MetaLeases {
                 Some(Ok((reply, heard_ns))) => {
                     self.take(&reply, last.term, sent);
                     self.state.lock().cuts.heard_ns = heard_ns;
+                    self.keep(Counter::Heard, heard_ns.unwrap_or(0));
                     open.clear();
                     let is_new = reply.term != last.term;
                     let before = std::mem::replace(&mut last, reply);
@@ -479,11 +512,14 @@ impl MetaLeases {
         // A new client has no old data.
         let away = reply.away.filter(|_| state.validity != Validity::None);
         state.cuts.answered(sent, away, Moment::now(&self.env));
-        if let Some(polled) = self.handover.counter(Counter::Polled) {
-            let age = self.env.now().saturating_duration_since(sent.at);
-            let age = u64::try_from(age.as_nanos()).unwrap_or(u64::MAX);
-            polled.store(monotonic_ns().saturating_sub(age), Ordering::Relaxed);
+        // In this order. If the process dies in between, the next one still counts the silence, and notices the cut again.
+        for ((old, since), cut) in KEPT_CUTS.into_iter().zip(state.cuts.summary()) {
+            if let Some(cut) = cut.filter(|_| away.is_some()) {
+                self.keep(since, cut.1);
+                self.keep_time(old, cut.0);
+            }
         }
+        self.keep_time(Counter::Polled, sent.at);
         for fact in &reply.notices {
             state.notices[slot(fact)] = number;
             if let Fact::File(inode) = fact {
@@ -515,6 +551,33 @@ mod tests {
 
     fn name(text: &str) -> Fact {
         Fact::Name(DIRECTORY, text.into())
+    }
+
+    /// Protocol DU3. A review has killed a mount just after a suspension, and its old data replaced what others had synced.
+    #[test]
+    fn the_next_process_checks_data_from_before_a_cut_of_the_previous_one() {
+        let (env, handover) = (Env::real(), Handover::create().unwrap());
+        let process = || {
+            let leases = MetaLeases::new(&env).kept_in(&handover);
+            leases.state.lock().validity = Validity::Expected;
+            leases
+        };
+        let away = types::rpc::meta::Away {
+            ms: 30_000,
+            now_ns: 100_000_000_000,
+        };
+        let reply = FollowReply {
+            away: Some(away),
+            ..FollowReply::default()
+        };
+        process().take(&reply, 0, Moment::now(&env));
+        let (next, since_ns) = (process(), 70_000_000_000);
+        next.grant_all();
+        assert_eq!(
+            next.may_send(env.now() - Duration::from_secs(25)),
+            MaySend::IfUnchanged { cut: 1, since_ns }
+        );
+        assert_eq!(next.may_send(env.now()), MaySend::Now);
     }
 
     fn known(leases: &MetaLeases) -> Since {

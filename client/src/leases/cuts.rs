@@ -88,6 +88,26 @@ impl Cuts {
         });
     }
 
+    /// What the next process has to know: `old` and `since_ns` of all cuts before the last one together, and of the last one.
+    pub(super) fn summary(&self) -> [Option<(Instant, u64)>; 2] {
+        let Some((last, earlier)) = self.cuts.split_last() else {
+            return [None, None];
+        };
+        let old = earlier.last().and_then(|cut| cut.old);
+        let since_ns = earlier.first().map(|cut| cut.since_ns);
+        [old.zip(since_ns), last.old.map(|old| (old, last.since_ns))]
+    }
+
+    /// Takes a part of the `summary` of the previous process.
+    pub(super) fn resume_cut(&mut self, old: Instant, since_ns: u64, now: Instant) {
+        self.count += 1;
+        self.cuts.push(Cut {
+            ended: now.min(old + CUT_OFF),
+            old: Some(old),
+            since_ns,
+        });
+    }
+
     /// Takes the answer to a `Follow` that was sent at `sent`.
     pub(super) fn answered(&mut self, sent: Moment, away: Option<Away>, now: Moment) {
         let (before, Some(away)) = (self.polled.replace(sent), away) else {
