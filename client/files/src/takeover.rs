@@ -320,6 +320,7 @@ impl Takeover {
         let finishing = self.writes.while_current(
             &file,
             left.written,
+            false,
             self.writes.while_locked(&file, finishing),
         );
         if let Err(status) = finishing.await {
@@ -482,6 +483,7 @@ impl Takeover {
             }
         }
         buffer.changes_holes = true;
+        file.is_all_leased.store(false, Ordering::Relaxed);
         buffer.keep(space);
         self.writes.count_buffered(before, buffer.memory());
         drop(runs);

@@ -207,10 +207,7 @@ impl Writes {
             if was_empty || is_locked {
                 file.was_locked.store(is_locked, Ordering::Relaxed);
             }
-            if was_empty || has_write_lease {
-                file.had_write_lease
-                    .store(has_write_lease, Ordering::Relaxed);
-            }
+            file.note_lease_of_write(was_empty, has_write_lease, is_mapped);
             self.note_time(file);
             behind.count(memory, buffer.memory());
             (was_empty, buffer.has_ready())

@@ -177,7 +177,7 @@ impl FileSystem {
             let writing = self.write(handle, offset, data, WriteOptions::default());
             self.parts
                 .writes
-                .while_current(file, self.parts.writes.mapped_at(file), writing)
+                .while_current(file, self.parts.writes.mapped_at(file), false, writing)
                 .await
         })
     }

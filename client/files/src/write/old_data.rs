@@ -16,6 +16,7 @@ use client::MaySend;
 use common::env::Instant;
 use types::{
     id::InodeId,
+    lease::{CUT_OFF, TERM},
     rpc::meta::{GetAttr, InodeRequest, Reclaim, ReclaimRequest},
     status::{Status, StatusCode},
     user::Identity,
@@ -30,6 +31,11 @@ use crate::{
 
 /// The pause between two questions to the leases.
 const PAUSE: Duration = Duration::from_millis(50);
+
+/// Changes up to this long after the start of a cut are older than a write lease that the client had then, because others have waited for
+/// that lease much longer. It covers the inexact start of the cut, and the whole seconds in inodes.
+const BEFORE_LEASE: Duration = TERM.saturating_mul(4);
+const _: () = assert!(2 * BEFORE_LEASE.as_secs() < CUT_OFF.as_secs());
 
 /// No other client has changed a file. If its data needs the write lease, this client has it until this is dropped.
 #[derive(Debug)]
@@ -50,10 +56,12 @@ impl Drop for Unchanged<'_> {
 
 impl Writes {
     /// Sends data that programs have written at `written`. Gives up if the data is older than what others have written.
+    /// `is_leased` says that all of it was certainly written under the write lease.
     pub(crate) async fn while_current<T>(
         &self,
         file: &OpenFile,
         written: Instant,
+        is_leased: bool,
         sending: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
         let mut sending = pin!(sending);
@@ -69,6 +77,10 @@ impl Writes {
             match step.await {
                 Ok(sent) => return sent,
                 Err(answer @ MaySend::IfUnchanged { since_ns, .. }) => {
+                    let since_ns = match is_leased {
+                        true => since_ns.saturating_add(BEFORE_LEASE.as_secs() * 1_000_000_000),
+                        false => since_ns,
+                    };
                     let unchanged = Box::pin(self.check_unchanged(file, since_ns)).await?;
                     checked = Some((answer, unchanged));
                 }

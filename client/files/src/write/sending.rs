@@ -122,7 +122,9 @@ impl Writes {
                 // Pinned here, because each wrapper would hold the future twice.
                 let runs = pin!(self.send_runs(file, &batch));
                 let sending = pin!(self.while_locked(file, runs));
-                self.while_current(file, batch.written, sending).await
+                let is_leased = file.is_all_leased.load(Ordering::Relaxed);
+                self.while_current(file, batch.written, is_leased, sending)
+                    .await
             }
             // It replaces nothing, however old it is.
             SegmentId::End => {
