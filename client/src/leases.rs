@@ -76,12 +76,6 @@ impl Since {
     }
 }
 
-/// Where the next process finds the parts of `Cuts::summary`.
-const KEPT_CUTS: [(Counter, Counter); 2] = [
-    (Counter::EarlierCutOld, Counter::EarlierCutSince),
-    (Counter::LastCutOld, Counter::LastCutSince),
-];
-
 /// What a metadata server has answered, and since when that is known.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reply<T> {
@@ -176,43 +170,45 @@ impl MetaLeases {
         }
     }
 
-    /// Continues with the silence and the cuts of the previous process, which no server knows, and lets the next process do the same.
+    /// Continues with the silence and the cut of the previous process, which no server knows, and lets the next process do the same.
     pub(crate) fn kept_in(mut self, handover: &Handover) -> Self {
-        let load = |counter| {
-            let value = handover.counter(counter)?.load(Ordering::Acquire);
-            (value > 0).then_some(value)
-        };
-        let age = |time: u64| Duration::from_nanos(monotonic_ns().saturating_sub(time));
+        self.handover = handover.clone();
         {
             let cuts = &mut self.state.lock().cuts;
-            if let Some(polled) = load(Counter::Polled) {
-                cuts.resume(age(polled), Moment::now(&self.env));
+            if let Some(polled) = self.kept(Counter::Polled) {
+                let silence = Duration::from_nanos(monotonic_ns().saturating_sub(polled));
+                cuts.resume(silence, Moment::now(&self.env));
             }
-            cuts.heard_ns = load(Counter::Heard);
-            for (old, since) in KEPT_CUTS {
-                let (age, now) = (load(old).map(age), self.env.now());
-                if let Some(old) = age.and_then(|age| now.checked_sub(age)) {
-                    cuts.resume_cut(old, load(since).unwrap_or(0), now);
-                }
+            cuts.heard_ns = self.kept(Counter::Heard);
+            if let Some(since_ns) = self.kept(Counter::CutSince) {
+                cuts.resume_cut(since_ns, self.env.now());
             }
         }
-        self.handover = handover.clone();
         self
     }
 
-    /// Leaves a number to the next process.
+    /// Leaves a number to the next process. 0 stands for none.
     fn keep(&self, counter: Counter, value: u64) {
         if let Some(counter) = self.handover.counter(counter) {
             counter.store(value, Ordering::Release);
         }
     }
 
-    /// The same for a time.
-    fn keep_time(&self, counter: Counter, time: Instant) {
-        if self.handover.is_kept() {
-            let age = self.env.now().saturating_duration_since(time);
-            let age = u64::try_from(age.as_nanos()).unwrap_or(u64::MAX);
-            self.keep(counter, monotonic_ns().saturating_sub(age));
+    fn kept(&self, counter: Counter) -> Option<u64> {
+        let value = self.handover.counter(counter)?.load(Ordering::Acquire);
+        (value > 0).then_some(value)
+    }
+
+    /// The time for `may_send` of data that the previous process has left.
+    pub fn inherited_at(&self) -> Instant {
+        self.state.lock().cuts.inherited_at(self.env.now())
+    }
+
+    /// All data from before this term (`last_term`) is sent or discarded, so the next process need not know of earlier cuts.
+    pub fn note_settled(&self, term: u64) {
+        let state = self.state.lock();
+        if state.term_began == term {
+            self.keep(Counter::CutSince, 0);
         }
     }
 
@@ -511,15 +507,16 @@ impl MetaLeases {
         }
         // A new client has no old data.
         let away = reply.away.filter(|_| state.validity != Validity::None);
-        state.cuts.answered(sent, away, Moment::now(&self.env));
+        let cut = state.cuts.answered(sent, away, Moment::now(&self.env));
         // In this order. If the process dies in between, the next one still counts the silence, and notices the cut again.
-        for ((old, since), cut) in KEPT_CUTS.into_iter().zip(state.cuts.summary()) {
-            if let Some(cut) = cut.filter(|_| away.is_some()) {
-                self.keep(since, cut.1);
-                self.keep_time(old, cut.0);
-            }
+        if let Some(since_ns) = cut.filter(|_| self.kept(Counter::CutSince).is_none()) {
+            self.keep(Counter::CutSince, since_ns.max(1));
         }
-        self.keep_time(Counter::Polled, sent.at);
+        if self.handover.is_kept() {
+            let age = self.env.now().saturating_duration_since(sent.at);
+            let age = u64::try_from(age.as_nanos()).unwrap_or(u64::MAX);
+            self.keep(Counter::Polled, monotonic_ns().saturating_sub(age));
+        }
         for fact in &reply.notices {
             state.notices[slot(fact)] = number;
             if let Fact::File(inode) = fact {
@@ -574,10 +571,14 @@ mod tests {
         let (next, since_ns) = (process(), 70_000_000_000);
         next.grant_all();
         assert_eq!(
-            next.may_send(env.now() - Duration::from_secs(25)),
+            next.may_send(next.inherited_at()),
             MaySend::IfUnchanged { cut: 1, since_ns }
         );
         assert_eq!(next.may_send(env.now()), MaySend::Now);
+        next.note_settled(next.last_term());
+        let later = process();
+        later.grant_all();
+        assert_eq!(later.may_send(later.inherited_at()), MaySend::Now);
     }
 
     fn known(leases: &MetaLeases) -> Since {

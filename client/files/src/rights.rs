@@ -98,6 +98,9 @@ impl Rights {
                 }
             };
             future::join(reported, pages).await;
+            if this.ctx.check_connected().is_ok() {
+                this.ctx.leases().note_settled(term);
+            }
         });
     }
 

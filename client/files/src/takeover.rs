@@ -18,7 +18,6 @@ use handover::{Found, Handover, Kind};
 use tokio::sync::OwnedRwLockWriteGuard;
 use types::{
     id::InodeId,
-    lease::CUT_OFF,
     status::{Outcome, Retry, Status, StatusCode},
     timeouts::SEND_LIMIT,
     user::Identity,
@@ -197,7 +196,11 @@ impl Takeover {
             if repeated.contains(&open.origin) {
                 continue;
             }
-            let Some(file) = self.ctx.files.acquire(&open.inode, self.old()) else {
+            let Some(file) = self
+                .ctx
+                .files
+                .acquire(&open.inode, self.ctx.leases().inherited_at())
+            else {
                 continue;
             };
             let errors = WriteErrors::resumed(open.failures);
@@ -208,7 +211,7 @@ impl Takeover {
             let Ok(open) = added else { continue };
             let left = left
                 .entry(file.inode)
-                .or_insert_with(|| Left::new(file.clone(), self.old()));
+                .or_insert_with(|| Left::new(file.clone(), self.ctx.leases().inherited_at()));
             let others = duplicates.iter().filter(|(_, first)| *first == handle);
             for (other, _) in others {
                 self.ctx.handles.add_number(*other, &open);
@@ -440,12 +443,6 @@ impl Takeover {
         if let Err(status) = sent {
             self.writes.lose(file, &batch, status);
         }
-    }
-
-    /// When the previous process has written, or later. It may have been suspended before it ended, so its data counts as old (protocol LE12).
-    fn old(&self) -> Instant {
-        let now = self.ctx.env().now();
-        now.checked_sub(CUT_OFF).unwrap_or(now)
     }
 
     /// Takes written bytes into the buffer of this process.

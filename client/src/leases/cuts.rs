@@ -76,6 +76,8 @@ pub(super) struct Cuts {
     cuts: Vec<Cut>,
     /// How many there were so far.
     count: u64,
+    /// The `old` of the cut that `resume_cut` has added.
+    inherited: Option<Instant>,
 }
 
 impl Cuts {
@@ -88,31 +90,31 @@ impl Cuts {
         });
     }
 
-    /// What the next process has to know: `old` and `since_ns` of all cuts before the last one together, and of the last one.
-    pub(super) fn summary(&self) -> [Option<(Instant, u64)>; 2] {
-        let Some((last, earlier)) = self.cuts.split_last() else {
-            return [None, None];
-        };
-        let old = earlier.last().and_then(|cut| cut.old);
-        let since_ns = earlier.first().map(|cut| cut.since_ns);
-        [old.zip(since_ns), last.old.map(|old| (old, last.since_ns))]
-    }
-
-    /// Takes a part of the `summary` of the previous process.
-    pub(super) fn resume_cut(&mut self, old: Instant, since_ns: u64, now: Instant) {
+    /// Notes a cut that the previous process has not finished with. All data that it has left counts as older than this cut.
+    pub(super) fn resume_cut(&mut self, since_ns: u64, now: Instant) {
         self.count += 1;
+        self.inherited = Some(now.checked_sub(CUT_OFF).unwrap_or(now));
         self.cuts.push(Cut {
-            ended: now.min(old + CUT_OFF),
-            old: Some(old),
+            ended: now,
+            old: self.inherited,
             since_ns,
         });
     }
 
-    /// Takes the answer to a `Follow` that was sent at `sent`.
-    pub(super) fn answered(&mut self, sent: Moment, away: Option<Away>, now: Moment) {
-        let (before, Some(away)) = (self.polled.replace(sent), away) else {
-            return;
-        };
+    /// When the data of the previous process counts as written. That process may have been suspended before it ended, so the data is old.
+    pub(super) fn inherited_at(&self, now: Instant) -> Instant {
+        self.inherited.or(now.checked_sub(CUT_OFF)).unwrap_or(now)
+    }
+
+    /// Takes the answer to a `Follow` that was sent at `sent`. If it ends a cut, returns when that began on the clock of the server.
+    pub(super) fn answered(
+        &mut self,
+        sent: Moment,
+        away: Option<Away>,
+        now: Moment,
+    ) -> Option<u64> {
+        let before = self.polled.replace(sent);
+        let away = away?;
         let (counted, wall) = before.map(|before| now.since(before)).unwrap_or_default();
         // A server that has no record of this client names the time since its own start, which can be weeks. What others have written before
         // this client was last heard is no reason to discard data. This bound needs no clock of this machine, which may have stood still.
@@ -125,22 +127,24 @@ impl Cuts {
             .max(counted)
             .max(wall);
         if length < CUT_OFF {
-            return;
+            return None;
         }
         // Until the end of its term, the client has relied on its write leases. What was written shortly before it came back is as new as
         // if it had only been delayed.
         let leased = before.map(|before| now.at.min(before.at + TERM));
         let length = u64::try_from(length.as_nanos()).unwrap_or(u64::MAX);
+        let since_ns = away.now_ns.saturating_sub(length);
         self.count += 1;
         self.cuts.push(Cut {
             ended: now.at,
             old: leased.max(now.at.checked_sub(CUT_OFF)),
-            since_ns: away.now_ns.saturating_sub(length),
+            since_ns,
         });
         if self.cuts.len() > CUTS_MAX {
             let first = self.cuts.remove(0);
             self.cuts[0].since_ns = first.since_ns;
         }
+        Some(since_ns)
     }
 
     /// Whether data may be sent that programs have written at this time. New data does not wait for a server, so that programs can write

@@ -106,14 +106,8 @@ pub enum Counter {
     Polled,
     /// When that request has arrived, in nanoseconds since 1970 on the clock of its server.
     Heard,
-    /// Data from this time or before is older than the last interruption of the client, in nanoseconds of `CLOCK_MONOTONIC`.
-    LastCutOld,
-    /// When that interruption began, on the clock of the server.
-    LastCutSince,
-    /// The same as `LastCutOld` for all interruptions before the last one together.
-    EarlierCutOld,
-    /// When the first of those began.
-    EarlierCutSince,
+    /// When the first interruption of the client began whose old data may still be unsent, on that clock. 0 if there is none.
+    CutSince,
 }
 
 /// Where bytes lie that are too large for a record: in the buffers of the process.
