@@ -51,7 +51,7 @@ pub(crate) struct ServeArgs {
     #[arg(long, value_name = "HOST:PORT", requires = "data")]
     pub(crate) listen: Option<String>,
     /// The address that other machines use, if it differs from --listen.
-    #[arg(long, value_name = "HOST:PORT", requires = "data")]
+    #[arg(long, value_name = "HOST:PORT", requires = "data", value_parser = parse_advertised)]
     pub(crate) advertise: Option<String>,
     /// The address of the page, /metrics, /healthz and /readyz. They need no key [default: 127.0.0.1, with the usual port of the role plus 10].
     #[arg(long, value_name = "IP:PORT", requires = "data")]
@@ -341,6 +341,23 @@ pub(crate) enum BenchStore {
     Chains,
     /// FoundationDB.
     Fdb,
+}
+
+/// The name is not resolved, because only other machines may know it.
+fn parse_advertised(text: &str) -> Result<String, String> {
+    let is_name = |host: &str| {
+        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+        host.bytes().all(is_plain) && host.bytes().any(|byte| byte.is_ascii_alphabetic())
+    };
+    let port = match (text.parse::<std::net::SocketAddr>(), text.rsplit_once(':')) {
+        (Ok(address), _) => (!address.ip().is_unspecified()).then_some(address.port()),
+        (_, Some((host, port))) if is_name(host) => port.parse().ok(),
+        _ => None,
+    };
+    match port {
+        Some(1..) => Ok(text.to_owned()),
+        _ => Err("other machines cannot connect to this; give a name or IP address and a fixed port, like node7:7402".to_owned()),
+    }
 }
 
 fn parse_mgmtd_count(text: &str) -> Result<u32, String> {

@@ -425,8 +425,7 @@ impl MetaLeases {
                 None => break,
                 Some(Ok((reply, heard_ns))) => {
                     self.take(&reply, last.term, sent);
-                    self.state.lock().cuts.heard_ns = heard_ns;
-                    self.keep(Counter::Heard, heard_ns.unwrap_or(0));
+                    self.note_heard(heard_ns);
                     open.clear();
                     let is_new = reply.term != last.term;
                     let before = std::mem::replace(&mut last, reply);
@@ -495,6 +494,12 @@ impl MetaLeases {
             has_asked: state.asked == Some(state.term_began),
             moves: 0,
         }
+    }
+
+    /// Notes when the last `Follow` has arrived, on the clock of its server.
+    fn note_heard(&self, heard_ns: Option<u64>) {
+        self.state.lock().cuts.heard_ns = heard_ns;
+        self.keep(Counter::Heard, heard_ns.unwrap_or(0));
     }
 
     /// Takes the answer to a `Follow` that was sent at `sent`.
@@ -579,6 +584,28 @@ mod tests {
         let later = process();
         later.grant_all();
         assert_eq!(later.may_send(later.inherited_at()), MaySend::Now);
+    }
+
+    /// A server that has no record of a client names the time since its own start.
+    #[test]
+    fn the_next_process_that_moves_to_another_server_was_not_away() {
+        let (env, handover) = (Env::real(), Handover::create().unwrap());
+        let first = MetaLeases::new(&env).kept_in(&handover);
+        first.note_heard(Some(999_000_000_000));
+        let next = MetaLeases::new(&env).kept_in(&handover);
+        next.state.lock().validity = Validity::Expected;
+        let away = types::rpc::meta::Away {
+            ms: 500_000,
+            now_ns: 1_000_000_000_000,
+        };
+        let reply = FollowReply {
+            away: Some(away),
+            ..FollowReply::default()
+        };
+        let written = next.inherited_at();
+        next.take(&reply, 0, Moment::now(&env));
+        next.grant_all();
+        assert_eq!(next.may_send(written), MaySend::Now);
     }
 
     fn known(leases: &MetaLeases) -> Since {

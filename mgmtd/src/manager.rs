@@ -336,7 +336,8 @@ impl Manager {
             }
             // Refused before the proposal, so that a wrong configuration does not fill the log.
             let conflict = id_conflict(&cluster.routing, heartbeat.node, heartbeat.kind);
-            let conflict = conflict.or_else(|| removed_conflict(cluster, heartbeat.node));
+            let conflict =
+                conflict.or_else(|| removed_conflict(cluster, heartbeat.node, heartbeat.kind));
             conflict.map_or(Ok(()), Err)?;
             check_node_limit(&cluster.routing, heartbeat.node)?;
             memory.compare_first(cluster, heartbeat);

@@ -326,7 +326,9 @@ impl Takeover {
             false,
             self.writes.while_locked(&file, finishing),
         );
-        if let Err(status) = finishing.await {
+        if let Err(status) = finishing.await
+            && !updates.is_empty()
+        {
             tracing::warn!(inode = file.inode.0, %status, "updates of the previous process are given up");
         }
         let runs = std::mem::take(&mut left.runs);
@@ -425,6 +427,7 @@ impl Takeover {
             segment_id: SegmentId::End,
             reason: Reason::Now,
             written: self.ctx.env().now(),
+            is_leased: false,
             runs: loaded.map_or_else(
                 |_| Vec::new(),
                 |bytes| vec![(run.content.offset, bytes.freeze())],
@@ -460,15 +463,16 @@ impl Takeover {
             return;
         }
         let space = self.writes.memory_for(file.inode, 0);
-        let without_records = Memory {
-            handover: &NO_RECORDS,
-            ..space
-        };
         let mut buffer = file.buffer.lock();
         let before = buffer.memory();
         for run in &runs {
             match self.load_run(run) {
                 Ok(bytes) => {
+                    let without_records = Memory {
+                        handover: &NO_RECORDS,
+                        is_leased: run.kept.get(RunRecord::LEASED),
+                        ..space
+                    };
                     let source = Source::Borrowed(&bytes);
                     buffer.write(without_records, run.content.offset, source, written);
                 }
@@ -480,7 +484,6 @@ impl Takeover {
             }
         }
         buffer.changes_holes = true;
-        file.is_all_leased.store(false, Ordering::Relaxed);
         buffer.keep(space);
         self.writes.count_buffered(before, buffer.memory());
         drop(runs);

@@ -145,6 +145,7 @@ impl Writes {
             handover: &self.ctx.client.handover,
             inode,
             request,
+            is_leased: false,
         }
     }
 
@@ -164,7 +165,7 @@ impl Writes {
         } = how;
         let request = origin.map_or(0, Origin::number);
         let (behind, bytes) = (&self.behind, source.len());
-        let space = self.memory_for(file.inode, request);
+        let mut space = self.memory_for(file.inode, request);
         // Made before the lock is taken, which other writers need.
         let appended = origin.filter(|_| appends).map(Origin::appended);
         if check_end(&file.layout, offset, bytes).is_err() || !file.layout.is_valid() {
@@ -177,7 +178,9 @@ impl Writes {
         };
         let locks = &self.ctx.lock_table;
         let is_locked = locks.has(file.inode) || is_mapped && locks.manages_any(file.inode);
-        let has_write_lease = file.has_write_lease(self.ctx.leases());
+        let has_lease = file.has_write_lease(self.ctx.leases());
+        // A page of a mapping may be older than the lease.
+        space.is_leased = has_lease && !is_mapped;
         let now = match is_mapped {
             true => self.mapped_at(file),
             false => self.ctx.env().now(),
@@ -207,7 +210,9 @@ impl Writes {
             if was_empty || is_locked {
                 file.was_locked.store(is_locked, Ordering::Relaxed);
             }
-            file.note_lease_of_write(was_empty, has_write_lease, is_mapped);
+            if was_empty || has_lease {
+                file.had_write_lease.store(has_lease, Ordering::Relaxed);
+            }
             self.note_time(file);
             behind.count(memory, buffer.memory());
             (was_empty, buffer.has_ready())

@@ -122,7 +122,7 @@ async fn read_again<R: Role>(env: &Env, settings: &mut Settings<R>) {
     }
     match settings.take_text(text) {
         Ok(()) => {
-            tracing::info!(file = %file.display(), "the configuration has changed; most of its keys apply after a restart")
+            tracing::info!(file = %file.display(), "the configuration has changed; `penstock status` says if that needs a restart")
         }
         Err(reason) => {
             tracing::warn!(file = %file.display(), reason, "the changed configuration is not valid, and is ignored")

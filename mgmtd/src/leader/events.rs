@@ -192,5 +192,10 @@ mod tests {
         assert_eq!(times, [(6, false), (7, true)]);
         bytes[1] ^= 1;
         assert_eq!(Events::from_bytes(&bytes).newest_ns(), 0);
+        // A leader that had no time to copy the event makes it again.
+        let mut third = Events::default();
+        third.begin_term(at(1), wall, NodeId(3));
+        third.note(at(1), wall, &late);
+        assert_eq!(third.after(5).next().unwrap().text, "late");
     }
 }

@@ -84,7 +84,7 @@ impl Manager {
             if invited {
                 memory.invitations.insert(key, now);
             }
-            node.or_else(|| role.node_kind().map(|_| unused_node(cluster, role)))
+            node.or_else(|| role.node_kind().map(|_| unused_node(cluster)))
         })?;
         let name = match (name.is_empty(), node) {
             (true, Some(node)) => format!("{}-{node}", role.word()),

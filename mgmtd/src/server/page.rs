@@ -136,12 +136,21 @@ fn disks_of(view: &View, node: NodeId) -> impl Iterator<Item = &DiskSpace> {
         .map(|(_, disk)| disk)
 }
 
+/// The name of a machine without its domain. An address stays as it is.
+fn short(host: &str) -> &str {
+    let first = host.split('.').next().unwrap_or(host);
+    match first.starts_with(|it: char| it.is_ascii_alphabetic()) {
+        true => first,
+        false => host,
+    }
+}
+
 /// A node of a large cluster: each disk is a bar that shows how full it is.
 fn tile(view: &View, node: &Node) -> Markup {
     let is_away = node.status == NodeStatus::Failed;
     html! {
-        div.tile.warning[is_away] title=(format!("node {} at {} {}", node.id, node.hosts(), node.tags.join(", "))) {
-            div { b { (node.id) } " " (host(view, node)) }
+        div.tile.warning[is_away] title=(format!("node {}: {} at {} {}", node.id, host(view, node), node.hosts(), node.tags.join(", "))) {
+            div.name { b { (node.id) } span { bdi { (short(&host(view, node))) } } }
             div.bars {
                 @if is_away { "away" }
                 @for disk in disks_of(view, node.id) {

@@ -78,7 +78,7 @@ fn carry_out(cluster: &mut Cluster, command: &Command) -> Outcome {
 
 fn register(cluster: &mut Cluster, new: &Registration) -> Result<bool, Outcome> {
     if let Some(conflict) = id_conflict(&cluster.routing, new.id, new.kind)
-        .or_else(|| removed_conflict(cluster, new.id))
+        .or_else(|| removed_conflict(cluster, new.id, new.kind))
     {
         return Err(refuse(conflict.code, conflict.message));
     }
@@ -187,7 +187,9 @@ fn forget_manager(
     next: RoutingVersion,
 ) -> Result<bool, Outcome> {
     let Some(node) = cluster.routing.nodes.get(&id) else {
-        return Ok(cluster.access.forget(id, next));
+        let had_key = cluster.access.forget(id, next);
+        cluster.jobs.removed.extend(had_key.then_some(id));
+        return Ok(had_key);
     };
     if node.kind != NodeKind::Mgmtd {
         let message = format!("node {id} is a {:?} node, not a manager", node.kind);
@@ -196,6 +198,7 @@ fn forget_manager(
     cluster.routing_mut().nodes.remove(&id);
     cluster.fences.remove(&id);
     cluster.access.forget(id, next);
+    cluster.jobs.removed.insert(id);
     Ok(true)
 }
 

@@ -337,14 +337,14 @@ impl Cluster {
     }
 }
 
-/// Returns the error for a node that was removed for good.
-pub(crate) fn removed_conflict(cluster: &Cluster, node: NodeId) -> Option<Status> {
+/// Returns the error for a node that was removed for good. A manager may return, because it copies all its data when it is added.
+pub(crate) fn removed_conflict(cluster: &Cluster, node: NodeId, kind: NodeKind) -> Option<Status> {
     let message = || {
         format!(
             "node {node} was removed from the cluster; to use its machine again, empty its disks and give it another `node_id`"
         )
     };
-    let is_removed = cluster.jobs.removed.contains(&node);
+    let is_removed = kind != NodeKind::Mgmtd && cluster.jobs.removed.contains(&node);
     is_removed.then(|| Status::new(StatusCode::Conflict, message()))
 }
 

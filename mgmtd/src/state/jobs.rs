@@ -26,7 +26,8 @@ pub(crate) struct Jobs {
     pub(crate) leftovers: BTreeMap<TargetId, Leftover>,
     /// The nodes and disks that get no targets.
     pub(crate) drained: BTreeSet<Scope>,
-    /// The ids of storage nodes that were removed. They are never used again.
+    /// The ids of storage nodes and managers that were removed. They are never chosen again: disks may still have their targets, and
+    /// `members` of other managers their addresses.
     pub(crate) removed: BTreeSet<NodeId>,
     /// The nodes that are in maintenance.
     pub(crate) maintenance: BTreeMap<NodeId, Maintenance>,

@@ -75,7 +75,7 @@ pub(crate) fn rebuild(
     {
         take_list(&mut cluster.access, list);
     }
-    let manager = action::unused_node(&cluster, Role::Mgmtd);
+    let manager = action::unused_node(&cluster);
     cluster.routing_mut().version.0 += VERSIONS_SKIPPED;
     cluster.next_chain += CHAINS_SKIPPED;
     cluster.next_target += TARGETS_SKIPPED;
@@ -175,6 +175,9 @@ fn take_list(access: &mut Access, list: &PrincipalList) {
 /// Removes the old managers and all invitations, and declares all other servers failed.
 fn replace_managers(cluster: &mut Cluster, manager: NodeId, [own, operator]: [PublicKey; 2]) {
     let version = cluster.routing.version;
+    let old = cluster.routing.nodes.values();
+    let old = old.filter(|node| node.kind == NodeKind::Mgmtd);
+    cluster.jobs.removed.extend(old.map(|node| node.id));
     let nodes = &mut cluster.routing_mut().nodes;
     nodes.retain(|_, node| node.kind != NodeKind::Mgmtd);
     nodes

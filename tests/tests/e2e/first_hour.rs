@@ -123,6 +123,15 @@ fn options_apply_at_every_start_and_no_data_is_left_behind_on_the_first_disk() {
         .expect_error(2, &["the role storage"]);
     run::penstock(["storage", "--data", &text(&dir), "--listen", "192.0.2.1:1"])
         .expect_error(1, &["cannot listen"]);
+    for wrong in ["nonsense", "node7:0", "0.0.0.0:7402", "a b:1", "1.2.3:4"] {
+        run::penstock(["storage", "--data", &text(&dir), "--advertise", wrong])
+            .expect_error(2, &["cannot connect to this"]);
+    }
+    let port = std::net::TcpListener::bind("127.0.0.1:0").and_then(|it| it.local_addr());
+    let twice = ["--listen", "--admin-listen"]
+        .map(|option| format!("{option}={}", port.as_ref().expect("a free port")));
+    run::penstock(["storage", "--data", &text(&dir), &twice[0], &twice[1]])
+        .expect_error(1, &["cannot listen"]);
     assert!(stored() == before);
     let _node = Node::with_directory(
         "storage",

@@ -70,8 +70,11 @@ impl Hosts {
 
     /// Writes and closes the files on the first host. The storage node is dead, so that their data is certainly not sent yet.
     fn close_unsent(&self) {
+        self.write_unsent(NAMES.map(|name| self.create(name)));
+    }
+
+    fn write_unsent(&self, files: impl IntoIterator<Item = File>) {
         let storage = self.cluster.pid("storage-1");
-        let files = NAMES.map(|name| self.create(name));
         process::signal(storage, Signal::KILL);
         wait::until("the end of the node", ARRIVAL_LIMIT, || {
             let has_ended = !process::is_alive(storage);
@@ -222,6 +225,66 @@ fn the_successor_of_a_writer_that_was_silent_replaces_nothing() {
     hosts.restart_metadata();
     process::signal(silent, Signal::KILL);
     hosts.check("");
+}
+
+/// No server knows of the pause any more when the next process begins.
+#[test]
+fn the_successor_of_a_writer_that_has_just_returned_replaces_nothing() {
+    let hosts = Hosts::new();
+    let names: Vec<String> = (0..30).map(|number| number.to_string()).collect();
+    hosts.write_unsent(Vec::from_iter(names.iter().map(|name| hosts.create(name))));
+    let (paused, first) = (hosts.pause(), hosts.cluster.serving_pid());
+    hosts.cluster.start("storage-1");
+    for name in &names {
+        write_synced(open(&hosts.there(name), false), NEW);
+    }
+    // The process logs each file whose data it discards. That is made slow, so that it is killed long before the last one.
+    let log = hosts.cluster.dir().join("logs/mount.log");
+    let (only, slow) = (
+        format!("-P{}", log.display()),
+        "-einject=write:delay_exit=500ms",
+    );
+    let tracer = process::strace(first, &["-f", "-o/dev/null", &only, slow]);
+    let discarded = || read(&log).matches("older data is discarded").count();
+    drop(paused);
+    wait::until("the first check", ARRIVAL_LIMIT, || {
+        (discarded() > 0).then_some(()).ok_or_else(String::new)
+    });
+    process::signal(first, Signal::KILL);
+    drop(tracer);
+    assert!(discarded() < names.len());
+    for name in &names {
+        let here = File::open(hosts.cluster.mount().join(name));
+        let _discarded = here.expect("it can be opened").sync_all();
+        assert_eq!(read(&hosts.there(name)), NEW, "{name}");
+    }
+}
+
+/// The second host writes a file just before the first one does, which then pauses. The pause ends with `signal`.
+fn pause_after_a_write_of_the_other_host(signal: Signal) {
+    let hosts = Hosts::new();
+    let made = File::create_new(hosts.there("shared"));
+    write_synced(made.expect("the file can be made"), "earlier");
+    let here = hosts.cluster.mount().join("shared");
+    hosts.write_unsent([open(&here, false)]);
+    let process = hosts.cluster.serving_pid();
+    process::signal(process, Signal::STOP);
+    hosts.cluster.start("storage-1");
+    wait::pause(CUT_OFF + Duration::from_secs(3));
+    process::signal(process, signal);
+    let synced = File::open(&here).and_then(|file| file.sync_all());
+    synced.expect("nothing is discarded");
+    assert_eq!(read(&hosts.there("shared")), OLD);
+}
+
+#[test]
+fn a_write_from_before_the_lease_discards_nothing() {
+    pause_after_a_write_of_the_other_host(Signal::CONT);
+}
+
+#[test]
+fn a_write_from_before_the_lease_discards_nothing_in_the_successor() {
+    pause_after_a_write_of_the_other_host(Signal::KILL);
 }
 
 /// Changes two files through mappings, waits for a line, and prints the result of msync for each. Then it changes the first one again.

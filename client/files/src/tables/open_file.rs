@@ -63,8 +63,6 @@ pub(crate) struct OpenFile {
     pub(crate) was_locked: AtomicBool,
     /// Some of the buffered bytes were written or closed under the write lease.
     pub(crate) had_write_lease: AtomicBool,
-    /// All of them were written under a valid write lease.
-    pub(crate) is_all_leased: AtomicBool,
     /// When a program has last used the write lease, or has taken a lock.
     pub(crate) used: Mutex<Instant>,
     /// The number of the handle of which a program has last closed a descriptor, and when.
@@ -117,7 +115,6 @@ impl OpenFile {
             buffered_version: AtomicU64::new(u64::MAX),
             was_locked: AtomicBool::new(false),
             had_write_lease: AtomicBool::new(false),
-            is_all_leased: AtomicBool::new(false),
             used: Mutex::new(now),
             flushed: Mutex::new(None),
             pages_clean: Mutex::new(now),
@@ -342,17 +339,6 @@ impl OpenFile {
     pub(crate) fn has_write_lease(&self, leases: &MetaLeases) -> bool {
         self.state
             .get(|state| state.has_write_lease(&self.lease_check(leases)))
-    }
-
-    /// Notes whether bytes that enter the buffer were written under the write lease. A page of a mapping may be older than the lease.
-    pub(crate) fn note_lease_of_write(&self, was_empty: bool, has_lease: bool, is_mapped: bool) {
-        if was_empty || has_lease {
-            self.had_write_lease.store(has_lease, Ordering::Relaxed);
-        }
-        let is_leased = has_lease && !is_mapped;
-        if was_empty || !is_leased {
-            self.is_all_leased.store(is_leased, Ordering::Relaxed);
-        }
     }
 
     /// See `InodeState::may_defer`.

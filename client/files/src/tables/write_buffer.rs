@@ -53,6 +53,8 @@ pub(crate) struct Memory<'a> {
     pub(crate) inode: InodeId,
     /// The request of the kernel that writes, or 0.
     pub(crate) request: u64,
+    /// The new bytes were certainly written under the write lease.
+    pub(crate) is_leased: bool,
 }
 
 /// A segment of the file by its number, or the bytes that are appended.
@@ -78,6 +80,8 @@ pub(crate) struct Batch {
     pub(crate) reason: Reason,
     /// When the oldest of the bytes were written.
     pub(crate) written: Instant,
+    /// All of them were certainly written under the write lease.
+    pub(crate) is_leased: bool,
     /// Bytes with their offsets in the file. For appended bytes, the offset is where the program assumed the end.
     pub(crate) runs: Vec<(u64, SharedBuf)>,
     /// The record of each run, which is valid until `WriteBuffer::sent`.
@@ -168,6 +172,8 @@ struct Run {
     buf: RegisteredBuf,
     /// How much of the buffer is used.
     length: usize,
+    /// All bytes were certainly written under the write lease. Never set for appended bytes, which replace nothing.
+    is_leased: bool,
 }
 
 /// Where a run belongs.
@@ -194,6 +200,7 @@ impl Run {
             kept: HandoverRecord::default(),
             buf,
             length,
+            is_leased: memory.is_leased && !position.appends,
         };
         run.keep(memory, position);
         run
@@ -216,6 +223,17 @@ impl Run {
         let note = RunExtent::new(self.length, memory.request);
         let before = &self.kept;
         self.kept = memory.handover.keep_with(Kind::Written, &run, note, before);
+        if self.is_leased {
+            self.kept.set(RunRecord::LEASED, true);
+        }
+    }
+
+    /// To be called before the run gets other bytes.
+    fn note_lease(&mut self, is_leased: bool) {
+        if self.is_leased && !is_leased {
+            self.is_leased = false;
+            self.kept.set(RunRecord::LEASED, false);
+        }
     }
 
     fn memory(&self) -> usize {
@@ -509,6 +527,7 @@ impl WriteBuffer {
         let segment_id = self.ready.pop_front()?;
         let segment = self.segments.get_mut(&segment_id)?;
         let before = segment.waiting_memory();
+        let is_leased = segment.waiting.values().all(|run| run.is_leased);
         let taken = segment.take(memory, segment_id == SegmentId::End, self.segment_bytes);
         let (runs, records, memory) = taken;
         self.memory = self.memory - before + memory;
@@ -527,6 +546,7 @@ impl WriteBuffer {
             segment_id,
             reason: segment.ready.take().unwrap_or(Reason::Now),
             written: oldest.began,
+            is_leased,
             runs,
             records,
         })

@@ -122,8 +122,7 @@ impl Writes {
                 // Pinned here, because each wrapper would hold the future twice.
                 let runs = pin!(self.send_runs(file, &batch));
                 let sending = pin!(self.while_locked(file, runs));
-                let is_leased = file.is_all_leased.load(Ordering::Relaxed);
-                self.while_current(file, batch.written, is_leased, sending)
+                self.while_current(file, batch.written, batch.is_leased, sending)
                     .await
             }
             // It replaces nothing, however old it is.

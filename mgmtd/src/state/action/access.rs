@@ -186,7 +186,9 @@ fn check_node(cluster: &Cluster, role: Role, node: Option<NodeId>) -> Result<(),
         );
         return Err(refuse(StatusCode::Conflict, message));
     }
-    match id_conflict(&cluster.routing, node, kind).or_else(|| removed_conflict(cluster, node)) {
+    match id_conflict(&cluster.routing, node, kind)
+        .or_else(|| removed_conflict(cluster, node, kind))
+    {
         Some(conflict) => Err(refuse(conflict.code, conflict.message)),
         None => Ok(()),
     }
@@ -246,7 +248,7 @@ pub(crate) fn enter(
             "the key of this server was removed; start it with an empty directory".to_owned();
         return Err(refuse(StatusCode::Conflict, message));
     }
-    let node = unused_node(cluster, role);
+    let node = unused_node(cluster);
     let usual = format!("{}-{node}", role.word());
     let name = match cluster.access.key_of(&usual) {
         Some(_) => format!("{usual}-{:.8}", key.to_string()),
@@ -267,7 +269,7 @@ pub(crate) fn enter(
 }
 
 /// An id that no node has, and none that is about to join.
-pub(crate) fn unused_node(cluster: &Cluster, role: Role) -> NodeId {
+pub(crate) fn unused_node(cluster: &Cluster) -> NodeId {
     let invited = cluster
         .access
         .principals
@@ -281,13 +283,7 @@ pub(crate) fn unused_node(cluster: &Cluster, role: Role) -> NodeId {
         .chain(invited)
         .chain(cluster.jobs.removed.iter().copied())
         .collect();
-    // `members` of other managers may still have a removed one, with its old address. So a manager gets an id above those.
-    let removed = u32::try_from(cluster.access.former.len()).unwrap_or(0);
-    let first = match used.last().filter(|_| role == Role::Mgmtd && removed > 0) {
-        Some(highest) => highest.0.checked_add(removed + 1).unwrap_or(1),
-        None => 1,
-    };
-    let free = (first..=u32::MAX).map(NodeId).find(|id| !used.contains(id));
+    let free = (1..=u32::MAX).map(NodeId).find(|id| !used.contains(id));
     free.unwrap_or_default()
 }
 
@@ -494,6 +490,22 @@ mod tests {
             .accepted()
             .unwrap();
         assert_eq!(cluster.access.key_of("meta-1"), Some(new));
+    }
+
+    /// `members` of other managers may still have the id, with the old address.
+    #[test]
+    fn the_id_of_a_removed_manager_is_never_chosen_again() {
+        let (mut cluster, mut given) = (protected(), BTreeSet::new());
+        for number in 4..10 {
+            let id = unused_node(&cluster);
+            assert!(given.insert(id));
+            admit(&mut cluster, number, entry("new", Role::Mgmtd, Some(id.0))).unwrap();
+            let forget = Command::ForgetManager(id);
+            apply(&mut cluster, &forget).accepted().unwrap();
+        }
+        // An operator may name it, but only for a manager.
+        admit(&mut cluster, 10, entry("new", Role::Storage, Some(1))).unwrap_err();
+        admit(&mut cluster, 10, entry("new", Role::Mgmtd, Some(1))).unwrap();
     }
 
     #[test]

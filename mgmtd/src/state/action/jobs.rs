@@ -134,7 +134,7 @@ fn check_replicas(cluster: &Cluster, table: ChainTableId, count: u32) -> Result<
 fn check_storage(cluster: &Cluster, id: NodeId) -> Result<(), Outcome> {
     match cluster.routing.nodes.get(&id) {
         Some(node) if node.kind == NodeKind::Storage => Ok(()),
-        _ if cluster.jobs.removed.contains(&id) => {
+        None if cluster.jobs.removed.contains(&id) => {
             Err(unknown(format!("node {id} was removed already")))
         }
         _ => Err(unknown(format!(

@@ -19,8 +19,9 @@ pub(crate) struct RunRecord {
 }
 
 impl RunRecord {
-    /// The second field is `AppendRecord::DONE`.
     pub(crate) const EXTENT: Field<RunExtent> = Field::FIRST;
+    /// All bytes were certainly written under the write lease. For appended bytes, this field is `AppendRecord::DONE`.
+    pub(crate) const LEASED: Field<bool> = Field::SECOND;
 
     /// Where the bytes lie, and how many there are.
     pub(crate) fn location(&self, note: RunExtent) -> (Location, usize) {

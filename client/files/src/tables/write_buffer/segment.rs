@@ -44,6 +44,7 @@ impl Segment {
                 at = gap_end;
                 continue;
             };
+            run.note_lease(memory.is_leased);
             // Overwrites what the run has, and then extends it up to the next one.
             let inside = index(at - *start);
             let known = (run.length - inside).min(rest.len());
@@ -77,6 +78,7 @@ impl Segment {
                         appends,
                     };
                     let bytes = &run.buf[..run.length];
+                    last.note_lease(run.is_leased);
                     last.extend(memory, position, bytes, index(segment_bytes));
                 }
                 _ => joined.push((at, run)),

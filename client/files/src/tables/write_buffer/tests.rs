@@ -22,6 +22,7 @@ fn memory(pool: &BufPool) -> Memory<'_> {
         handover: &NO_HANDOVER,
         inode: InodeId(5),
         request: 0,
+        is_leased: false,
     }
 }
 
@@ -262,4 +263,34 @@ fn the_next_process_knows_whether_an_append_is_complete() {
     let note = run.kept.get(RunRecord::EXTENT);
     assert!(note.is_last(8) && !note.is_last(1 << 50 | 7) && !note.is_last(9));
     assert!(run.content.appends && run.content.location(note).1 == 7);
+}
+
+/// Protocol DU3.
+#[test]
+fn bytes_count_as_leased_only_until_others_are_mixed_in() {
+    let (pool, now) = (BufPool::shared(1 << 20), Env::real().now());
+    // The second write extends the first, overwrites it, or lies just before it.
+    for (second, is_leased) in [(12, true), (12, false), (10, false), (8, true), (8, false)] {
+        let handover = Handover::create().unwrap();
+        handover.set_buffers(&pool);
+        let mut memory = Memory {
+            handover: &handover,
+            ..memory(&pool)
+        };
+        let mut buffer = WriteBuffer::new(CHUNK);
+        for (offset, is_leased) in [(10, true), (second, is_leased)] {
+            memory.is_leased = is_leased;
+            buffer.write(memory, offset, Source::Borrowed(b"ab"), now);
+        }
+        buffer.rush();
+        let batch = buffer.next(memory).unwrap();
+        assert_eq!(batch.is_leased, is_leased, "{second}");
+        let file = handover.descriptor().unwrap().try_clone_to_owned().unwrap();
+        let _left = ManuallyDrop::new((buffer, batch));
+        let next = Handover::take_over(file, Vec::new()).unwrap();
+        let [run] = &next.found::<RunRecord>(Kind::Written)[..] else {
+            panic!("there is one run");
+        };
+        assert_eq!(run.kept.get(RunRecord::LEASED), is_leased, "{second}");
+    }
 }
