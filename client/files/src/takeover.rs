@@ -314,23 +314,9 @@ impl Takeover {
         file.was_locked.store(was_locked, Ordering::Relaxed);
         // Unknown too.
         file.had_write_lease.store(true, Ordering::Relaxed);
-        let updates = std::mem::take(&mut left.updates);
-        let mut finished = Finished::default();
-        let finishing = async {
-            finished = self.finish(&updates).await;
-            Ok(())
-        };
-        let finishing = self.writes.while_current(
-            &file,
-            left.written,
-            false,
-            self.writes.while_locked(&file, finishing),
-        );
-        if let Err(status) = finishing.await
-            && !updates.is_empty()
-        {
-            tracing::warn!(inode = file.inode.0, %status, "updates of the previous process are given up");
-        }
+        let updates = std::mem::take(&mut left.updates).into_iter();
+        let (appends, others): (Vec<_>, Vec<_>) = updates.partition(|it| it.appended().is_some());
+        let finished = self.finish_updates(&left, &appends, &others).await;
         let runs = std::mem::take(&mut left.runs);
         for run in &runs {
             if let Some(done) = finished.appended.get(&run.order) {
@@ -338,7 +324,7 @@ impl Takeover {
             }
         }
         // Only now, because the records count what they have done.
-        drop(updates);
+        drop((appends, others));
         let (appended, written): (Vec<_>, Vec<_>) =
             runs.into_iter().partition(|run| run.content.appends);
         for run in appended {
@@ -363,6 +349,35 @@ impl Takeover {
                 self.sessions.rest(handle);
             }
         }
+    }
+
+    /// Finishes the updates of a file, except those that would replace newer data.
+    async fn finish_updates(
+        &self,
+        left: &Left,
+        appends: &[BegunUpdate],
+        others: &[BegunUpdate],
+    ) -> Finished {
+        let (file, mut finished) = (&left.file, Finished::default());
+        // They replace nothing. Only their tags say whether they have run, so without them the bytes could be appended twice.
+        let appending = self.writes.while_locked(file, async {
+            finished = self.finish(appends).await;
+            Ok(())
+        });
+        let writing = self.writes.while_locked(file, async {
+            self.finish(others).await;
+            Ok(())
+        });
+        let writing = self
+            .writes
+            .while_current(file, left.written, false, writing);
+        let (appended, written) = future::join(appending, writing).await;
+        if let Err(status) = appended.and(written)
+            && !(appends.is_empty() && others.is_empty())
+        {
+            tracing::warn!(inode = file.inode.0, %status, "updates of the previous process are given up");
+        }
+        finished
     }
 
     /// Finishes updates of the previous process.

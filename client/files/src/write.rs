@@ -179,8 +179,6 @@ impl Writes {
         let locks = &self.ctx.lock_table;
         let is_locked = locks.has(file.inode) || is_mapped && locks.manages_any(file.inode);
         let has_lease = file.has_write_lease(self.ctx.leases());
-        // A page of a mapping may be older than the lease.
-        space.is_leased = has_lease && !is_mapped;
         let now = match is_mapped {
             true => self.mapped_at(file),
             false => self.ctx.env().now(),
@@ -191,6 +189,9 @@ impl Writes {
             if !buffer.accepts(bytes, appends) || !behind.admits(memory, bytes) {
                 return Err(source);
             }
+            // A page of a mapping may be older than the lease. A close that has begun to give it back may not wait for these bytes, and one
+            // that begins later finds them.
+            space.is_leased = has_lease && !is_mapped && file.state.get(|it| it.holds_lease());
             if appends {
                 let is_kept = buffer.append(space, offset, source, now);
                 // While the buffer is locked, its bytes cannot be sent. So the next process finds either this or the bytes.

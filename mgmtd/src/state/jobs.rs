@@ -27,7 +27,7 @@ pub(crate) struct Jobs {
     /// The nodes and disks that get no targets.
     pub(crate) drained: BTreeSet<Scope>,
     /// The ids of storage nodes and managers that were removed. They are never chosen again: disks may still have their targets, and
-    /// `members` of other managers their addresses.
+    /// `members` of other managers their addresses. A recovery from maps alone forgets them.
     pub(crate) removed: BTreeSet<NodeId>,
     /// The nodes that are in maintenance.
     pub(crate) maintenance: BTreeMap<NodeId, Maintenance>,

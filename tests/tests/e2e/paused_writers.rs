@@ -263,12 +263,16 @@ fn the_successor_of_a_writer_that_has_just_returned_replaces_nothing() {
 /// The second host writes a file just before the first one does, which then pauses. The pause ends with `signal`.
 fn pause_after_a_write_of_the_other_host(signal: Signal) {
     let hosts = Hosts::new();
-    let made = File::create_new(hosts.there("shared"));
+    // A mount with a cache would know the file, and then the first host would get no write lease.
+    let uncached = SecondMount::with_options(&hosts.cluster, "uncached", "cache=0");
+    let made = File::create_new(uncached.path().join("shared"));
+    let begun = wait::now();
     write_synced(made.expect("the file can be made"), "earlier");
     let here = hosts.cluster.mount().join("shared");
     hosts.write_unsent([open(&here, false)]);
     let process = hosts.cluster.serving_pid();
     process::signal(process, Signal::STOP);
+    assert!(wait::now() - begun < CUT_OFF, "the close has waited");
     hosts.cluster.start("storage-1");
     wait::pause(CUT_OFF + Duration::from_secs(3));
     process::signal(process, signal);
@@ -285,6 +289,56 @@ fn a_write_from_before_the_lease_discards_nothing() {
 #[test]
 fn a_write_from_before_the_lease_discards_nothing_in_the_successor() {
     pause_after_a_write_of_the_other_host(Signal::KILL);
+}
+
+/// The node has appended the bytes, but the first host has not seen the reply.
+#[test]
+fn the_successor_of_a_writer_that_was_silent_appends_nothing_twice() {
+    let hosts = Hosts::new();
+    let path = hosts.cluster.mount().join("first");
+    let (mut log, silent) = (open(&path, true), hosts.cluster.serving_pid());
+    log.write_all(b"1")
+        .and_then(|()| log.sync_all())
+        .expect("it can be written");
+    let storage = Paused(hosts.cluster.pid("storage-1"));
+    process::signal(storage.0, Signal::STOP);
+    log.write_all(b"2").expect("it can be written");
+    // The time after which buffered bytes are certainly on their way.
+    wait::pause(Duration::from_millis(500));
+    process::signal(silent, Signal::STOP);
+    drop(storage);
+    wait::pause(CUT_OFF + Duration::from_secs(3));
+    write_synced(open(&hosts.there("first"), true), "3");
+    process::signal(silent, Signal::KILL);
+    log.sync_all().expect("nothing is lost");
+    assert_eq!(read(&hosts.there("first")), format!("{OLD}123"));
+}
+
+/// The close of another descriptor gives the lease back, and does not wait for this write. So the second host does not wait either.
+#[test]
+fn a_write_during_the_end_of_the_lease_replaces_nothing() {
+    let hosts = Hosts::new();
+    let (path, kept) = (hosts.cluster.mount().join("file"), hosts.create("file"));
+    kept.write_all_at(b"first", 0).expect("it can be written");
+    // It gives its lease back (protocol LE13).
+    wait::pause(IDLE_LIMIT * 3);
+    write_synced(hosts.create("second"), OLD);
+    let (leased, meta) = (open(&path, false), Paused(hosts.cluster.pid("meta-1")));
+    hosts.write_unsent([]);
+    process::signal(meta.0, Signal::STOP);
+    drop(leased);
+    wait::pause(Duration::from_millis(50));
+    kept.write_all_at(OLD.as_bytes(), 0)
+        .expect("it can be written");
+    drop(meta);
+    wait::pause(Duration::from_millis(100));
+    let (paused, begun) = (hosts.pause(), wait::now());
+    hosts.cluster.start("storage-1");
+    write_synced(open(&hosts.there("file"), false), NEW);
+    wait::pause((CUT_OFF + Duration::from_secs(4)).saturating_sub(wait::now() - begun));
+    drop(paused);
+    let _discarded = kept.sync_all();
+    assert_eq!(read(&hosts.there("file")), NEW);
 }
 
 /// Changes two files through mappings, waits for a line, and prints the result of msync for each. Then it changes the first one again.
