@@ -386,3 +386,16 @@ impl Worker for SessionRenewal {
         }
     }
 }
+
+/// The user and the groups of this process.
+pub fn user_of_process() -> types::user::Identity {
+    // The kernel returns an error only for invalid arguments.
+    let groups = rustix::process::getgroups().unwrap_or_default();
+    types::user::Identity {
+        uid: rustix::process::geteuid().as_raw(),
+        gid: rustix::process::getegid().as_raw(),
+        groups: types::user::Groups::Known(
+            groups.into_iter().map(|group| group.as_raw()).collect(),
+        ),
+    }
+}

@@ -6,6 +6,7 @@
 #![warn(missing_docs)]
 
 mod client;
+mod data_sets;
 mod granted;
 mod key_watch;
 mod leases;
@@ -21,7 +22,8 @@ mod unreachable;
 mod usage;
 
 pub use crate::{
-    client::{Client, ClientOptions},
+    client::{Client, ClientOptions, user_of_process},
+    data_sets::{Arrived, Loaded},
     granted::Granted,
     leases::{Listener, MaySend, MetaLeases, Reply, Since},
     limits::set_limits,

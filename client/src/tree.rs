@@ -3,7 +3,7 @@
 use types::{
     id::InodeId,
     inode::{FileKind, Inode},
-    rpc::meta::{ReadDir, ReadDirRequest},
+    rpc::meta::{Lookup, NameRequest, ReadDir, ReadDirRequest},
     status::{Status, StatusCode},
     user::Identity,
 };
@@ -13,7 +13,7 @@ use crate::meta::MetaClient;
 /// Names in one request.
 const PAGE: u32 = 1000;
 
-/// A file with its path below a directory, whose names are separated by `/`.
+/// Anything but a directory, with its path below a directory, whose names are separated by `/`.
 #[derive(Clone, Debug)]
 pub struct FileBelow {
     /// The path.
@@ -22,52 +22,121 @@ pub struct FileBelow {
     pub inode: Inode,
 }
 
-/// All regular files below a directory, as the superuser sees them. Leaves out data sets, whose files are in a bucket already. Directories
-/// that are removed meanwhile count as empty.
-///
-/// # Errors
-/// When no metadata server answers.
-pub async fn files_below(meta: &MetaClient, directory: InodeId) -> Result<Vec<FileBelow>, Status> {
-    let root = Identity::root();
-    let (mut found, mut left) = (Vec::new(), vec![(directory, Vec::new())]);
-    while let Some((inode, above)) = left.pop() {
-        let mut after = Vec::new();
-        loop {
-            let request = ReadDirRequest {
-                inode,
-                after,
-                limit: PAGE,
-                attributes: true,
-            };
-            let page = match meta.call::<ReadDir>(&root, &request).await {
-                Ok(page) => page,
-                Err(status) if status.code == StatusCode::Stale => break,
-                Err(status) => return Err(status),
-            };
-            after = page
-                .entries
-                .last()
-                .map(|entry| entry.name.clone())
-                .unwrap_or_default();
-            for entry in page.entries {
-                let Some(inode) = entry.inode.filter(|inode| inode.data_set.is_none()) else {
-                    continue;
-                };
-                let mut path = above.clone();
-                path.extend_from_slice(&entry.name);
-                match inode.kind() {
-                    FileKind::File => found.push(FileBelow { path, inode }),
-                    FileKind::Directory => {
-                        path.push(b'/');
-                        left.push((inode.id, path));
+/// A walk through a tree, page by page. Directories that are removed meanwhile count as empty.
+pub(crate) struct Walk<'a> {
+    meta: &'a MetaClient,
+    who: &'a Identity,
+    /// Which files are returned, and which directories are entered.
+    is_wanted: fn(&Inode) -> bool,
+    /// Directories with their paths, and the name after which each continues.
+    left: Vec<(InodeId, Vec<u8>, Vec<u8>)>,
+}
+
+impl<'a> Walk<'a> {
+    pub(crate) fn new(
+        meta: &'a MetaClient,
+        who: &'a Identity,
+        top: InodeId,
+        is_wanted: fn(&Inode) -> bool,
+    ) -> Self {
+        let left = vec![(top, Vec::new(), Vec::new())];
+        Self {
+            meta,
+            who,
+            is_wanted,
+            left,
+        }
+    }
+
+    /// The next files. `None` at the end.
+    pub(crate) async fn next(&mut self) -> Result<Option<Vec<FileBelow>>, Status> {
+        let Some((inode, above, after)) = self.left.pop() else {
+            return Ok(None);
+        };
+        let request = ReadDirRequest {
+            inode,
+            after,
+            limit: PAGE,
+            attributes: true,
+        };
+        let page = match self.meta.call::<ReadDir>(self.who, &request).await {
+            Err(status) if status.code == StatusCode::Stale => return Ok(Some(Vec::new())),
+            page => page?,
+        };
+        if let Some(last) = page.entries.last().filter(|_| page.more) {
+            self.left.push((inode, above.clone(), last.name.clone()));
+        }
+        let mut found = Vec::new();
+        for entry in page.entries {
+            let inode = match entry.inode {
+                Some(inode) => inode,
+                // A listing has no attributes while other clients have unreported writes (protocol DU2).
+                None => match lookup(self.meta, self.who, inode, &entry.name).await {
+                    Err(status)
+                        if [StatusCode::NotFound, StatusCode::Stale].contains(&status.code) =>
+                    {
+                        continue;
                     }
-                    FileKind::Symlink | FileKind::Special(_) => {}
+                    found => found?,
+                },
+            };
+            let mut path = [&above[..], &entry.name].concat();
+            match inode.kind() {
+                _ if !(self.is_wanted)(&inode) => {}
+                FileKind::Directory => {
+                    path.push(b'/');
+                    self.left.push((inode.id, path, Vec::new()));
                 }
-            }
-            if !page.more || after.is_empty() {
-                break;
+                _ => found.push(FileBelow { path, inode }),
             }
         }
+        Ok(Some(found))
+    }
+}
+
+pub(crate) async fn lookup(
+    meta: &MetaClient,
+    who: &Identity,
+    parent: InodeId,
+    name: &[u8],
+) -> Result<Inode, Status> {
+    let name = name.to_vec();
+    meta.call::<Lookup>(who, &NameRequest { parent, name })
+        .await
+}
+
+/// Whether a file has to be uploaded, or a directory can have such files. Those of data sets are in a bucket already.
+pub(crate) fn is_own(inode: &Inode) -> bool {
+    inode.data_set.is_none() || inode.kind() == FileKind::Directory && inode.is_replaceable()
+}
+
+/// Whether a path leads through a temporary directory of `CheckpointWriter`, `.NAME.ID.saving` or `.NAME.ID.removing` (protocol TR1).
+fn is_unfinished_save(path: &[u8]) -> bool {
+    path.split(|byte| *byte == b'/').rev().skip(1).any(|name| {
+        let mut parts = name.rsplitn(3, |byte| *byte == b'.');
+        matches!(parts.next(), Some(b"saving" | b"removing"))
+            && parts
+                .next()
+                .is_some_and(|id| id.len() == 32 && id.iter().all(u8::is_ascii_hexdigit))
+            && parts.next().is_some_and(|name| name.starts_with(b"."))
+    })
+}
+
+/// The files, symbolic links and special files that programs have made below a directory, without unfinished saves.
+///
+/// # Errors
+/// When no metadata server answers; `AccessDenied`.
+pub async fn files_below(
+    meta: &MetaClient,
+    who: &Identity,
+    directory: InodeId,
+) -> Result<Vec<FileBelow>, Status> {
+    let (mut walk, mut found) = (Walk::new(meta, who, directory, is_own), Vec::new());
+    while let Some(page) = walk.next().await? {
+        found.extend(
+            page.into_iter()
+                .filter(|file| !is_unfinished_save(&file.path)),
+        );
     }
     Ok(found)
 }

@@ -9,7 +9,7 @@ use types::{
     extension::TooNew,
     id::{ClientId, InodeId},
     layout::Layout,
-    status::{Status, StatusCode},
+    status::{Detail, Status, StatusCode},
     version::TruncateVersion,
 };
 
@@ -74,6 +74,20 @@ pub enum MetaError {
         "the file belongs to a data set and cannot be changed; copy it to another directory first"
     )]
     OfDataSet,
+    /// EROFS, if no mover makes the copy (protocol DS24).
+    #[error(
+        "inode {inode} is an object of a bucket, and has to be copied before it can be changed"
+    )]
+    NeedsCopy {
+        /// The file.
+        inode: InodeId,
+    },
+    /// ENOENT, unless a mover finds the name (protocol DS21).
+    #[error("no such name in a directory of a data set")]
+    NotImported,
+    /// EXDEV
+    #[error("a directory with objects of a bucket cannot be moved; copy it instead")]
+    HasObjects,
     /// EXDEV
     #[error("a name cannot be moved or linked into another tree; copy the file instead")]
     OtherTree,
@@ -273,15 +287,21 @@ impl AsKvError for MetaError {
 impl From<MetaError> for Status {
     fn from(error: MetaError) -> Self {
         let code = match &error {
-            MetaError::NotFound { .. } | MetaError::NotFoundUnlisted { .. } => StatusCode::NotFound,
+            MetaError::NotFound { .. }
+            | MetaError::NotFoundUnlisted { .. }
+            | MetaError::NotImported => StatusCode::NotFound,
             MetaError::Exists { .. } => StatusCode::Exists,
             MetaError::NotDirectory { .. } => StatusCode::NotDirectory,
             MetaError::IsDirectory { .. } => StatusCode::IsDirectory,
             MetaError::NotEmpty { .. } => StatusCode::NotEmpty,
             MetaError::AccessDenied { .. } => StatusCode::AccessDenied,
             MetaError::NotPermitted { .. } => StatusCode::NotPermitted,
-            MetaError::ReadOnly | MetaError::OfDataSet => StatusCode::ReadOnly,
-            MetaError::OtherTree | MetaError::OtherLimits => StatusCode::OtherTree,
+            MetaError::ReadOnly | MetaError::OfDataSet | MetaError::NeedsCopy { .. } => {
+                StatusCode::ReadOnly
+            }
+            MetaError::OtherTree | MetaError::OtherLimits | MetaError::HasObjects => {
+                StatusCode::OtherTree
+            }
             MetaError::QuotaExceeded { .. } => StatusCode::QuotaExceeded,
             MetaError::TooLong { .. } => StatusCode::NameTooLong,
             MetaError::InvalidArgument { .. } => StatusCode::InvalidArgument,
@@ -307,7 +327,12 @@ impl From<MetaError> for Status {
             MetaError::Kv(error) => kv_code(error),
             MetaError::Remote(status) => return status.clone(),
         };
-        Status::new(code, error.to_string())
+        let detail = match error {
+            MetaError::NeedsCopy { inode } => Detail::NeedsCopy(inode),
+            MetaError::NotImported => Detail::InDataSet,
+            _ => Detail::None,
+        };
+        Status::new(code, error.to_string()).with_detail(detail)
     }
 }
 

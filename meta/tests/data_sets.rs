@@ -4,17 +4,18 @@ use std::collections::BTreeMap;
 
 use types::{
     data_set::{
-        DataSet, DataSetOptions, DataSetState, DataSetUse, LeftOut, SOURCE_ATTRIBUTE, Source, Work,
-        WorkKind,
+        DataSet, DataSetOptions, DataSetState, DataSetUse, Eviction, LeftOut, Listing,
+        SOURCE_ATTRIBUTE, Source,
     },
     id::{ChainTableId, InodeId},
     rpc::meta::{
-        AddDataSet, AddDataSetRequest, AttrChange, BindUpload, BindUploadRequest, ChangeDataSet,
-        ChangeDataSetRequest, CountUse, CountUseRequest, DataSetChange, GetWriters, GetXattr,
-        ImportObjects, ImportRequest, InodeRequest, Link, LinkRequest, ListDataSets, ListObjects,
-        ListObjectsRequest, ListUploaded, ListUploadedRequest, ListUploads, ListedObject,
-        NoteUpload, NoteUploadRequest, PruneDataSet, RemoveSmallTree, RemoveTree, RenameMode,
-        Rmdir, SetTime, SetXattr, SetXattrRequest, XattrMode, XattrRequest,
+        AddDataSet, AddDataSetRequest, AttrChange, BindUpload, BindUploadRequest, CacheUse,
+        ChangeDataSet, ChangeDataSetRequest, CountUse, CountUseRequest, DataSetChange,
+        DescribeObjects, GetWriters, GetXattr, ImportObjects, ImportRequest, InodeRequest, Link,
+        LinkRequest, ListDataSets, ListObjects, ListObjectsRequest, ListUploaded,
+        ListUploadedRequest, ListUploads, ListedObject, NoteUpload, NoteUploadRequest, NoteUses,
+        PruneDataSet, PruneObjects, PruneRequest, RemoveSmallTree, RemoveTree, RenameMode, Rmdir,
+        SetTime, SetXattr, SetXattrRequest, XattrMode, XattrRequest,
     },
     status::StatusCode,
     upload::{FileVersion, UploadedFile},
@@ -36,6 +37,16 @@ fn bucket(objects: &[(&str, &str, u64)]) -> Bucket {
         .collect()
 }
 
+fn listed(bucket: &Bucket) -> Vec<ListedObject> {
+    let objects = bucket.iter().map(|(key, (etag, length))| ListedObject {
+        key: key.clone(),
+        length: *length,
+        etag: etag.clone(),
+        modified_ns: 7,
+    });
+    objects.collect()
+}
+
 pub(crate) fn request(path: &str) -> AddDataSetRequest {
     AddDataSetRequest {
         parent: ROOT,
@@ -50,45 +61,43 @@ pub(crate) fn request(path: &str) -> AddDataSetRequest {
             limit_bytes: None,
             refresh_s: None,
             keep: false,
+            prefetch: 1,
+            uploads: false,
         },
     }
 }
 
 impl World {
-    /// Lists a bucket as a mover does, some objects at a time.
-    pub(crate) async fn import(&self, mut set: DataSet, bucket: &Bucket, page: usize) -> DataSet {
-        loop {
-            let after = set.listing.up_to.clone();
-            let rest = bucket.iter().filter(|(key, _)| **key > after);
-            let mut objects: Vec<ListedObject> = rest
-                .take(page + 1)
-                .map(|(key, (etag, length))| ListedObject {
-                    key: key.clone(),
-                    length: *length,
-                    etag: etag.clone(),
-                    modified_ns: 7,
-                })
-                .collect();
-            let is_last = objects.len() <= page;
-            objects.truncate(page);
+    async fn import_page(
+        &self,
+        set: &DataSet,
+        objects: &[ListedObject],
+        applies: bool,
+        listed_ns: u64,
+    ) -> Listing {
+        let (mut left, mut listing) = (objects, Listing::default());
+        while !left.is_empty() {
             let request = ImportRequest {
                 data_set: set.directory,
-                after,
-                objects,
-                is_last,
+                objects: left.to_vec(),
+                applies,
+                listed_ns,
             };
-            set = self.run::<ImportObjects>(request.clone()).await.unwrap();
-            // A reply was lost, or another mover does the same.
-            let again = self.run::<ImportObjects>(request).await.unwrap();
-            let is_listed = matches!(
-                set.state,
-                DataSetState::Listing | DataSetState::Refreshing { .. }
-            );
-            if !is_listed || set.failure.is_some() {
-                return set;
-            }
-            assert_eq!(again, set);
+            let part = self.run::<ImportObjects>(request).await.unwrap().listing;
+            left = &left[usize::try_from(part.found).unwrap()..];
+            listing.add(part);
         }
+        listing
+    }
+
+    /// Lists a bucket as a mover does, some objects at a time, and the last ones first.
+    pub(crate) async fn import(&self, set: DataSet, bucket: &Bucket, page: usize) -> DataSet {
+        let mut listing = Listing::default();
+        for page in listed(bucket).chunks(page).rev() {
+            listing.add(self.import_page(&set, page, true, u64::MAX).await);
+        }
+        self.change_set(&set, DataSetChange::Listed(listing, true))
+            .await
     }
 
     async fn add(&self, bucket: &Bucket) -> DataSet {
@@ -96,21 +105,34 @@ impl World {
         self.import(set, bucket, 2).await
     }
 
-    pub(crate) async fn begin_refresh(&self, set: &DataSet, force: bool) -> DataSet {
-        let change = DataSetChange::Refresh {
-            applies: true,
-            force,
-        };
-        self.change_set(set, change).await
-    }
-
-    async fn refresh(&self, set: &DataSet, bucket: &Bucket, force: bool) -> DataSet {
-        let set = self.begin_refresh(set, force).await;
-        let mut set = self.import(set, bucket, 3).await;
-        while set.state == DataSetState::Pruning {
-            set = self.prune(&set).await.unwrap();
+    /// The same, and removes the files of objects that have vanished.
+    async fn refresh(&self, set: &DataSet, bucket: &Bucket) -> DataSet {
+        let mut listing = self.import(set.clone(), bucket, 3).await.listing;
+        let (data_set, below, after) = (set.directory, String::new(), String::new());
+        let known = self
+            .run::<ListObjects>(ListObjectsRequest {
+                data_set,
+                below,
+                after,
+                limit: 1000,
+            })
+            .await
+            .unwrap();
+        for (key, _) in known
+            .files
+            .into_iter()
+            .filter(|(key, _)| !bucket.contains_key(key))
+        {
+            listing.vanished += 1;
+            let request = PruneRequest {
+                data_set,
+                keys: vec![key],
+                listed_ns: u64::MAX,
+            };
+            assert_eq!(self.run::<PruneObjects>(request).await, Ok(1));
         }
-        set
+        self.change_set(set, DataSetChange::Listed(listing, true))
+            .await
     }
 
     async fn change_set(&self, set: &DataSet, change: DataSetChange) -> DataSet {
@@ -264,7 +286,7 @@ async fn odd_keys_are_left_out_and_counted() {
         assert_eq!(reasons, BTreeMap::from(expected), "{page}");
         assert_eq!((set.listing.left_out, set.files), (7, 2));
         // Another listing comes to the same result.
-        let again = world.refresh(&set, &objects, false).await;
+        let again = world.refresh(&set, &objects).await;
         assert_eq!((again.listing.added, again.listing.left_out), (0, 7));
         assert_eq!(world.tree(set.directory).await, tree);
     }
@@ -281,21 +303,16 @@ async fn a_refresh_applies_what_has_changed() {
     let set = world.add(&objects).await;
     let t = world.lookup(set.directory, "t").await.unwrap().id;
     let before = world.lookup(t, "07").await.unwrap();
-    let own = world.file(t, "labels").await;
+    let (own, first) = (world.file(t, "labels").await, set.fingerprint);
 
     objects.insert("t/07".to_owned(), ("2".to_owned(), 8));
     objects.insert("t/labels".to_owned(), ("1".to_owned(), 5));
     objects.insert("t/new/x".to_owned(), ("1".to_owned(), 5));
     objects.remove("t/11");
     objects.remove("u/v/w");
-    let only_shown = DataSetChange::Refresh {
-        applies: false,
-        force: false,
-    };
-    let shown = world.change_set(&set, only_shown).await;
-    let shown = world.import(shown, &objects, 4).await;
-    let counts = |set: &DataSet| {
-        let listing = &set.listing;
+    let shown = world.import_page(&set, &listed(&objects), false, 0).await;
+    assert_eq!((shown.added, shown.changed, shown.left_out), (1, 1, 1));
+    let counts = |DataSet { listing, .. }: &DataSet| {
         (
             listing.added,
             listing.changed,
@@ -303,10 +320,9 @@ async fn a_refresh_applies_what_has_changed() {
             listing.left_out,
         )
     };
-    assert_eq!(counts(&shown), (1, 1, 2, 1));
     assert_eq!(world.lookup(t, "07").await.unwrap(), before);
 
-    let set = world.refresh(&set, &objects, false).await;
+    let set = world.refresh(&set, &objects).await;
     assert_eq!((counts(&set), set.failure.clone()), ((1, 1, 2, 1), None));
     assert_eq!((set.files, set.bytes), (30, 30 * 5 + 3));
     let after = world.lookup(t, "07").await.unwrap();
@@ -321,8 +337,18 @@ async fn a_refresh_applies_what_has_changed() {
     );
     check(&*world.kv).await;
 
+    // The fingerprint depends only on the files, and not on how they came.
+    objects.remove("t/labels");
+    let other = world.run::<AddDataSet>(request("/other")).await.unwrap();
+    assert_eq!(
+        world.import(other, &objects, 7).await.fingerprint,
+        set.fingerprint
+    );
+    assert!(![first, Some(0)].contains(&set.fingerprint));
+    objects.insert("t/labels".to_owned(), ("1".to_owned(), 5));
+
     // Nothing is written if nothing has changed.
-    let set = world.refresh(&set, &objects, false).await;
+    let set = world.refresh(&set, &objects).await;
     assert_eq!(counts(&set), (0, 0, 0, 1));
     assert_eq!(world.lookup(t, "07").await.unwrap(), after);
 }
@@ -336,10 +362,10 @@ async fn empty_directories_can_go_and_come_back_with_new_objects() {
     let full = world.run::<Rmdir>(named(directory, "a")).await;
     assert_eq!(full.map(drop), Err(StatusCode::NotEmpty));
     world.run::<Rmdir>(named(directory, "c")).await.unwrap();
-    let set = world.refresh(&set, &objects, false).await;
+    let set = world.refresh(&set, &objects).await;
     assert_eq!(paths(&world.tree(directory).await), ["a/", "a/b", "d"]);
     objects.insert("c/e".to_owned(), ("1".to_owned(), 5));
-    let set = world.refresh(&set, &objects, false).await;
+    let set = world.refresh(&set, &objects).await;
     let tree = world.tree(directory).await;
     assert_eq!(paths(&tree), ["a/", "a/b", "c/", "c/e", "d"]);
     check(&*world.kv).await;
@@ -357,45 +383,89 @@ async fn empty_directories_can_go_and_come_back_with_new_objects() {
 async fn work_of_an_operator_is_not_overwritten_by_a_late_report() {
     let world = World::new().await;
     let set = world.add(&bucket(&[("a", "1", 5)])).await;
-    let begin = |kind| DataSetChange::Begin(kind, String::new());
-    let loading = world.change_set(&set, begin(WorkKind::Load)).await;
-    let from = loading.work.clone().unwrap();
-    // Room for ordinary files can wait until this has ended.
-    let same = world.change_set(&set, begin(WorkKind::FreeSpace)).await;
-    assert_eq!(same.work, loading.work);
-    let half = Work {
+    let evict = |below: &str| DataSetChange::Evict(below.to_owned());
+    let from = world.change_set(&set, evict("")).await.eviction.unwrap();
+    let half = Eviction {
         up_to: "a".to_owned(),
         ..from.clone()
     };
-    let progress = |from: &Work, to: Option<&Work>| DataSetChange::Progress {
+    let progress = |from: &Eviction, to: Option<&Eviction>| DataSetChange::Progress {
         from: from.clone(),
         to: to.cloned(),
     };
     let changed = world.change_set(&set, progress(&from, Some(&half))).await;
-    assert_eq!(changed.work.as_ref(), Some(&half));
-    let evicting = world.change_set(&set, begin(WorkKind::Evict)).await;
-    let late = world.change_set(&set, progress(&half, None)).await;
-    assert_eq!(late.work, evicting.work);
-    let evicted = progress(evicting.work.as_ref().unwrap(), None);
-    assert_eq!(world.change_set(&set, evicted).await.work, None);
-    let sets = world.run::<ListDataSets>(()).await.unwrap();
-    assert!(sets[0].1.used_s > 0);
+    assert_eq!(changed.eviction.as_ref(), Some(&half));
+    let other = world.change_set(&set, evict("a")).await.eviction;
+    assert_eq!(
+        world.change_set(&set, progress(&half, None)).await.eviction,
+        other
+    );
+    let evicted = progress(other.as_ref().unwrap(), None);
+    assert_eq!(world.change_set(&set, evicted).await.eviction, None);
 }
 
+/// Protocol DS22 and DS23.
 #[tokio::test(start_paused = true)]
-async fn an_empty_bucket_removes_nothing_without_force() {
+async fn objects_of_other_clusters_replace_only_files_that_are_in_the_bucket() {
     let world = World::new().await;
-    let objects: Bucket = (0..300)
-        .map(|number| (format!("{number:03}/x"), ("1".to_owned(), 5)))
-        .collect();
-    let set = world.run::<AddDataSet>(request("/data")).await.unwrap();
-    let set = world.import(set, &objects, 100).await;
-    let set = world.refresh(&set, &Bucket::new(), false).await;
-    assert!(set.failure.as_ref().unwrap().contains("--force"), "{set:?}");
-    assert_eq!(world.tree(set.directory).await.len(), 600);
-    let set = world.refresh(&set, &Bucket::new(), true).await;
-    assert_eq!((set.files, set.bytes, set.failure), (0, 0, None));
-    assert_eq!(world.tree(set.directory).await, []);
+    let mut both = request("/data");
+    both.options.uploads = true;
+    let set = world.run::<AddDataSet>(both).await.unwrap();
+    let mut objects = bucket(&[("removed", "1", 5), ("replaced", "1", 5)]);
+    let (set, top) = (world.import(set.clone(), &objects, 9).await, set.directory);
+    let own = world.mkdir(top, "d").await;
+    world.unlink(top, "removed").await.unwrap();
+    let (clean, dirty) = (world.file(own, "clean").await, world.file(top, "new").await);
+    world
+        .rename((top, "new"), (top, "replaced"), RenameMode::Replace)
+        .await
+        .unwrap();
+    let uploaded = UploadedFile {
+        version: FileVersion::of(&clean),
+        etag: "1".to_owned(),
+        ..UploadedFile::default()
+    };
+    let files = vec![("d/clean".to_owned(), uploaded)];
+    let note = NoteUploadRequest {
+        directory: top,
+        upload: None,
+        files,
+        removed: Vec::new(),
+    };
+    world.run::<NoteUpload>(note).await.unwrap();
+    objects.extend(bucket(&[("d/clean", "1", 0)]));
+    // Nothing comes back, and nothing is replaced.
+    assert_eq!(world.refresh(&set, &objects).await.files, 3);
+    assert_eq!(
+        world.tree(top).await,
+        [("d/", 0), ("d/clean", 0), ("replaced", 0)]
+            .map(|(path, length)| (path.to_owned(), length))
+    );
+
+    let objects = bucket(&[
+        ("d/clean", "2", 6),
+        ("removed", "2", 6),
+        ("replaced", "2", 6),
+    ]);
+    // A listing from before the upload knows nothing.
+    world.import_page(&set, &listed(&objects), true, 0).await;
+    assert_eq!(world.lookup(own, "clean").await.unwrap().id, clean.id);
+    let listing = world.refresh(&set, &objects).await.listing;
+    assert_eq!(
+        listing.examples,
+        [("replaced".to_owned(), LeftOut::NameTaken)]
+    );
+    assert_eq!(world.lookup(own, "clean").await.unwrap().length(), 6);
+    assert_eq!(world.lookup(top, "removed").await.unwrap().length(), 6);
+    let moved = world
+        .rename((top, "d"), (top, "e"), RenameMode::Replace)
+        .await;
+    assert_eq!(moved, Err(StatusCode::OtherTree));
+    check(&*world.kv).await;
+
+    world.refresh(&set, &Bucket::new()).await;
+    assert_eq!(paths(&world.tree(top).await), ["replaced"]);
+    assert_eq!(world.lookup(top, "replaced").await.unwrap().id, dirty.id);
     check(&*world.kv).await;
 }
 
@@ -540,9 +610,9 @@ async fn only_the_superuser_manages_data_sets_and_requests_are_checked() {
     ] {
         let request = ImportRequest {
             data_set: set.directory,
-            after: String::new(),
             objects,
-            is_last: true,
+            applies: true,
+            listed_ns: 0,
         };
         let refused = world.run::<ImportObjects>(request).await;
         assert_eq!(refused, Err(StatusCode::InvalidArgument));
@@ -558,6 +628,7 @@ async fn files_are_listed_and_uses_are_counted() {
         data_set: set.directory,
         below: below.to_owned(),
         after: after.to_owned(),
+        limit: 9,
     };
     let keys = async |request| {
         let reply = world.run::<ListObjects>(request).await.unwrap();
@@ -579,6 +650,37 @@ async fn files_are_listed_and_uses_are_counted() {
     assert_eq!(sets.len(), 1);
     assert_eq!(sets[0].1.read_bytes, 3);
     assert!(sets[0].1.used_s > 0);
+    // The use of a file counts for its directory.
+    let (a, d) = (
+        world.lookup(set.directory, "a").await.unwrap().id,
+        world.lookup(set.directory, "d").await.unwrap().id,
+    );
+    let (b, c) = (
+        world.lookup(a, "b").await.unwrap().id,
+        world.lookup(a, "c").await.unwrap().id,
+    );
+    world
+        .run::<NoteUses>(vec![(b, CacheUse::default())])
+        .await
+        .unwrap();
+    let described = world
+        .run::<DescribeObjects>(vec![a, c, d, ROOT])
+        .await
+        .unwrap();
+    let described = described.iter().map(|it| {
+        it.as_ref()
+            .map(|it| (&it.url["s3://lake/images/".len()..], it.used_s > 0))
+    });
+    assert_eq!(
+        Vec::from_iter(described),
+        [
+            Some(("a/", true)),
+            Some(("a/c", true)),
+            Some(("d", false)),
+            None
+        ]
+    );
+    assert!(c.is_cached() && !a.is_cached());
     check(&*world.kv).await;
 }
 
@@ -603,7 +705,7 @@ async fn what_was_uploaded_is_known_until_the_directory_is_gone() {
     let uploaded = UploadedFile {
         version: FileVersion::of(&file),
         etag: "e".to_owned(),
-        partial: None,
+        ..UploadedFile::default()
     };
     let note = NoteUploadRequest {
         directory,

@@ -98,7 +98,6 @@ async fn no_batch_reads_key_after_key() {
         world.import(set, &deep_bucket("1"), ITEMS as usize),
     )
     .await;
-    let set = world.begin_refresh(&set, true).await;
     expect_few_waits(
         &world,
         "replace",

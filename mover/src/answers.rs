@@ -1,4 +1,4 @@
-//! Reads the answers of buckets, which are XML (Amazon S3 API Reference: ListObjectsV2, CreateMultipartUpload, ListParts,
+//! Reads the answers of buckets, which are XML (Amazon S3 API Reference: ListObjectsV2, ListObjectVersions, CreateMultipartUpload, ListParts,
 //! CompleteMultipartUpload, and Error).
 
 use percent_encoding::percent_decode_str;
@@ -72,6 +72,35 @@ pub(crate) fn parse(text: &str) -> Result<Listed, String> {
         objects: objects.collect::<Result<_, String>>()?,
         more: read.is_truncated,
         token: read.next_continuation_token,
+    })
+}
+
+/// The id of the version of an object that has this entity tag, if it is in a list of versions.
+pub(crate) fn version_with(text: &str, key: &str, etag: &str) -> Option<String> {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "PascalCase")]
+    struct Version {
+        key: String,
+        version_id: String,
+        #[serde(rename = "ETag")]
+        etag: String,
+    }
+    // Versions and markers of deletions are mixed.
+    #[derive(Deserialize)]
+    enum Entry {
+        Version(Version),
+        #[serde(other)]
+        Other,
+    }
+    #[derive(Deserialize)]
+    struct Versions {
+        #[serde(default, rename = "$value")]
+        entries: Vec<Entry>,
+    }
+    let read: Versions = quick_xml::de::from_str(text).ok()?;
+    read.entries.into_iter().find_map(|entry| match entry {
+        Entry::Version(it) if it.key == key && it.etag == etag => Some(it.version_id),
+        _ => None,
     })
 }
 
@@ -215,6 +244,21 @@ mod tests {
         assert_eq!(completed(done).unwrap(), "\"b-1\"");
         let failed = completed("<Error><Code>InternalError</Code></Error>").unwrap_err();
         assert!(failed.contains("InternalError"), "{failed}");
+    }
+
+    #[test]
+    fn an_old_version_is_found_by_its_entity_tag() {
+        let version = |id, etag| {
+            format!(
+                "<Version><Key>a</Key><VersionId>{id}</VersionId><ETag>{etag}</ETag><Owner><ID>1</ID></Owner></Version>"
+            )
+        };
+        let (new, old) = (version("v3", "x"), version("v1", "y"));
+        let text = format!(
+            "<ListVersionsResult><Name>lake</Name><KeyMarker/>{new}<DeleteMarker><Key>a</Key></DeleteMarker>{old}</ListVersionsResult>"
+        );
+        assert_eq!(version_with(&text, "a", "y").as_deref(), Some("v1"));
+        assert_eq!(version_with(&text, "ab", "y"), None);
     }
 
     #[test]

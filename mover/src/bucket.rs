@@ -2,27 +2,26 @@
 //! our own, because the library cannot express every key, and repeats requests without counting them.
 //!
 //! Each method sends one request, and counts it for the data set. The callers decide what is repeated. `write` has the requests that create
-//! objects, which are repeated there.
+//! objects, which are repeated there. `send` signs requests, and says what their failures mean.
 
+mod send;
 mod write;
 
-use std::{ops::Range, sync::Arc, time::Duration};
+use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
-use common::env::Env;
+use common::{env::Env, sync::Mutex};
 use http::{
     HeaderMap, HeaderValue, Method, StatusCode,
-    header::{ACCEPT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, ETAG, IF_MATCH, RANGE},
+    header::{CONTENT_LENGTH, CONTENT_RANGE, ETAG, HeaderName, IF_MATCH, LAST_MODIFIED, RANGE},
 };
-use object_store::{
-    aws::{AmazonS3Builder, AwsAuthorizer, AwsCredentialProvider},
-    client::HttpRequestBody,
-};
+use object_store::aws::{AmazonS3Builder, AwsCredentialProvider};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::Response;
 use types::{
     data_set::DataSetUse,
     id::InodeId,
+    rpc::meta::ListedObject,
     status::{Status, StatusCode as Code},
 };
 
@@ -36,8 +35,6 @@ use crate::{
     uses::Uses,
 };
 
-/// How long a request that changes something may take, and 10 s for each MB.
-const WRITE_LIMIT: Duration = Duration::from_secs(120);
 /// The most bytes of a listing or an error that are read.
 const TEXT_MAX: usize = 16 << 20;
 /// Everything except the characters that are never encoded in a signed URL (RFC 3986, section 2.3).
@@ -55,7 +52,10 @@ pub(crate) enum Failure {
     /// It may succeed if it is repeated.
     #[error("{0}")]
     Again(String),
-    /// The keys are wrong or do not allow this, or the object is archived.
+    /// The keys are missing, wrong or expired. Reads wait for new ones, as in an outage.
+    #[error("{0}; check the keys of this bucket in the configuration of the movers")]
+    Keys(String),
+    /// The keys do not allow this, or the object is archived.
     #[error("{0}")]
     Refused(String),
     /// The object has another entity tag, or does not exist any more.
@@ -67,7 +67,7 @@ impl From<Failure> for Status {
     fn from(failure: Failure) -> Self {
         let code = match failure {
             Failure::Again(_) => Code::BucketUnavailable,
-            Failure::Refused(_) => Code::BucketRefused,
+            Failure::Keys(_) | Failure::Refused(_) => Code::BucketRefused,
             Failure::Changed => Code::Stale,
         };
         Self::new(code, failure.to_string())
@@ -85,6 +85,10 @@ pub(crate) struct Part<'a> {
     pub(crate) length: u64,
     /// Which bytes.
     pub(crate) range: Range<u64>,
+    /// The id of the version, if it is not the newest one.
+    pub(crate) version: Option<&'a str>,
+    /// No program waits for it.
+    pub(crate) is_ahead: bool,
 }
 
 /// See the module documentation.
@@ -92,11 +96,13 @@ pub(crate) struct Part<'a> {
 pub(crate) struct Bucket {
     /// For example `s3://lake`.
     url: String,
-    /// Where the keys begin: `https://host/lake/`.
-    base: String,
-    region: String,
+    config: BucketConfig,
+    /// The region that the configuration names, until the service names another one.
+    region: Mutex<String>,
     /// `None` for a public bucket.
     keys: Option<AwsCredentialProvider>,
+    /// Where they come from, if that is a file.
+    keys_file: Option<Arc<KeysFile>>,
     http: reqwest::Client,
     uploader: reqwest::Client,
     uses: Arc<Uses>,
@@ -112,9 +118,14 @@ impl Bucket {
         config: &BucketConfig,
         uses: &Arc<Uses>,
     ) -> Result<Self, Failure> {
+        let has_file = !config.anonymous && !config.keys.as_os_str().is_empty();
+        let keys_file =
+            has_file.then(|| Arc::new(KeysFile::new(env, &config.keys, &config.profile)));
         let keys: Option<AwsCredentialProvider> = if config.anonymous {
             None
-        } else if config.keys.as_os_str().is_empty() {
+        } else if let Some(file) = &keys_file {
+            Some(file.clone())
+        } else {
             let found = AmazonS3Builder::from_env()
                 .with_bucket_name(name)
                 .with_region(&*config.region)
@@ -122,16 +133,6 @@ impl Bucket {
                 .build();
             let found = found.map_err(|error| Failure::Refused(error.to_string()))?;
             Some(found.credentials().clone())
-        } else {
-            Some(Arc::new(KeysFile::new(env, &config.keys, &config.profile)))
-        };
-        let base = match config.endpoint.trim_end_matches('/') {
-            // A name with dots does not fit into the certificate of the service.
-            "" if name.contains('.') => {
-                format!("https://s3.{}.amazonaws.com/{name}/", config.region)
-            }
-            "" => format!("https://{name}.s3.{}.amazonaws.com/", config.region),
-            endpoint => format!("{endpoint}/{name}/"),
         };
         let broken = |error: reqwest::Error| Failure::Refused(with_causes(&error));
         let limits = Limits {
@@ -141,9 +142,10 @@ impl Bucket {
         };
         Ok(Self {
             url: format!("s3://{name}"),
-            base,
-            region: config.region.clone(),
+            config: config.clone(),
+            region: Mutex::new(config.region.clone()),
             keys,
+            keys_file,
             http: http_client::client().map_err(broken)?,
             uploader: http_client::uploader().map_err(broken)?,
             uses: uses.clone(),
@@ -153,11 +155,7 @@ impl Bucket {
     }
 
     fn is_google(&self) -> bool {
-        self.base.contains("storage.googleapis.com")
-    }
-
-    fn url_of(&self, key: &str) -> String {
-        format!("{}{}", self.base, utf8_percent_encode(key, ENCODED_KEY))
+        self.config.endpoint.contains("storage.googleapis.com")
     }
 
     /// Requests a part of an object, and passes its bytes to `take`. Whatever fails, the bytes that were passed on are right.
@@ -167,9 +165,13 @@ impl Bucket {
         mut take: impl FnMut(&[u8]) + Send,
     ) -> Result<(), Failure> {
         let wanted = part.range.end - part.range.start;
-        let _permit = self.pace.begin(wanted).await;
+        let _permit = match part.is_ahead {
+            true => self.pace.begin_behind(wanted).await,
+            false => self.pace.begin(wanted).await,
+        };
         self.uses.count(part.set, |uses| uses.gets += 1);
-        let url = self.url_of(part.key);
+        let version = part.version.map(|id| ("versionId", id));
+        let url = path_of(part.key, version.as_slice());
         let mut headers = HeaderMap::new();
         let range = format!("bytes={}-{}", part.range.start, part.range.end - 1);
         headers.insert(RANGE, header(&range)?);
@@ -205,10 +207,7 @@ impl Bucket {
 
     /// Some servers ignore `If-Match` or `Range`.
     fn check_part(&self, part: &Part<'_>, response: &Response) -> Result<(), Failure> {
-        let text = |name| {
-            let value = response.headers().get(name);
-            value.and_then(|value: &HeaderValue| value.to_str().ok())
-        };
+        let text = |name| text_of(response, name);
         if text(ETAG).is_some_and(|etag| etag != part.etag) {
             return Err(Failure::Changed);
         }
@@ -232,118 +231,101 @@ impl Bucket {
         }
     }
 
-    /// A page of the objects whose keys begin with `prefix`, after the key `after`, or after the page that gave this token. It can be empty
-    /// although more follow.
+    /// A page of the objects whose keys begin with `prefix`, after the page that gave this token. It can be empty although more follow.
     pub(crate) async fn list(
         &self,
         set: InodeId,
         prefix: &str,
-        after: &str,
         token: Option<&str>,
     ) -> Result<Listed, Failure> {
-        let _permit = self.pace.begin(0).await;
-        self.uses.count(set, |uses| uses.lists += 1);
         let mut query = vec![("encoding-type", "url"), ("list-type", "2")];
-        if !prefix.is_empty() {
-            query.push(("prefix", prefix));
+        query.extend((!prefix.is_empty()).then_some(("prefix", prefix)));
+        query.extend(token.map(|token| ("continuation-token", token)));
+        let listed = self.listing(set, &query).await?;
+        let listed = answers::parse(&listed).map_err(|error| self.failed(set, self.odd(&error)))?;
+        if listed.more
+            && listed
+                .token
+                .as_deref()
+                .is_none_or(|next| Some(next) == token)
+        {
+            return Err(self.failed(set, self.odd("its listing does not say where it continues")));
         }
-        match token {
-            Some(token) => query.push(("continuation-token", token)),
-            None if after.is_empty() => {}
-            None => query.push(("start-after", after)),
-        }
-        let query: Vec<String> = query
-            .into_iter()
-            .map(|(name, value)| format!("{name}={}", utf8_percent_encode(value, ENCODED)))
-            .collect();
-        let url = format!("{}?{}", self.base, query.join("&"));
-        let headers = HeaderMap::new();
-        let sent = self.send(Method::GET, &url, headers, Bytes::new()).await;
-        let response = self.counted(set, sent)?;
-        let text = read_text(response).await;
-        let listed = text.and_then(|text| {
-            let wrong = |error| Failure::Again(format!("{}: {error}", self.url));
-            answers::parse(&text).map_err(wrong)
-        });
-        listed.map_err(|failure| self.failed(set, failure))
+        Ok(listed)
     }
 
-    /// Sends a request, and turns the answers of a failure into one.
-    async fn send(
+    async fn listing(&self, set: InodeId, query: &[(&str, &str)]) -> Result<String, Failure> {
+        let _permit = self.pace.begin(0).await;
+        self.uses.count(set, |uses| uses.lists += 1);
+        let sent = self
+            .send(
+                Method::GET,
+                &path_of("", query),
+                HeaderMap::new(),
+                Bytes::new(),
+            )
+            .await;
+        let text = read_text(self.counted(set, sent)?).await;
+        self.counted(set, text)
+    }
+
+    /// The id of the version of an object that has this entity tag. `None` if the bucket keeps no versions, or does not show them.
+    pub(crate) async fn find_version(
         &self,
-        method: Method,
-        url: &str,
-        headers: HeaderMap,
-        body: Bytes,
-    ) -> Result<Response, Failure> {
-        let about = |what: &str| format!("{}: {what}", self.url);
-        let mut request = http::Request::new(HttpRequestBody::empty());
-        *request.uri_mut() = url.parse().map_err(|_| {
-            // For example a name of a bucket with a space.
-            Failure::Refused(about("its name or its endpoint is not valid in a URL"))
-        })?;
-        *request.method_mut() = method.clone();
-        *request.headers_mut() = headers;
-        if let Some(keys) = &self.keys {
-            let keys = keys.get_credential().await;
-            let keys = keys
-                .map_err(|error| Failure::Refused(about(&format!("there are no keys; set `keys` for this bucket in the configuration of the movers: {error}"))))?;
-            let signer = AwsAuthorizer::new(&keys, "s3", &self.region);
-            // Content has a checksum of its own, which the bucket verifies.
-            let signed = signer
-                .with_sign_payload(body.is_empty())
-                .try_authorize(&mut request, None);
-            signed.map_err(|error| Failure::Refused(about(&error.to_string())))?;
+        set: InodeId,
+        key: &str,
+        etag: &str,
+    ) -> Result<Option<String>, Failure> {
+        match self
+            .listing(set, &[("prefix", key), ("versions", "")])
+            .await
+        {
+            Ok(text) => Ok(answers::version_with(&text, key, etag)),
+            Err(Failure::Refused(_)) => Ok(None),
+            Err(failure) => Err(failure),
         }
-        if self.is_google() {
-            // Google decompresses some objects for those who do not accept gzip, and then ignores the range. It also changes this header on
-            // the way, so it must not be signed (Cloud Storage documentation: Transcoding of gzip-compressed files).
-            let gzip = HeaderValue::from_static("gzip");
-            request.headers_mut().insert(ACCEPT_ENCODING, gzip);
-        }
-        let sent = match [Method::GET, Method::HEAD].contains(&method) {
-            true => self.http.request(method, url),
-            false => {
-                // Some services refuse such requests without this header, and HTTP libraries leave it out if it is 0.
-                let length = HeaderValue::from(body.len());
-                request.headers_mut().insert(CONTENT_LENGTH, length);
-                let limit = WRITE_LIMIT + Duration::from_micros(10 * body.len() as u64);
-                self.uploader.request(method, url).timeout(limit)
-            }
+    }
+
+    /// The object with this key, as a listing would show it. It counts as one.
+    pub(crate) async fn head(
+        &self,
+        set: InodeId,
+        key: &str,
+    ) -> Result<Option<ListedObject>, Failure> {
+        let _permit = self.pace.begin(0).await;
+        self.uses.count(set, |uses| uses.lists += 1);
+        let response = match self
+            .send(
+                Method::HEAD,
+                &path_of(key, &[]),
+                HeaderMap::new(),
+                Bytes::new(),
+            )
+            .await
+        {
+            Err(Failure::Changed) => return Ok(None),
+            sent => self.counted(set, sent)?,
         };
-        let sent = sent.headers(request.headers().clone()).body(body);
-        let response = sent.send().await.map_err(|error| {
-            self.pace.slow_down();
-            Failure::Again(about(&format!(
-                "it does not answer: {}",
-                with_causes(&error)
-            )))
-        })?;
-        let status = response.status();
-        if status.is_success() {
-            return Ok(response);
-        }
-        let reason = read_text(response).await.unwrap_or_default();
-        let reason = answers::error_of(&reason);
-        // With 409, another request for the same object was under way.
-        let is_changed = matches!(
-            status,
-            StatusCode::NOT_FOUND | StatusCode::PRECONDITION_FAILED | StatusCode::CONFLICT
-        );
-        let is_list = url[self.base.len()..].starts_with('?');
-        if is_changed && !is_list && !reason.contains("NoSuchBucket") {
-            return Err(Failure::Changed);
-        }
-        let message = about(&format!("{status}{reason}"));
-        Err(match status {
-            StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE => {
-                self.pace.slow_down();
-                Failure::Again(message)
-            }
-            StatusCode::REQUEST_TIMEOUT => Failure::Again(message),
-            _ if status.is_server_error() => Failure::Again(message),
-            _ => Failure::Refused(message),
-        })
+        let length = text_of(&response, CONTENT_LENGTH).and_then(|length| length.parse().ok());
+        let modified = text_of(&response, LAST_MODIFIED);
+        let modified = modified.and_then(|time| {
+            chrono::DateTime::parse_from_rfc2822(time)
+                .ok()?
+                .timestamp_nanos_opt()
+        });
+        // Some services answer for directories too, without these headers.
+        Ok(length
+            .zip(text_of(&response, ETAG))
+            .map(|(length, etag)| ListedObject {
+                key: key.to_owned(),
+                length,
+                etag: etag.to_owned(),
+                modified_ns: modified.unwrap_or_default(),
+            }))
+    }
+
+    fn odd(&self, what: &str) -> Failure {
+        Failure::Again(format!("{}: {what}", self.url))
     }
 
     fn counted<T>(&self, set: InodeId, sent: Result<T, Failure>) -> Result<T, Failure> {
@@ -356,6 +338,23 @@ impl Bucket {
         tracing::debug!(%failure, "a request to a bucket has failed");
         failure
     }
+}
+
+/// The part of a URL that follows the bucket.
+fn path_of(key: &str, query: &[(&str, &str)]) -> String {
+    let mut path = utf8_percent_encode(key, ENCODED_KEY).to_string();
+    for (number, (name, value)) in query.iter().enumerate() {
+        let separator = if number == 0 { '?' } else { '&' };
+        path = format!(
+            "{path}{separator}{name}={}",
+            utf8_percent_encode(value, ENCODED)
+        );
+    }
+    path
+}
+
+fn text_of(response: &Response, name: HeaderName) -> Option<&str> {
+    response.headers().get(name)?.to_str().ok()
 }
 
 fn header(value: &str) -> Result<HeaderValue, Failure> {

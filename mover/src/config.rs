@@ -31,13 +31,16 @@ pub struct MoverConfig {
     pub key: PathBuf,
     /// Directory for the key that this mover makes when its open cluster becomes protected; not needed with `key`.
     pub data: PathBuf,
-    /// Memory for chunks that are being fetched and stored, at least 64 MiB; uploads use up to a quarter as much in addition.
+    /// Memory for chunks that are being fetched and stored, at least 64 MiB; uploads, and chunks that find no room, each use up to a
+    /// quarter as much in addition.
     pub memory_bytes: u64,
     /// A file of an uploaded directory is finished when it was not changed for this many seconds.
     pub upload_after_s: u64,
+    /// The chunks of a directory make room for those of others when none of its files was read for this many seconds.
+    pub evict_after_s: u64,
     /// How to reach each bucket, for example { "s3://lake" = { endpoint = "https://minio:9000", region = "us-east-1", keys =
     /// "/etc/penstock/lake.keys", profile = "default", anonymous = false, requests_max = 128, requests_per_second = 0, bytes_per_second
-    /// = 0 } }; `directory` names a directory of this machine whose files are the objects, for trying; a bucket that is not listed is
+    /// = 0, requester_pays = false, kms_key = "" } }; `directory` names a directory of this machine whose files are the objects, for trying; a bucket that is not listed is
     /// on Amazon S3, with the keys of the environment or of the machine's role.
     pub buckets: BTreeMap<String, BucketConfig>,
     /// Log filter, for example "mover=debug,info".
@@ -68,6 +71,10 @@ pub struct BucketConfig {
     pub requests_per_second: u32,
     /// The most bytes per second; 0: no limit.
     pub bytes_per_second: u64,
+    /// Agree to pay for the requests to a bucket whose owner demands that.
+    pub requester_pays: bool,
+    /// The id or ARN of the key with which the bucket encrypts uploads (SSE-KMS). Empty: the default of the bucket.
+    pub kms_key: String,
 }
 
 impl Default for BucketConfig {
@@ -82,6 +89,8 @@ impl Default for BucketConfig {
             requests_max: 128,
             requests_per_second: 0,
             bytes_per_second: 0,
+            requester_pays: false,
+            kms_key: String::new(),
         }
     }
 }
@@ -99,6 +108,7 @@ impl Default for MoverConfig {
             data: PathBuf::new(),
             memory_bytes: 1 << 30,
             upload_after_s: 10,
+            evict_after_s: 900,
             buckets: BTreeMap::new(),
             log: "info".to_owned(),
             log_format: LogFormat::Text,

@@ -3,8 +3,15 @@
 use client::Client;
 use types::{
     chunk::ChunkId,
+    data_set::DataSet,
     id::{InodeId, NodeId},
-    rpc::Rpc,
+    rpc::{
+        Rpc,
+        meta::{
+            ChangeDataSet, ChangeDataSetRequest, DataSetChange, ListObjects, ListObjectsReply,
+            ListObjectsRequest,
+        },
+    },
     status::Status,
     user::Identity,
 };
@@ -22,14 +29,48 @@ impl Duty {
         self.client.meta.call::<M>(&Identity::root(), request).await
     }
 
+    /// Changes the record of a data set, and returns it.
+    pub(crate) async fn change(
+        &self,
+        data_set: InodeId,
+        change: DataSetChange,
+    ) -> Result<DataSet, Status> {
+        self.ask::<ChangeDataSet>(&ChangeDataSetRequest { data_set, change })
+            .await
+    }
+
+    /// The first files of a part of a data set (`is_below`) after a key.
+    pub(crate) async fn objects(
+        &self,
+        data_set: InodeId,
+        below: &str,
+        after: &str,
+        limit: u32,
+    ) -> Result<ListObjectsReply, Status> {
+        let (below, after) = (below.to_owned(), after.to_owned());
+        self.ask::<ListObjects>(&ListObjectsRequest {
+            data_set,
+            below,
+            after,
+            limit,
+        })
+        .await
+    }
+
+    /// Seconds since 1970.
+    pub(crate) fn now_s(&self) -> u64 {
+        self.client.env.wall().0 / 1_000_000_000
+    }
+
     /// Whether this mover does the work on the whole directory.
     pub(crate) fn has(&self, directory: InodeId) -> bool {
-        let whole = ChunkId {
-            inode: directory,
-            index: u32::MAX,
-        };
+        self.fetches(ChunkId::all_of(directory))
+    }
+
+    /// Whether clients ask this mover for the chunk.
+    pub(crate) fn fetches(&self, chunk: ChunkId) -> bool {
         let map = self.client.routing.current();
-        let first = map.movers_for(whole).first().map(|node| node.id);
+        let first = map.movers_for(chunk).first().map(|node| node.id);
         first == Some(self.node)
     }
 }

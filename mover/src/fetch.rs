@@ -1,19 +1,22 @@
 //! Fetches chunks from buckets and stores them on their chains (protocol DS5 to DS9).
 //!
 //! A chunk is fetched once, however many clients wait for it. They get their bytes from memory as soon as the bucket has sent them, before
-//! the chunk is stored. Only complete chunks are stored, each as one update. If there is no room, clients get exactly the bytes that they
-//! ask for, and nothing is stored.
+//! the chunk is stored. Only complete chunks are stored, each as one update. If there is no room, a chunk stays in memory for a moment. `load`
+//! asks the bucket, and `prefetch` fetches what programs will probably read next.
 
-use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
+mod load;
+mod prefetch;
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    ops::Range,
+    sync::Arc,
+    time::Duration,
+};
 
 use client::{Client, Found};
-use common::{
-    backoff::Backoff,
-    buf::{RegisteredBuf, SharedBuf},
-    env::Instant,
-    sync::Mutex,
-};
-use net::{Incoming, Router};
+use common::{buf::SharedBuf, env::Instant, sync::Mutex};
+use net::Incoming;
 use tokio::sync::watch;
 use types::{
     capability::Right,
@@ -22,81 +25,94 @@ use types::{
     id::ChainId,
     rpc::{
         meta::{GetAttr, InodeRequest},
-        mover::{Fetch, FetchReply, FetchRequest},
+        mover::{FetchReply, FetchRequest},
     },
     status::{Status, StatusCode},
     user::Identity,
 };
 
-use crate::{
-    bucket::{Failure, Part},
-    files::{Files, SourceFile},
-    memory::Memory,
-    metrics,
-    space::Space,
-    uses::Uses,
-};
+use self::prefetch::Prefetch;
+use crate::{files::SourceFile, memory::Memory, metrics, refresh::Refresher, uses::Uses};
 
-/// How long a part of an object is requested again and again. Clients ask again as well.
-const FETCH_LIMIT: Duration = Duration::from_secs(45);
-const PAUSE_MIN: Duration = Duration::from_millis(50);
-const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// How long a chunk may take to be stored. It stays in memory meanwhile.
 const STORE_LIMIT: Duration = Duration::from_secs(30);
 /// How long a mover looks whether a chunk is stored already.
 const LOOK_LIMIT: Duration = Duration::from_secs(1);
 /// So much before a request ends, it is answered, so that the client does not ask another mover for the same.
 const ANSWER_EARLIER: Duration = Duration::from_secs(1);
+/// How long a chunk without room stays in memory. Clients read it in parts, and the ranks of a job at nearly the same time.
+const KEPT: Duration = Duration::from_secs(5);
 
 type Fetched = Result<SharedBuf, Status>;
+
+/// Why a chunk is fetched.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Reason {
+    /// A program waits for it.
+    Read,
+    /// A user wants it to be stored.
+    Load,
+    /// A program may read it soon.
+    Ahead,
+}
 
 /// A chunk that is being fetched or stored.
 #[derive(Clone, Debug)]
 struct UnderWay {
     fetched: watch::Receiver<Option<Fetched>>,
     /// Whether the chunk exists in the end.
-    stored: watch::Receiver<Option<bool>>,
+    stored: watch::Receiver<Option<Result<bool, Status>>>,
+    /// A program has asked for it.
+    is_read: bool,
+}
+
+/// Chunks that have found no room, oldest first.
+#[derive(Debug, Default)]
+struct Passing {
+    chunks: VecDeque<(ChunkId, Instant, SharedBuf)>,
+    bytes: u64,
+}
+
+impl Passing {
+    fn trim(&mut self, now: Instant, bytes_max: u64) {
+        while let Some((_, until, data)) = self.chunks.front()
+            && (*until <= now || self.bytes > bytes_max)
+        {
+            self.bytes -= data.len() as u64;
+            self.chunks.pop_front();
+        }
+    }
 }
 
 /// See the module documentation.
 #[derive(Debug)]
 pub(crate) struct Fetches {
     client: Client,
-    files: Arc<Files>,
-    space: Arc<Space>,
+    lists: Refresher,
     uses: Arc<Uses>,
     chunks: Mutex<BTreeMap<ChunkId, UnderWay>>,
+    passing: Mutex<Passing>,
     memory: Memory,
-}
-
-/// The routes of the mover.
-pub(crate) fn router(fetches: &Arc<Fetches>) -> Router {
-    let fetches = fetches.clone();
-    Router::new().on::<Fetch, _, _>(move |request, incoming| {
-        let fetches = fetches.clone();
-        async move { fetches.answer(request, &incoming).await }
-    })
+    memory_bytes: u64,
+    prefetch: Prefetch,
 }
 
 impl Fetches {
-    pub(crate) fn new(
-        client: &Client,
-        files: &Arc<Files>,
-        space: &Arc<Space>,
-        uses: &Arc<Uses>,
-        memory_bytes: u64,
-    ) -> Arc<Self> {
+    pub(crate) fn new(lists: &Refresher, uses: &Arc<Uses>, memory_bytes: u64) -> Arc<Self> {
         Arc::new(Self {
-            client: client.clone(),
-            files: files.clone(),
-            space: space.clone(),
+            client: lists.duty.client.clone(),
+            lists: lists.clone(),
             uses: uses.clone(),
             chunks: Mutex::default(),
+            passing: Mutex::default(),
             memory: Memory::new(memory_bytes),
+            memory_bytes,
+            prefetch: Prefetch::new(memory_bytes / 2),
         })
     }
 
-    async fn answer(
+    /// Answers `Fetch`.
+    pub(crate) async fn answer(
         self: &Arc<Self>,
         request: FetchRequest,
         incoming: &Incoming,
@@ -104,12 +120,12 @@ impl Fetches {
         incoming.check_capability(request.capability.as_ref(), request.inode, Right::Read)?;
         let early = incoming.deadline.checked_sub(ANSWER_EARLIER);
         let deadline = early.unwrap_or(incoming.deadline);
-        let file = self.files.get(request.inode, deadline).await?;
+        let file = self.lists.files.get(request.inode, deadline).await?;
         let chunk = ChunkId {
             inode: request.inode,
             index: request.index,
         };
-        let whole = range_of(&file, request.index);
+        let whole = file.range_of(request.index);
         let start = whole.start + u64::from(request.offset);
         let range = start..start + u64::from(request.length);
         if range.end > whole.end || whole.is_empty() {
@@ -119,23 +135,35 @@ impl Fetches {
             );
             return Err(Status::new(StatusCode::InvalidArgument, message));
         }
-        if self.chain_with_space(&file, request.index).is_none() {
-            return self
-                .pass_through(&file, request, range, deadline, incoming)
-                .await;
-        }
-        let under_way = self.begin(&file, chunk, whole);
-        let data = self.result(under_way.fetched, deadline).await??;
         if request.length == 0 {
-            let is_stored = self.result(under_way.stored, deadline).await?;
+            let under_way = self.begin(&file, chunk, Reason::Load);
             return Ok(FetchReply {
                 checksum: Checksum::default(),
-                is_stored,
+                is_stored: self.result(under_way.stored, deadline).await??,
             });
         }
+        let passing = self
+            .passing
+            .lock()
+            .chunks
+            .iter()
+            .rfind(|(id, ..)| *id == chunk)
+            .map(|(.., data)| data.clone());
+        let data = match passing {
+            Some(data) => data,
+            None => {
+                self.result(self.begin(&file, chunk, Reason::Read).fetched, deadline)
+                    .await??
+            }
+        };
         let offset = request.offset as usize;
         let bytes = data.slice(offset..offset + request.length as usize);
-        self.send(request, bytes, incoming).await
+        let checksum = Checksum::of(&bytes);
+        incoming.push(request.destination, 0, bytes).await?;
+        Ok(FetchReply {
+            checksum,
+            is_stored: false,
+        })
     }
 
     /// Waits for a result of the task that fetches a chunk.
@@ -151,76 +179,51 @@ impl Fetches {
         known.clone().ok_or_else(lost)
     }
 
-    async fn send(
-        &self,
-        request: FetchRequest,
-        bytes: SharedBuf,
-        incoming: &Incoming,
-    ) -> Result<FetchReply, Status> {
-        let checksum = Checksum::of(&bytes);
-        incoming.push(request.destination, 0, bytes).await?;
-        Ok(FetchReply {
-            checksum,
-            is_stored: false,
-        })
-    }
-
-    /// Sends exactly the bytes that the client asks for, and stores nothing.
-    async fn pass_through(
-        &self,
-        file: &SourceFile,
-        request: FetchRequest,
-        range: Range<u64>,
-        deadline: Instant,
-        incoming: &Incoming,
-    ) -> Result<FetchReply, Status> {
-        if range.is_empty() {
-            return Ok(FetchReply {
-                checksum: Checksum::default(),
-                is_stored: false,
-            });
-        }
-        let _memory = self.memory.reserve(range.end - range.start).await;
-        let bytes = self.load(file, range, deadline).await?;
-        self.send(request, bytes.freeze(), incoming).await
-    }
-
-    /// The chain of a chunk, if the chunk can be stored there.
-    fn chain_with_space(&self, file: &SourceFile, index: u32) -> Option<ChainId> {
+    /// The chain of a chunk, if it serves.
+    fn chain_of(&self, file: &SourceFile, index: u32) -> Option<ChainId> {
         let map = self.client.routing.current();
         let chain = file.layout.chain_of(&map, index)?;
-        let serves = chain.head().is_some();
-        (serves && self.space.has(chain.id, file.set)).then_some(chain.id)
+        chain.head().map(|_| chain.id)
+    }
+
+    fn has_room(&self, file: &SourceFile, index: u32) -> bool {
+        self.chain_of(file, index)
+            .is_some_and(|chain| self.lists.space.has(chain, file.set))
     }
 
     /// Starts to fetch a chunk, unless this is under way.
-    fn begin(
-        self: &Arc<Self>,
-        file: &Arc<SourceFile>,
-        chunk: ChunkId,
-        range: Range<u64>,
-    ) -> UnderWay {
+    fn begin(self: &Arc<Self>, file: &Arc<SourceFile>, chunk: ChunkId, reason: Reason) -> UnderWay {
         let mut chunks = self.chunks.lock();
-        if let Some(under_way) = chunks.get(&chunk) {
-            return under_way.clone();
+        let under_way = chunks
+            .entry(chunk)
+            .or_insert_with(|| self.start(file, chunk, reason));
+        let is_first = reason == Reason::Read && !std::mem::replace(&mut under_way.is_read, true);
+        let under_way = under_way.clone();
+        metrics::under_way(chunks.len());
+        drop(chunks);
+        if is_first && self.has_room(file, chunk.index) {
+            self.prefetch_after(file, chunk.index);
         }
+        under_way
+    }
+
+    fn start(self: &Arc<Self>, file: &Arc<SourceFile>, chunk: ChunkId, reason: Reason) -> UnderWay {
         let (fetched, stored) = (watch::Sender::new(None), watch::Sender::new(None));
         let under_way = UnderWay {
             fetched: fetched.subscribe(),
             stored: stored.subscribe(),
+            is_read: false,
         };
-        chunks.insert(chunk, under_way.clone());
-        metrics::under_way(chunks.len());
         let (fetches, file) = (self.clone(), file.clone());
         let _task = self.client.env.spawn("fetch", async move {
             let ended = Ended(&fetches, chunk);
-            let run = fetches.run(&file, chunk, range, &fetched).await;
+            let run = fetches.run(&file, chunk, reason, &fetched).await;
             // Before the result is known, so that a client that asks again after a failure starts a new attempt.
             drop(ended);
-            stored.send_replace(Some(run == Ok(true)));
-            if let Err(status) = run {
-                fetched.send_replace(Some(Err(status)));
+            if fetched.borrow().is_none() {
+                fetched.send_replace(Some(Err(run.clone().err().unwrap_or_else(lost))));
             }
+            stored.send_replace(Some(run));
         });
         under_way
     }
@@ -230,26 +233,46 @@ impl Fetches {
     /// # Errors
     /// When it could not be fetched.
     async fn run(
-        &self,
+        self: &Arc<Self>,
         file: &SourceFile,
         chunk: ChunkId,
-        range: Range<u64>,
+        reason: Reason,
         fetched: &watch::Sender<Option<Fetched>>,
     ) -> Result<bool, Status> {
+        self.uses.note_use(file);
+        let range = file.range_of(chunk.index);
         let _memory = self.memory.reserve(range.end - range.start).await;
         // Another client may have caused this since the first one looked.
-        if let Some(data) = self.read_stored(file, chunk, &range).await {
+        if self.chain_of(file, chunk.index).is_some()
+            && let Some(data) = self.read_stored(file, chunk, &range).await
+        {
             fetched.send_replace(Some(Ok(data)));
             return Ok(true);
         }
-        let deadline = self.client.env.now() + FETCH_LIMIT;
-        let loaded = self.load(file, range, deadline).await;
-        let data = loaded.inspect_err(|status| {
-            tracing::info!(%chunk, key = file.key, %status, "cannot fetch a chunk");
-        });
-        let data = data?.freeze();
+        if reason != Reason::Read && !self.has_room(file, chunk.index) {
+            return Ok(false);
+        }
+        let data = self.load(file, range, reason).await?.freeze();
         fetched.send_replace(Some(Ok(data.clone())));
-        Ok(self.store(file, chunk, data).await)
+        let is_stored = self.store(file, chunk, data.clone()).await;
+        if !is_stored {
+            self.keep(chunk, data);
+        }
+        Ok(is_stored)
+    }
+
+    /// Keeps a chunk in memory for a moment.
+    fn keep(self: &Arc<Self>, chunk: ChunkId, data: SharedBuf) {
+        let (now, bytes_max) = (self.client.env.now(), self.memory_bytes / 4);
+        let mut passing = self.passing.lock();
+        passing.trim(now, bytes_max.saturating_sub(data.len() as u64));
+        passing.bytes += data.len() as u64;
+        passing.chunks.push_back((chunk, now + KEPT, data));
+        let this = self.clone();
+        let _task = self.client.env.spawn("passing", async move {
+            this.client.env.sleep(KEPT).await;
+            this.passing.lock().trim(this.client.env.now(), u64::MAX);
+        });
     }
 
     /// The content of a chunk that exists. Removes it if it is damaged, so that it is stored again.
@@ -277,7 +300,7 @@ impl Fetches {
                         tracing::warn!(%chunk, %status, "a damaged chunk is fetched again");
                         self.remove(file, chunk).await;
                         let length = range.end - range.start;
-                        self.note_stored(file, chunk, -length.cast_signed());
+                        self.uses.count_stored(file.set, -length.cast_signed());
                     }
                     return None;
                 }
@@ -289,78 +312,31 @@ impl Fetches {
         None
     }
 
-    /// Requests a part of an object until all of it is here. After a failure it continues where the answer has ended.
-    async fn load(
-        &self,
-        file: &SourceFile,
-        range: Range<u64>,
-        deadline: Instant,
-    ) -> Result<RegisteredBuf, Status> {
-        let env = &self.client.env;
-        let length = usize::try_from(range.end - range.start).unwrap_or(usize::MAX);
-        let mut buf = self.client.endpoint.buffers().allocate(length);
-        let (mut at, mut backoff) = (0, Backoff::new(PAUSE_MIN, PAUSE_MAX));
-        loop {
-            let part = Part {
-                set: file.set,
-                key: &file.key,
-                etag: &file.etag,
-                length: file.length,
-                range: range.start + at as u64..range.end,
-            };
-            let take = |bytes: &[u8]| {
-                buf[at..at + bytes.len()].copy_from_slice(bytes);
-                at += bytes.len();
-            };
-            let got = env.timeout_at(deadline, file.bucket.get(&part, take)).await;
-            match got {
-                Ok(Ok(())) => return Ok(buf),
-                Ok(Err(Failure::Again(reason))) => {
-                    let pause = backoff.next_delay(env);
-                    if env.now() + pause >= deadline {
-                        return Err(Failure::Again(reason).into());
-                    }
-                    env.sleep(pause).await;
-                }
-                Ok(Err(failure)) => return Err(failure.into()),
-                Err(_) => return Err(late()),
-            }
-        }
-    }
-
-    /// Stores a complete chunk. Returns whether it exists then.
+    /// Stores a complete chunk if there is room. Returns whether it exists then.
     async fn store(&self, file: &SourceFile, chunk: ChunkId, data: SharedBuf) -> bool {
         let storage = self
             .client
             .storage
             .until(self.client.env.now() + STORE_LIMIT);
         let length = data.len() as u64;
+        let chain = self.chain_of(file, chunk.index);
+        if !chain.is_some_and(|chain| self.lists.space.take(chain, file.set, length)) {
+            return false;
+        }
         if let Err(status) = storage.store_chunk(&file.layout, chunk, data).await {
             tracing::info!(%chunk, %status, "a chunk that was fetched cannot be stored");
             return false;
         }
-        self.note_stored(file, chunk, length.cast_signed());
+        self.uses.count_stored(file.set, length.cast_signed());
         // The file may have been removed meanwhile, and its chunks before this one was stored.
         let (root, request) = (Identity::root(), InodeRequest { inode: file.inode });
         let known = self.client.meta.call::<GetAttr>(&root, &request).await;
         if known.is_err_and(|status| status.code == StatusCode::Stale) {
-            self.files.forget(file.inode);
+            self.lists.files.forget(file.inode);
             self.remove(file, chunk).await;
             return false;
         }
         true
-    }
-
-    /// Counts bytes that were stored, or removed if the number is negative.
-    fn note_stored(&self, file: &SourceFile, chunk: ChunkId, bytes: i64) {
-        let map = self.client.routing.current();
-        if let Some(chain) = file.layout.chain_of(&map, chunk.index) {
-            let now = self.client.env.now();
-            self.space.note_change(chain.id, bytes, now);
-        }
-        self.uses.count(file.set, |uses| {
-            uses.stored_bytes = uses.stored_bytes.wrapping_add_signed(bytes);
-        });
     }
 
     async fn remove(&self, file: &SourceFile, chunk: ChunkId) {
@@ -385,19 +361,12 @@ impl Drop for Ended<'_> {
     }
 }
 
-/// The bytes of the object that a chunk holds.
-pub(crate) fn range_of(file: &SourceFile, index: u32) -> Range<u64> {
-    let size = u64::from(file.layout.chunk_size);
-    let start = (u64::from(index) * size).min(file.length);
-    start..(start + size).min(file.length)
-}
-
 fn late() -> Status {
     let message = "the bucket has not sent the data in time";
     Status::new(StatusCode::BucketUnavailable, message)
 }
 
-/// The task that fetched the chunk has panicked.
+/// The task that fetched the chunk has panicked, or has found no room for it before a program asked.
 fn lost() -> Status {
     Status::new(StatusCode::BucketUnavailable, "the fetch was interrupted")
 }

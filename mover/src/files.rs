@@ -1,6 +1,6 @@
 //! The files of data sets: which object each stands for, and where its chunks are. This never changes, so it is asked for once.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 use client::Client;
 use common::{env::Instant, sync::Mutex};
@@ -32,6 +32,17 @@ pub(crate) struct SourceFile {
     pub(crate) bucket: Arc<Bucket>,
     pub(crate) key: String,
     pub(crate) etag: String,
+    /// The id of its version in the bucket, once the object has been replaced.
+    pub(crate) version: Mutex<Option<String>>,
+}
+
+impl SourceFile {
+    /// The bytes of the object that a chunk holds.
+    pub(crate) fn range_of(&self, index: u32) -> Range<u64> {
+        let size = u64::from(self.layout.chunk_size);
+        let start = (u64::from(index) * size).min(self.length);
+        start..(start + size).min(self.length)
+    }
 }
 
 /// See the module documentation.
@@ -135,6 +146,7 @@ impl Files {
             bucket,
             key: key.to_owned(),
             etag: source.etag,
+            version: Mutex::default(),
         });
         let mut known = self.known.lock();
         if known.len() >= KNOWN_MAX {

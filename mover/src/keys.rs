@@ -1,4 +1,4 @@
-//! Keys of buckets from a file in the format of `~/.aws/credentials`. The file is read again every minute, so that keys can be replaced
+//! Keys of buckets from a file in the format of `~/.aws/credentials`. The file is read again every minute and after each refusal, so that keys can be replaced
 //! without a restart.
 
 use std::{
@@ -36,6 +36,13 @@ impl KeysFile {
             profile: profile.to_owned(),
             read: Mutex::default(),
         }
+    }
+
+    /// The bucket has refused these keys. Returns whether the file has others now.
+    pub(crate) fn replace(&self, refused: &AwsCredential) -> bool {
+        let new = self.load().ok().filter(|new| new != refused);
+        let new = new.map(|new| *self.read.lock() = Some((self.env.now(), Arc::new(new))));
+        new.is_some()
     }
 
     fn load(&self) -> io::Result<AwsCredential> {

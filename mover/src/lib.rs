@@ -1,4 +1,4 @@
-//! The mover: it fetches the files of data sets from buckets (protocol DS1 to DS19), and is the only process that knows buckets and has
+//! The mover: it fetches the files of data sets from buckets (protocol DS1 to DS25), and is the only process that knows buckets and has
 //! their keys. For the rest of the cluster it is an ordinary client.
 //!
 //! Any number of movers may run. They have no data of their own. For each chunk the cluster's map names one that fetches it, and for each
@@ -10,6 +10,7 @@ mod bucket;
 mod config;
 mod data_sets;
 mod duty;
+mod eviction;
 mod fetch;
 mod files;
 mod http_client;
@@ -20,8 +21,10 @@ pub mod local_bucket;
 mod memory;
 mod metrics;
 mod pace;
+mod refresh;
 mod server;
 mod space;
+mod tasks;
 mod uploads;
 mod uses;
 

@@ -14,7 +14,7 @@ use std::{
     ops::{Bound, Range},
     os::unix::fs::{FileExt as _, MetadataExt as _},
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, atomic::AtomicU64},
     time::Duration,
 };
 
@@ -42,6 +42,8 @@ const PAGE: usize = 1000;
 /// Files are read in pieces of this size.
 const PIECE: u64 = 256 << 10;
 
+const REGION: HeaderName = HeaderName::from_static("x-amz-bucket-region");
+
 type Body = UnsyncBoxBody<Bytes, io::Error>;
 
 /// A request, for tests that count or disturb them.
@@ -53,6 +55,8 @@ pub struct Seen<'a> {
     pub key: Option<&'a str>,
     /// The header `Range`.
     pub range: Option<&'a str>,
+    /// All headers.
+    pub headers: &'a HeaderMap,
 }
 
 /// What goes wrong with a request.
@@ -62,6 +66,12 @@ pub struct Trouble {
     pub delay: Duration,
     /// The request is answered with this status.
     pub status: Option<StatusCode>,
+    /// The code of that error, and the region that it names.
+    pub code: Option<&'static str>,
+    /// See `code`.
+    pub region: Option<&'static str>,
+    /// A list has its keys in reverse order.
+    pub is_unsorted: bool,
     /// The connection breaks after this many bytes of content.
     pub breaks_after: Option<u64>,
 }
@@ -89,6 +99,8 @@ pub struct LocalBucket {
     objects: Mutex<BTreeMap<String, Object>>,
     /// Objects that are being uploaded in parts, by the ids of their uploads.
     uploads: Mutex<BTreeMap<String, Parts>>,
+    /// How many uploads have begun.
+    begun: AtomicU64,
     /// The version of the file from which an object was uploaded, with the entity tag of the object.
     versions: Mutex<BTreeMap<String, (String, HeaderValue)>>,
     judge: Box<Judge>,
@@ -111,6 +123,7 @@ impl LocalBucket {
             directory: Some(directory.to_owned()),
             objects: Mutex::default(),
             uploads: Mutex::default(),
+            begun: AtomicU64::new(0),
             versions: Mutex::default(),
             judge: Box::new(|_| Trouble::default()),
         })
@@ -126,6 +139,7 @@ impl LocalBucket {
             directory: None,
             objects: Mutex::default(),
             uploads: Mutex::default(),
+            begun: AtomicU64::new(0),
             versions: Mutex::default(),
             judge: Box::new(judge),
         })
@@ -157,6 +171,11 @@ impl LocalBucket {
     pub fn get(&self, key: &str) -> Option<Bytes> {
         let object = self.objects.lock().get(key).cloned()?;
         read(&object.content, 0..object.length).ok()
+    }
+
+    /// The keys of the objects in memory.
+    pub fn keys(&self) -> Vec<String> {
+        self.objects.lock().keys().cloned().collect()
     }
 
     /// Removes an object from memory.
@@ -217,6 +236,7 @@ impl LocalBucket {
         }
         let trouble = (self.judge)(Seen {
             method: &request.method,
+            headers: &request.headers,
             key: (!key.is_empty()).then_some(&*key),
             range: request
                 .headers
@@ -225,11 +245,17 @@ impl LocalBucket {
         });
         env.sleep(trouble.delay).await;
         if let Some(status) = trouble.status {
-            return error(status, "SlowDown");
+            let mut refusal = error(status, trouble.code.unwrap_or("SlowDown"));
+            refusal.headers_mut().extend(
+                trouble
+                    .region
+                    .map(|region| (REGION, HeaderValue::from_static(region))),
+            );
+            return refusal;
         }
         let query = request.uri.query().unwrap_or_default();
         if key.is_empty() {
-            return self.list(query);
+            return self.list(query, trouble.is_unsorted);
         }
         let is_read = [Method::GET, Method::HEAD].contains(&request.method);
         if !is_read || query.contains("uploadId=") {
@@ -272,7 +298,7 @@ impl LocalBucket {
     }
 
     /// ListObjectsV2.
-    fn list(&self, query: &str) -> Response<Body> {
+    fn list(&self, query: &str, is_unsorted: bool) -> Response<Body> {
         let parameter = |name: &str| {
             let found = query.split('&').find_map(|pair| {
                 let (key, value) = pair.split_once('=')?;
@@ -280,7 +306,12 @@ impl LocalBucket {
             });
             found.unwrap_or_default()
         };
-        let (prefix, after) = (parameter("prefix"), parameter("start-after"));
+        if query.contains("versions=") {
+            return error(StatusCode::NOT_IMPLEMENTED, "NotImplemented");
+        }
+        // The token is the last key of the page before.
+        let (prefix, last) = (parameter("prefix"), parameter("continuation-token"));
+        let last = percent_decode_str(&last).decode_utf8_lossy().into_owned();
         let mut files = BTreeMap::new();
         if let Some(directory) = &self.directory
             && let Err(problem) = walk(directory, "", &mut files)
@@ -296,24 +327,35 @@ impl LocalBucket {
                 &files
             }
         };
-        let from = match after < prefix || after.is_empty() {
-            true => Bound::Included(prefix.clone()),
-            false => Bound::Excluded(after),
+        let from = match last.is_empty() || is_unsorted {
+            true => Bound::Included(&prefix),
+            false => Bound::Excluded(&last),
         };
-        let mut page = all
+        let listed = all
             .range::<String, _>((from, Bound::Unbounded))
             .take_while(|(key, _)| key.starts_with(&prefix));
-        let (mut text, mut count) = (String::new(), 0);
-        for (key, object) in page.by_ref().take(PAGE) {
-            count += 1;
+        let mut page: Vec<_> = match is_unsorted {
+            true => Vec::from_iter(listed.take_while(|(key, _)| last.is_empty() || **key < last))
+                .into_iter()
+                .rev()
+                .collect(),
+            false => listed.take(PAGE + 1).collect(),
+        };
+        let (more, mut text) = (page.len() > PAGE, String::new());
+        page.truncate(PAGE);
+        for (key, object) in &page {
             write_object(&mut text, key, object);
         }
-        let more = page.next().is_some();
+        let token = page
+            .last()
+            .map(|(key, _)| utf8_percent_encode(key, NON_ALPHANUMERIC).to_string());
+        let (count, token) = (page.len(), token.unwrap_or_default());
         respond(
             StatusCode::OK,
             format!(
                 "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n<ListBucketResult><KeyCount>{count}</KeyCount>\
-                 <EncodingType>url</EncodingType><IsTruncated>{more}</IsTruncated>{text}</ListBucketResult>"
+                 <EncodingType>url</EncodingType><IsTruncated>{more}</IsTruncated>\
+                 <NextContinuationToken>{token}</NextContinuationToken>{text}</ListBucketResult>"
             ),
         )
     }

@@ -1,5 +1,5 @@
 //! How many requests a bucket gets at a time (protocol DS18). After a sign that it has too much to do, the number is halved, and then it
-//! grows by one each second. Operators can also limit requests and bytes per second.
+//! grows by an eighth of the maximum each second. Operators can also limit requests and bytes per second.
 
 use std::time::Duration;
 
@@ -13,6 +13,8 @@ use tokio::sync::{Notify, Semaphore};
 const HALVE_EVERY: Duration = Duration::from_secs(1);
 /// How often a request that waits looks whether the number has grown.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// The same for one that no program waits for.
+const BEHIND_PAUSE: Duration = Duration::from_millis(5);
 
 /// The limits of one bucket.
 #[derive(Clone, Copy, Debug)]
@@ -31,6 +33,8 @@ pub(crate) struct Pace {
     ended: Notify,
     /// Requests begin in the order in which they have come.
     first: Semaphore,
+    /// Only one of the requests that no program waits for is in that queue.
+    behind: Semaphore,
 }
 
 #[derive(Debug)]
@@ -47,7 +51,9 @@ impl State {
     /// How many requests may be under way now.
     fn allowed(&self, now: Instant, max: u32) -> u32 {
         let grown = now.saturating_duration_since(self.changed).as_secs();
-        let grown = u32::try_from(grown).unwrap_or(u32::MAX);
+        let grown = u32::try_from(grown)
+            .unwrap_or(u32::MAX)
+            .saturating_mul(max.div_ceil(8));
         self.limit.saturating_add(grown).min(max)
     }
 
@@ -56,7 +62,7 @@ impl State {
         if allowed < max && now.saturating_duration_since(self.changed) < HALVE_EVERY {
             return;
         }
-        self.limit = (allowed.min(self.under_way.max(1)) / 2).max(1);
+        self.limit = (allowed / 2).max(1);
         self.changed = now;
     }
 }
@@ -86,6 +92,7 @@ impl Pace {
             }),
             ended: Notify::new(),
             first: Semaphore::new(1),
+            behind: Semaphore::new(1),
         }
     }
 
@@ -109,6 +116,17 @@ impl Pace {
             };
             let _looked = self.env.timeout(wait, self.ended.notified()).await;
         }
+    }
+
+    /// The same for a request that no program waits for. It leaves a quarter of the requests to others.
+    pub(crate) async fn begin_behind(&self, bytes: u64) -> Permit<'_> {
+        let _behind = self.behind.acquire().await;
+        while let (under_way, allowed) = self.now()
+            && under_way >= allowed - allowed / 4
+        {
+            self.env.sleep(BEHIND_PAUSE).await;
+        }
+        self.begin(bytes).await
     }
 
     /// How long a request uses up the limits per second.
@@ -151,7 +169,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_number_is_halved_and_grows_by_one_each_second() {
+    async fn the_number_is_halved_and_grows_again() {
         let env = Env::seeded(1);
         let pace = pace(&env, 0);
         let permits = join_all((0..8).map(|_| pace.begin(0))).await;
@@ -170,6 +188,28 @@ mod tests {
             env.sleep(HALVE_EVERY).await;
         }
         assert!(pace.now().1 >= 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_refusal_costs_half_of_the_requests_for_four_seconds() {
+        let env = Env::seeded(1);
+        let mut pace = pace(&env, 0);
+        pace.limits.requests = 128;
+        env.sleep(Duration::from_secs(60)).await;
+        let _only = pace.begin(0).await;
+        pace.slow_down();
+        assert_eq!(pace.now(), (1, 64));
+        env.sleep(Duration::from_secs(4)).await;
+        assert_eq!(pace.now(), (1, 128));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn requests_in_advance_leave_room_for_programs() {
+        let env = Env::seeded(1);
+        let pace = pace(&env, 0);
+        let _permits = join_all((0..6).map(|_| pace.begin_behind(0))).await;
+        assert!(env.timeout(LOOK_EVERY, pace.begin_behind(0)).await.is_err());
+        assert!(env.timeout(BEHIND_PAUSE, pace.begin(0)).await.is_ok());
     }
 
     #[tokio::test(start_paused = true)]

@@ -6,21 +6,30 @@ use client::{Client, ClientOptions};
 use common::{env::Env, http::Readiness, logging::LogFormat, shutdown::Shutdown};
 use discovery::{ClusterConfig, follow_principals};
 use futures::future::BoxFuture;
+use net::Router;
 use role::{Addresses, DataDisk, KeyStore, Presence, Reports, Role, Running, StartError, Starting};
-use types::{id::NodeId, node::NodeKind, status::Status};
+use types::{
+    id::NodeId,
+    node::NodeKind,
+    rpc::mover::{Fetch, RunTask},
+    status::Status,
+};
 
 use crate::{
     config::{BucketConfig, MoverConfig},
     data_sets::{DataSetWorker, DataSets},
     duty::Duty,
-    fetch::{self, Fetches},
+    eviction::Evictor,
+    fetch::Fetches,
     files::Files,
     jobs::Jobs,
     local_bucket::LocalBucket,
     memory::Memory,
-    space::{Space, SpaceLooks},
+    refresh::Refresher,
+    space::Space,
+    tasks::Tasks,
     uploads::{UploadWorker, Uploads},
-    uses::{Reporter, Uses},
+    uses::Uses,
 };
 
 /// How long background tasks have to end. Then they are aborted: everything that they do can be repeated.
@@ -46,7 +55,8 @@ impl Role for MoverConfig {
     const NAME: &'static str = "mover";
     const DESCRIPTION: &'static str = "the mover";
     const LIVE_KEYS: &'static [&'static str] = &[];
-    const START_KEYS: &'static [&'static str] = &["memory_bytes", "upload_after_s"];
+    const START_KEYS: &'static [&'static str] =
+        &["memory_bytes", "upload_after_s", "evict_after_s"];
     type Error = ServeError;
 
     fn logging(&self) -> (&str, LogFormat) {
@@ -136,6 +146,18 @@ async fn serve_directories(
     Ok(buckets)
 }
 
+fn router(fetches: Arc<Fetches>, tasks: Arc<Tasks>) -> Router {
+    Router::new()
+        .on::<Fetch, _, _>(move |request, incoming| {
+            let fetches = fetches.clone();
+            async move { fetches.answer(request, &incoming).await }
+        })
+        .on::<RunTask, _, _>(move |request, incoming| {
+            let tasks = tasks.clone();
+            async move { tasks.answer(request, &incoming).await }
+        })
+}
+
 async fn start(
     config: &MoverConfig,
     client: &Client,
@@ -147,7 +169,17 @@ async fn start(
     let (uses, space) = (Arc::<Uses>::default(), Arc::<Space>::default());
     let buckets = serve_directories(config, env, shutdown).await?;
     let files = Arc::new(Files::new(client, &buckets, &uses));
-    let fetches = Fetches::new(client, &files, &space, &uses, config.memory_bytes);
+    let node = NodeId(config.node_id);
+    let duty = Duty {
+        client: client.clone(),
+        node,
+    };
+    let lists = Refresher {
+        duty: duty.clone(),
+        files: files.clone(),
+        space: space.clone(),
+    };
+    let memory = Arc::new(Memory::new(config.memory_bytes / 4));
     let addresses = Addresses {
         listen: &config.listen,
         advertise: &config.advertise,
@@ -155,7 +187,10 @@ async fn start(
         name: &config.name,
         pages: &[],
     };
-    let routes = Arc::new(fetch::router(&fetches));
+    let routes = Arc::new(router(
+        Fetches::new(&lists, &uses, config.memory_bytes),
+        Tasks::new(&lists, &memory),
+    ));
     let (endpoint, mgmtd) = (&client.endpoint, &client.mgmtd);
     let mut starting =
         Starting::listen(env, endpoint, addresses, routes, &readiness, shutdown).await?;
@@ -163,7 +198,6 @@ async fn start(
     starting.add(follow_principals(env, endpoint, mgmtd, shutdown.signal()));
     let keys = KeyStore::new(&config.key, &config.data);
     starting.add(keys.keep(env, endpoint, mgmtd, shutdown.signal()));
-    let node = NodeId(config.node_id);
     let presence = Presence {
         env: env.clone(),
         mgmtd: client.mgmtd.clone(),
@@ -174,22 +208,11 @@ async fn start(
     let heartbeats = starting.heartbeats(node, NodeKind::Mover, Vec::new(), presence);
     starting.spawn("heartbeat", heartbeats);
     starting.report(Reports::new(node, NodeKind::Mover, mgmtd.clone()));
-    starting.start(Reporter {
-        uses: uses.clone(),
-        meta: client.meta.clone(),
-    });
-    let duty = Duty {
-        client: client.clone(),
-        node,
-    };
-    starting.start(SpaceLooks {
-        duty: duty.clone(),
-        space: space.clone(),
-    });
+    starting.start(Evictor::new(&duty, &space, &uses, config.evict_after_s));
     let tools = Uploads {
-        duty: duty.clone(),
-        files: files.clone(),
-        memory: Arc::new(Memory::new(config.memory_bytes / 4)),
+        duty,
+        files,
+        memory,
         after_s: config.upload_after_s,
     };
     starting.start(UploadWorker {
@@ -197,12 +220,7 @@ async fn start(
         jobs: Jobs::default(),
         states: BTreeMap::new(),
     });
-    let tools = DataSets {
-        duty,
-        files,
-        space,
-        uses,
-    };
+    let tools = DataSets { lists, uses };
     starting.start(DataSetWorker {
         tools,
         jobs: Jobs::default(),

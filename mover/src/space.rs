@@ -1,42 +1,21 @@
-//! Where there is room for chunks of data sets (protocol DS10 and DS11). Ordinary files need the rest.
+//! Where there is room for chunks of data sets, and where room has to be made (protocol DS10 and DS11). This module does no I/O; `eviction` does.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
-use common::{
-    env::Instant,
-    sync::Mutex,
-    worker::{Next, Worker},
-};
+use common::sync::Mutex;
 use types::{
-    data_set::{DataSet, DataSetState, DataSetUse},
+    data_set::{DataSet, DataSetUse},
     id::{ChainId, DiskIndex, InodeId, NodeId},
     routing::RoutingInfo,
-    rpc::{
-        meta::ListDataSets,
-        mgmtd::{GetSpace, SpaceReply},
-    },
-    status::Status,
+    rpc::{mgmtd::ResyncReport, storage::DiskUse},
 };
 
-use crate::duty::Duty;
-
-const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Chunks are stored while the disks of their chain are less full than this, in percent.
 const FULL: u64 = 85;
-/// Above `FULL`, chunks are removed until the disks are less full than this.
+/// Above this, the chunks of directories that are not in use are evicted.
 const ENOUGH: u64 = 80;
-/// From here on, ordinary files need the space of all data sets.
-const URGENT: u64 = 92;
-/// A data set that was used within this time is spared, unless it is urgent.
-const IN_USE_S: u64 = 3600;
-/// After this time, the nodes have reported what was stored and removed.
-const REPORTED_AFTER: Duration = Duration::from_secs(5);
-/// How long another data set is tried after one that made no room.
-const TRY_AGAIN: Duration = Duration::from_secs(600);
+/// From here on, ordinary files need the space, so any chunks are evicted until the disk is `FULL`.
+const URGENT: u64 = 90;
 
 /// See the module documentation.
 #[derive(Debug, Default)]
@@ -44,315 +23,292 @@ pub(crate) struct Space(Mutex<State>);
 
 type DiskKey = (NodeId, DiskIndex);
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct State {
-    /// Used bytes and capacity, as the nodes have reported them.
-    disks: BTreeMap<DiskKey, (u64, u64)>,
-    /// The disks of the replicas that serve.
+    /// With what this mover has stored since it has asked, and what resyncs are going to bring.
+    disks: BTreeMap<DiskKey, DiskUse>,
     chains: BTreeMap<ChainId, Vec<DiskKey>>,
-    /// What this mover has stored and removed, which the nodes may not have reported yet.
-    recent: Vec<(Instant, ChainId, i64)>,
-    /// The sums of what was stored and of what was removed, for each disk.
-    unreported: BTreeMap<DiskKey, (u64, u64)>,
-    /// The data sets that have reached their own limit.
-    full_sets: BTreeSet<InodeId>,
-    /// When a data set was chosen to make room, and what it had stored then.
-    chosen: BTreeMap<InodeId, (Instant, u64)>,
+    sets: BTreeMap<InodeId, (DataSet, DataSetUse)>,
+}
+
+/// The bytes that a disk has above this percentage.
+fn above(disk: &DiskUse, percent: u64) -> u64 {
+    disk.used_bytes
+        .saturating_sub(disk.capacity_bytes / 100 * percent)
+}
+
+/// The bytes that a data set at its own limit has above nine tenths of that.
+fn above_limit((set, used): &(DataSet, DataSetUse)) -> u64 {
+    let limit = set
+        .options
+        .limit_bytes
+        .filter(|limit| used.stored_bytes >= *limit);
+    limit.map_or(0, |limit| (used.stored_bytes - limit / 10 * 9).max(1))
 }
 
 impl State {
-    /// How full the fullest disk of a chain is at least and at most, in percent. `None`: nothing is known of it.
-    fn full(&self, chain: ChainId) -> Option<(u64, u64)> {
-        let disks = self.chains.get(&chain)?.iter();
-        let full = disks.filter_map(|key| {
-            let (used, capacity) = self.disks.get(key)?;
-            let (stored, removed) = self.unreported.get(key).copied().unwrap_or_default();
-            let percent = |used: u64| used.saturating_mul(100) / (*capacity).max(1);
-            Some((
-                percent(used.saturating_sub(removed)),
-                percent(used.saturating_add(stored)),
-            ))
-        });
-        full.reduce(|one, other| (one.0.max(other.0), one.1.max(other.1)))
-    }
-
-    /// How full the fullest disk is at least.
-    fn fullest(&self) -> u64 {
-        let full = self.chains.keys().filter_map(|chain| self.full(*chain));
-        full.map(|(least, _)| least).max().unwrap_or_default()
-    }
-
-    fn add(&mut self, chain: ChainId, bytes: i64) {
-        for disk in self.chains.get(&chain).into_iter().flatten() {
-            let (stored, removed) = self.unreported.entry(*disk).or_default();
-            match bytes < 0 {
-                true => *removed += bytes.unsigned_abs(),
-                false => *stored += bytes.unsigned_abs(),
-            }
-        }
+    fn has(&self, chain: ChainId, set: InodeId) -> bool {
+        let disks = self.chains.get(&chain).into_iter().flatten();
+        let fullest = disks
+            .filter_map(|key| self.disks.get(key))
+            .map(|disk| above(disk, FULL))
+            .max();
+        fullest == Some(0) && self.sets.get(&set).is_none_or(|set| above_limit(set) == 0)
     }
 }
 
 impl Space {
     /// Whether a chunk of this data set may be stored on this chain.
     pub(crate) fn has(&self, chain: ChainId, set: InodeId) -> bool {
-        let state = self.0.lock();
-        let full = state.full(chain);
-        full.is_some_and(|(_, most)| most < FULL) && !state.full_sets.contains(&set)
+        self.0.lock().has(chain, set)
     }
 
-    fn note_space(&self, map: &RoutingInfo, space: &SpaceReply, now: Instant) {
-        let disks = space.disks.iter().map(|disk| {
-            let size = (disk.used_bytes, disk.capacity_bytes);
-            ((disk.node, disk.disk), size)
-        });
-        let chains = map.chains.values().map(|chain| {
-            let targets = chain
-                .serving()
-                .filter_map(|target| map.targets.get(&target));
-            let disks = targets.map(|target| (target.node, target.disk));
-            (chain.id, disks.collect())
-        });
-        let mut state = self.0.lock();
-        state.disks = disks.collect();
-        state.chains = chains.collect();
-        state.unreported.clear();
-        let mut recent = std::mem::take(&mut state.recent);
-        recent.retain(|(at, ..)| now.saturating_duration_since(*at) < REPORTED_AFTER);
-        for (_, chain, bytes) in &recent {
-            state.add(*chain, *bytes);
+    /// The same, and counts these bytes if it may.
+    pub(crate) fn take(&self, chain: ChainId, set: InodeId, bytes: u64) -> bool {
+        let state = &mut *self.0.lock();
+        if !state.has(chain, set) {
+            return false;
         }
-        state.recent = recent;
+        for key in &state.chains[&chain] {
+            if let Some(disk) = state.disks.get_mut(key) {
+                disk.used_bytes = disk.used_bytes.saturating_add(bytes);
+            }
+        }
+        if let Some((_, used)) = state.sets.get_mut(&set) {
+            used.stored_bytes = used.stored_bytes.saturating_add(bytes);
+        }
+        true
     }
 
-    /// This mover has stored bytes on a chain, or has removed them if the number is negative.
-    pub(crate) fn note_change(&self, chain: ChainId, bytes: i64, now: Instant) {
-        let mut state = self.0.lock();
-        state.recent.push((now, chain, bytes));
-        state.add(chain, bytes);
-    }
-
-    fn note_sets(&self, sets: &[(DataSet, DataSetUse)]) {
-        let full = sets.iter().filter(|(set, used)| {
-            let limit = set.options.limit_bytes;
-            limit.is_some_and(|limit| used.stored_bytes >= limit)
-        });
-        self.0.lock().full_sets = full.map(|(set, _)| set.directory).collect();
-    }
-
-    /// Whether chunks should be removed from this chain.
-    pub(crate) fn is_short(&self, chain: ChainId) -> bool {
-        let full = self.0.lock().full(chain);
-        full.is_some_and(|(least, _)| least >= ENOUGH)
-    }
-
-    /// Whether the removal of chunks can end.
-    pub(crate) fn is_enough(&self) -> bool {
-        self.0.lock().fullest() < ENOUGH
-    }
-
-    /// The data set that loses chunks now, if there is too little space: the one that was not used for the longest time.
-    pub(crate) fn choose<'a>(
+    /// Takes what the storage nodes have said.
+    pub(crate) fn note_disks(
         &self,
-        sets: &'a [(DataSet, DataSetUse)],
-        now: Instant,
-        now_s: u64,
-    ) -> Option<&'a DataSet> {
-        let mut state = self.0.lock();
-        // One that has made room can be chosen again, also when it has grown since.
-        state.chosen.retain(|directory, (_, stored)| {
-            let mut sets = sets.iter();
-            sets.any(|(set, used)| set.directory == *directory && used.stored_bytes >= *stored)
-        });
-        let full = state.fullest();
-        if full < FULL {
-            return None;
-        }
-        let is_spared =
-            |set: &DataSet, used: &DataSetUse| set.options.keep || used.used_s + IN_USE_S > now_s;
-        // Its bucket may not answer, or its chunks are on other disks.
-        let made_no_room = |(set, _): &&(DataSet, DataSetUse)| {
-            let chosen = state.chosen.get(&set.directory);
-            chosen.is_some_and(|(at, _)| now.saturating_duration_since(*at) < TRY_AGAIN)
+        map: &RoutingInfo,
+        mut disks: BTreeMap<DiskKey, DiskUse>,
+        resyncs: &[ResyncReport],
+    ) {
+        let disk_of = |target| {
+            map.targets
+                .get(&target)
+                .map(|target| (target.node, target.disk))
         };
-        let with_chunks = sets
-            .iter()
-            .filter(|(set, used)| used.stored_bytes > 0 && set.state == DataSetState::Ready)
-            .filter(|found| !made_no_room(found));
-        let candidates = with_chunks.filter(|(set, used)| full >= URGENT || !is_spared(set, used));
-        let first = candidates.min_by_key(|(set, used)| (set.options.keep, used.used_s));
-        let (set, used) = first?;
-        state.chosen.insert(set.directory, (now, used.stored_bytes));
-        Some(set)
-    }
-}
-
-/// Looks how full the disks and the data sets are.
-pub(crate) struct SpaceLooks {
-    pub(crate) duty: Duty,
-    pub(crate) space: Arc<Space>,
-}
-
-impl SpaceLooks {
-    async fn look(&self) -> Result<(), Status> {
-        let client = &self.duty.client;
-        let deadline = client.env.now() + LOOK_EVERY;
-        let found = client.mgmtd.call::<GetSpace>(&(), deadline).await?;
-        let map = client.routing.current();
-        self.space.note_space(&map, &found, client.env.now());
-        let sets = self.duty.ask::<ListDataSets>(&()).await?;
-        self.space.note_sets(&sets);
-        Ok(())
-    }
-}
-
-impl Worker for SpaceLooks {
-    fn name(&self) -> &'static str {
-        "space"
-    }
-
-    async fn step(&mut self) -> Next {
-        if let Err(status) = self.look().await {
-            tracing::debug!(%status, "cannot ask how full the disks are");
+        for resync in resyncs {
+            if let Some(disk) = disk_of(resync.target).and_then(|key| disks.get_mut(&key)) {
+                let coming = resync.total_bytes.saturating_sub(resync.done_bytes);
+                disk.used_bytes = disk.used_bytes.saturating_add(coming);
+                // Some of them may be cached.
+                disk.cached_bytes = disk.cached_bytes.saturating_add(coming);
+            }
         }
-        Next::Wait(LOOK_EVERY)
+        let chains = map.chains.values().map(|chain| {
+            (
+                chain.id,
+                chain
+                    .targets
+                    .iter()
+                    .filter_map(|target| disk_of(target.id))
+                    .collect(),
+            )
+        });
+        let mut state = self.0.lock();
+        (state.disks, state.chains) = (disks, chains.collect());
     }
 
-    fn status(&self) -> String {
-        let full = self.space.0.lock().fullest();
-        format!("the fullest disk has {full} % of its space in use")
+    pub(crate) fn note_sets(&self, sets: Vec<(DataSet, DataSetUse)>) {
+        self.0.lock().sets = sets.into_iter().map(|set| (set.0.directory, set)).collect();
+    }
+
+    /// A data set as it was a moment ago.
+    pub(crate) fn set(&self, id: InodeId) -> Option<DataSet> {
+        self.0.lock().sets.get(&id).map(|(set, _)| set.clone())
+    }
+
+    /// How full the fullest disk is, in percent.
+    pub(crate) fn fullest(&self) -> u64 {
+        let percent =
+            |disk: &DiskUse| disk.used_bytes.saturating_mul(100) / disk.capacity_bytes.max(1);
+        self.0.lock().disks.values().map(percent).max().unwrap_or(0)
+    }
+
+    /// What should be evicted now.
+    pub(crate) fn shortage(&self) -> Shortage {
+        let state = self.0.lock();
+        let short = state
+            .disks
+            .iter()
+            .filter(|(_, disk)| disk.cached_bytes > 0 && above(disk, ENOUGH) > 0);
+        let disks = short.map(|(key, disk)| {
+            let urgent = if above(disk, URGENT) > 0 {
+                above(disk, FULL)
+            } else {
+                0
+            };
+            (
+                *key,
+                Need {
+                    unused: above(disk, ENOUGH),
+                    urgent,
+                },
+            )
+        });
+        let sets = state
+            .sets
+            .iter()
+            .map(|(id, set)| (*id, (set.0.options.keep, above_limit(set))));
+        Shortage {
+            disks: disks.collect(),
+            chains: state.chains.clone(),
+            sets: sets.collect(),
+        }
+    }
+}
+
+/// The bytes that a disk should lose: if they are not in use, and in any case.
+#[derive(Clone, Copy, Debug)]
+struct Need {
+    unused: u64,
+    urgent: u64,
+}
+
+/// What a chain holds of a file of a data set.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Cached {
+    pub(crate) chain: ChainId,
+    pub(crate) inode: InodeId,
+    pub(crate) bytes: u64,
+    /// `None` if the file does not exist any more.
+    pub(crate) set: Option<InodeId>,
+    /// When its directory was used last, in seconds since 1970.
+    pub(crate) used_s: u64,
+}
+
+/// See `Space::shortage`.
+#[derive(Debug)]
+pub(crate) struct Shortage {
+    disks: BTreeMap<DiskKey, Need>,
+    chains: BTreeMap<ChainId, Vec<DiskKey>>,
+    /// Whether a data set has `--keep`, and the bytes that it should lose because of its own limit.
+    sets: BTreeMap<InodeId, (bool, u64)>,
+}
+
+impl Shortage {
+    /// Whether ordinary files need space.
+    pub(crate) fn is_urgent(&self) -> bool {
+        self.disks.values().any(|need| need.urgent > 0)
+    }
+
+    /// The chains from which chunks should go first.
+    pub(crate) fn chains(&self) -> BTreeSet<ChainId> {
+        let is_urgent = self.is_urgent();
+        let is_limited = !is_urgent && self.sets.values().any(|(_, bytes)| *bytes > 0);
+        let is_short = |key| {
+            self.disks
+                .get(key)
+                .is_some_and(|need| need.urgent > 0 || !is_urgent)
+        };
+        let chains = self
+            .chains
+            .iter()
+            .filter(|(_, disks)| is_limited || disks.iter().any(is_short));
+        chains.map(|(chain, _)| *chain).collect()
+    }
+
+    /// The files that go. A directory that was used after `unused_s` stays unless it is urgent: an epoch reads everything once, so eviction by last
+    /// use alone would leave no hit for the next one.
+    pub(crate) fn choose(mut self, mut files: Vec<Cached>, unused_s: u64) -> Vec<Cached> {
+        let of_set = |sets: &BTreeMap<_, _>, file: &Cached| {
+            file.set
+                .and_then(|set| sets.get(&set).copied())
+                .unwrap_or((false, 0))
+        };
+        files.sort_by_key(|file| (of_set(&self.sets, file).0, file.used_s, file.inode));
+        files.retain(|file| {
+            let ((keep, above_limit), is_unused) =
+                (of_set(&self.sets, file), file.used_s <= unused_s);
+            let disks = self.chains.get(&file.chain).into_iter().flatten();
+            let mut needs = disks.clone().filter_map(|key| self.disks.get(key));
+            let goes = needs.any(|need| need.urgent > 0 || need.unused > 0 && is_unused && !keep)
+                || above_limit > 0 && is_unused;
+            if goes {
+                for key in disks {
+                    if let Some(need) = self.disks.get_mut(key) {
+                        need.unused = need.unused.saturating_sub(file.bytes);
+                        need.urgent = need.urgent.saturating_sub(file.bytes);
+                    }
+                }
+                if let Some((_, bytes)) = file.set.and_then(|set| self.sets.get_mut(&set)) {
+                    *bytes = bytes.saturating_sub(file.bytes);
+                }
+            }
+            goes
+        });
+        files
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use common::env::Env;
-    use types::{
-        chain::{Chain, ChainTarget},
-        data_set::{DataSetOptions, Listing},
-        extension::Extensions,
-        id::TargetId,
-        rpc::mgmtd::DiskSpace,
-        target::{PublicState, Target},
-        version::ChainVersion,
-    };
-
     use super::*;
 
-    /// Chain `i` has one replica, on node `i`, whose disk is full to this percentage.
+    /// Chain `i` has one replica, on node `i`, whose disk of 1000 bytes is full to this percentage.
     fn space(full: &[u64]) -> Space {
-        let (mut map, mut reply) = (RoutingInfo::default(), SpaceReply::default());
+        let mut state = State::default();
         for (id, full) in (1..).zip(full) {
-            let target = Target {
-                id: TargetId(id.into()),
-                node: NodeId(id),
-                disk: DiskIndex(0),
-                chain: ChainId(id),
-                opened_on: None,
-            };
-            let chain = Chain {
-                id: ChainId(id),
-                version: ChainVersion(1),
-                targets: vec![ChainTarget {
-                    id: target.id,
-                    state: PublicState::Serving,
-                }],
-                preferred: vec![target.id],
-                extensions: Extensions::NONE,
-            };
-            map.targets.insert(target.id, target);
-            map.chains.insert(chain.id, chain);
-            reply.disks.push(DiskSpace {
-                times: types::rpc::mgmtd::DiskTimes::default(),
-                node: NodeId(id),
+            let disk = DiskUse {
                 disk: DiskIndex(0),
                 capacity_bytes: 1000,
                 used_bytes: full * 10,
-                failure: None,
-            });
+                cached_bytes: 500,
+            };
+            state.disks.insert((NodeId(id), disk.disk), disk);
+            state
+                .chains
+                .insert(ChainId(id), vec![(NodeId(id), disk.disk)]);
         }
-        let space = Space::default();
-        space.note_space(&map, &reply, Env::real().now());
-        space
+        Space(Mutex::new(state))
     }
 
-    fn set(id: u64, keep: bool, used_s: u64) -> (DataSet, DataSetUse) {
-        let set = DataSet {
-            directory: InodeId(id),
-            parent: InodeId(1),
-            path: format!("/{id}"),
-            source: "s3://lake/".to_owned(),
-            options: DataSetOptions {
-                uid: 0,
-                gid: 0,
-                mode: 0o444,
-                chunk_size: 4 << 20,
-                table: None,
-                limit_bytes: Some(100),
-                refresh_s: None,
-                keep,
-            },
-            state: DataSetState::Ready,
-            is_named: true,
-            files: 1,
-            bytes: 1,
-            listing: Listing::default(),
-            work: None,
-            failure: None,
-        };
-        let used = DataSetUse {
-            stored_bytes: 99,
+    #[test]
+    fn chunks_are_stored_where_disks_have_room() {
+        let (space, set) = (space(&[50, 86]), InodeId(7));
+        // Nothing is known of the third one.
+        assert_eq!(
+            [1, 2, 3].map(|chain| space.has(ChainId(chain), set)),
+            [true, false, false]
+        );
+        assert!(space.take(ChainId(1), set, 360) && !space.take(ChainId(1), set, 1));
+    }
+
+    #[test]
+    fn the_directories_that_were_not_used_for_the_longest_time_make_room() {
+        // Data set 1 has `--keep`. All that was used after second 100 is in use.
+        let files = [(1, 1), (2, 200), (2, 9), (3, 5), (2, 150)];
+        let files = Vec::from_iter((0..).zip(files).map(|(inode, (set, used_s))| Cached {
+            chain: ChainId(1),
+            inode: InodeId(inode),
+            bytes: 20,
+            set: Some(InodeId(set)),
             used_s,
-            ..DataSetUse::default()
+        }));
+        let chosen = |full: &[u64], above_limit| {
+            let mut shortage = space(full).shortage();
+            shortage.sets = [(InodeId(1), (true, 0)), (InodeId(2), (false, above_limit))].into();
+            Vec::from_iter(
+                shortage
+                    .choose(files.clone(), 100)
+                    .iter()
+                    .map(|file| file.inode.0),
+            )
         };
-        (set, used)
-    }
-
-    #[test]
-    fn chunks_are_stored_where_disks_and_the_data_set_have_room() {
-        let space = space(&[50, 85]);
-        let mut sets = [set(7, false, 0), set(8, false, 0)];
-        sets[1].1.stored_bytes = 100;
-        space.note_sets(&sets);
-        let has = |chain, set| space.has(ChainId(chain), InodeId(set));
-        assert_eq!([has(1, 7), has(2, 7), has(1, 8)], [true, false, false]);
-        // Nothing is known of it.
-        assert!(!has(3, 7));
-        // What this mover has done counts before the nodes report it.
-        let now = Env::real().now();
-        space.note_change(ChainId(1), 350, now);
-        space.note_change(ChainId(2), -60, now);
-        assert!(!space.has(ChainId(1), InodeId(7)));
-        assert!(!space.is_short(ChainId(2)));
-    }
-
-    #[test]
-    fn the_data_set_that_was_not_used_for_the_longest_time_makes_room() {
-        let (now, now_s) = (Env::real().now(), 100_000);
-        let sets = [
-            set(1, true, 1),
-            set(2, false, 9),
-            set(3, false, 5),
-            set(4, false, now_s),
-        ];
-        let chosen = |space: &Space, sets, now| {
-            let chosen = space.choose(sets, now, now_s);
-            chosen.map(|set: &DataSet| set.directory.0)
-        };
-        assert_eq!(chosen(&space(&[84]), &sets, now), None);
-        let full = space(&[70, 85]);
-        // Each of them makes no room, so the next one is tried.
-        let tried = [(); 3].map(|()| chosen(&full, &sets, now));
-        assert_eq!(tried, [Some(3), Some(2), None]);
-        assert_eq!(chosen(&full, &sets, now + TRY_AGAIN), Some(3));
-        let mut smaller = sets.clone();
-        smaller[2].1.stored_bytes = 9;
-        assert_eq!(chosen(&full, &smaller, now + TRY_AGAIN), Some(3));
-        let spared = [sets[0].clone(), sets[3].clone()];
-        assert_eq!(chosen(&space(&[91]), &spared, now), None);
-        assert_eq!(chosen(&space(&[92]), &spared, now), Some(4));
-        assert!(!full.is_enough() && space(&[79]).is_enough());
-        let short = [1, 2].map(|chain| full.is_short(ChainId(chain)));
-        assert_eq!(short, [false, true]);
+        assert!(chosen(&[80, 99], 0).is_empty());
+        assert_eq!(chosen(&[82], 0), [3]);
+        assert_eq!(chosen(&[90], 0), [3, 2]);
+        assert_eq!(chosen(&[91], 0), [3, 2, 4]);
+        assert_eq!(chosen(&[97], 0), [3, 2, 4, 1, 0]);
+        assert_eq!(chosen(&[50], 100), [2]);
+        assert_eq!(
+            space(&[50, 85, 91]).shortage().chains(),
+            [ChainId(3)].into()
+        );
     }
 }

@@ -1,12 +1,15 @@
 //! Uploads the finished files of directories (protocol DS14 to DS16).
 //!
-//! A file is finished when no program has it open for writing and it was not changed for a while. The files of a directory are uploaded one
-//! after the other, in the order in which they were finished. So an object appears only when all that were finished before are there.
+//! A file is finished when no program has it open for writing and it was not changed for a while. Its object appears only when all older files
+//! below its directory are there.
 //!
 //! A mover looks at all files again and again, and compares them with what it has noted in the metadata store. Whatever interrupts it, the next
-//! look continues. `send` uploads one file.
+//! look continues. `plan` decides the order, `round` follows it, and `send` uploads one file.
 
+mod plan;
+mod round;
 mod send;
+mod shards;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,29 +22,28 @@ use common::{
     env::Instant,
     worker::{Next, Worker},
 };
-use futures::{StreamExt as _, stream};
 use types::{
     id::InodeId,
     inode::Inode,
-    rpc::meta::{ListUploaded, ListUploadedRequest, ListUploads, NoteUpload, NoteUploadRequest},
+    rpc::meta::{
+        CloseRequest, ListUploaded, ListUploadedRequest, ListUploads, NoteUpload, NoteUploadRequest,
+    },
     status::Status,
     upload::{FileVersion, PROBLEMS_MAX, Upload, UploadedFile, shortened},
+    user::Identity,
 };
 
-use self::send::{Sent, Target};
+use self::{
+    plan::{Pending, Plan},
+    round::Round,
+    send::Target,
+};
 use crate::{duty::Duty, files::Files, jobs::Jobs, memory::Memory};
 
 const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// After this time, a look begins no more files, so that its result is shown.
-const LOOK_LIMIT: Duration = Duration::from_secs(10);
 /// The pause after a failure. It is doubled each time.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
-/// A file that is open for writing, but was not changed for this long, does not hold up the files that were finished after it. Mounts report
-/// within this time that a file was closed.
-const IDLE_S: u64 = 60;
-/// Directories whose files are uploaded at the same time.
-const DIRECTORIES_AT_ONCE: usize = 8;
 
 /// What was uploaded, by key.
 type Known = BTreeMap<String, UploadedFile>;
@@ -69,14 +71,15 @@ pub(crate) struct UploadWorker {
 pub(crate) struct State {
     /// `None`: it was not loaded yet.
     known: Option<Known>,
-    /// Directories whose next file cannot be uploaded, by the beginning of their keys.
+    /// The files that cannot be uploaded, by their keys.
     blocked: BTreeMap<String, Blocked>,
+    /// The sessions that keep files, and that could not be ended yet.
+    sessions: Vec<CloseRequest>,
 }
 
 /// A file that cannot be uploaded now.
 #[derive(Clone, Debug)]
 struct Blocked {
-    key: String,
     version: Option<FileVersion>,
     why: Why,
     pause: Duration,
@@ -112,8 +115,13 @@ impl Worker for UploadWorker {
             .collect();
         // Another mover may change what belongs to the others.
         let directories: BTreeSet<InodeId> = mine.iter().map(|upload| upload.directory).collect();
-        self.states
-            .retain(|directory, _| directories.contains(directory));
+        let others;
+        (self.states, others) = std::mem::take(&mut self.states)
+            .into_iter()
+            .partition(|(directory, _)| directories.contains(directory));
+        for mut state in BTreeMap::into_values(others) {
+            self.tools.release(&mut state.sessions).await;
+        }
         for upload in mine {
             let directory = upload.directory;
             if self.jobs.is_free(directory, now) {
@@ -139,7 +147,8 @@ impl Worker for UploadWorker {
                     ..upload.clone()
                 }
             });
-            if now != upload
+            // A look that uploads files notes its beginning.
+            if (now != upload || now.busy_since_s.is_some())
                 && let Err(status) = self.tools.note(&now, Vec::new()).await
             {
                 tracing::info!(%status, "cannot note the state of an upload");
@@ -189,77 +198,137 @@ impl Uploads {
 
     /// Uploads what is finished, for a while. Returns the new state for people.
     async fn look(&self, upload: &Upload, state: &mut State) -> Result<Upload, Status> {
-        let known = match state.known.take() {
+        self.release(&mut state.sessions).await;
+        // Refreshes change what is known of a data set. It is read before the files, so no file replaces an object that came later.
+        let mut known = match state.known.take().filter(|_| !upload.is_data_set) {
             Some(known) => known,
             None => self.load(upload.directory).await?,
         };
-        let known = state.known.insert(known);
-        let target = self.target(upload)?;
         if upload.ends {
-            self.end(&target, known).await?;
-            // The directory may soon be uploaded to another bucket.
-            *state = State::default();
+            // The directory may soon be uploaded to another bucket, so nothing is remembered.
+            self.end(&self.target(upload)?, &known).await?;
             return Ok(upload.clone());
         }
         let mut shown = Upload {
             files: 0,
             bytes: 0,
-            waiting: 0,
             problems: Vec::new(),
             failure: None,
+            left_out: 0,
+            left_out_keys: Vec::new(),
             ..upload.clone()
         };
-        let found = files_below(&self.duty.client.meta, upload.directory).await?;
+        let found =
+            files_below(&self.duty.client.meta, &Identity::root(), upload.directory).await?;
         let files = by_key(found, &mut shown);
-        self.forget_removed(&target, known, &files).await?;
-        let directories = not_uploaded(files, known, &mut shown);
-        let end = self.duty.client.env.now() + LOOK_LIMIT;
-        state
-            .blocked
-            .retain(|directory, _| directories.contains_key(directory));
-        let results = {
-            let (known, blocked, target) = (&*known, &state.blocked, &target);
-            let uploads = oldest_first(directories)
-                .into_iter()
-                .map(|(directory, files)| {
-                    let blocked = blocked.get(&directory).cloned();
-                    async move {
-                        let uploaded = self.upload_directory(target, files, known, blocked, end);
-                        (directory, uploaded.await)
-                    }
-                });
-            // Collected before they run, because the compiler cannot handle the lazy form.
-            let uploads = stream::iter(uploads.collect::<Vec<_>>());
-            let uploads = uploads.buffer_unordered(DIRECTORIES_AT_ONCE);
-            uploads.collect::<Vec<_>>().await
-        };
-        for (directory, result) in results {
-            for (key, length, file) in result.done {
-                shown.files += 1;
-                shown.bytes += length;
-                known.insert(key, file);
-            }
-            shown.waiting += result.waiting;
-            match &result.blocked {
-                Some(blocked) => {
-                    match blocked.why.clone() {
-                        Why::Problem(reason) => {
-                            add_problem(&mut shown, &blocked.key, &reason);
-                        }
-                        Why::Failure(message) => {
-                            shown.failure = Some(shortened(&message).to_owned())
-                        }
-                    }
-                    state.blocked.insert(directory, blocked.clone());
-                }
-                None => drop(state.blocked.remove(&directory)),
-            }
+        self.forget_removed(&self.target(upload)?, &mut known, &files)
+            .await?;
+        let plan = self.plan(&files, &known, state, &mut shown);
+        if plan.is_empty() {
+            (shown.busy_since_s, shown.is_overtaken) = (None, false);
+            state.known = Some(known);
+        } else {
+            self.follow(&plan, &files, known, state, &mut shown).await?;
         }
-        if shown.failure.is_some() {
-            // The parts of a long file may be in the bucket, and only the metadata server knows.
-            state.known = None;
+        for (key, blocked) in &state.blocked {
+            match &blocked.why {
+                Why::Problem(reason) => add_problem(&mut shown, key, reason),
+                Why::Failure(message) => shown.failure = Some(shortened(message).to_owned()),
+            }
         }
         Ok(shown)
+    }
+
+    /// Plans the files whose present version is not in the bucket, and counts all.
+    fn plan<'a>(
+        &self,
+        files: &'a BTreeMap<String, Inode>,
+        known: &Known,
+        state: &mut State,
+        shown: &mut Upload,
+    ) -> Plan<'a> {
+        let (now, now_s, mut pending) = (self.duty.client.env.now(), self.duty.now_s(), Vec::new());
+        let mut blocked = std::mem::take(&mut state.blocked);
+        for (key, inode) in files {
+            let version = FileVersion::of(inode);
+            if known.get(key).is_some_and(|file| file.version == version) {
+                shown.files += 1;
+                shown.bytes += inode.length();
+                continue;
+            }
+            let blocked = blocked
+                .remove(key)
+                .filter(|blocked| blocked.version == version);
+            let is_paused = blocked.as_ref().is_some_and(|blocked| blocked.until > now);
+            state
+                .blocked
+                .extend(blocked.map(|blocked| (key.clone(), blocked)));
+            pending.push(Pending {
+                key,
+                length: inode.length(),
+                // Not the time of the last change of attributes: `chmod -R` changes it in the order of the names.
+                time: (inode.times.mtime_ns, inode.times.ctime_ns),
+                is_ready: now_s.saturating_sub(changed_s(inode)) >= self.after_s && !is_paused,
+            });
+        }
+        shown.waiting = pending.len() as u64;
+        Plan::new(pending)
+    }
+
+    /// Uploads the files of a plan, and notes what has become of them.
+    async fn follow(
+        &self,
+        plan: &Plan<'_>,
+        files: &BTreeMap<String, Inode>,
+        mut known: Known,
+        state: &mut State,
+        shown: &mut Upload,
+    ) -> Result<(), Status> {
+        // This may take hours, in which `penstock status` has to know of it.
+        let begun = Upload {
+            busy_since_s: shown.busy_since_s.or(Some(self.duty.now_s())),
+            ..shown.clone()
+        };
+        let target = self.target(&begun)?;
+        let mut report = Round::new(self, &target, plan, files, &known, &state.blocked)
+            .run()
+            .await;
+        state.sessions.append(&mut report.sessions);
+        shown.busy_since_s = begun.busy_since_s.filter(|_| report.has_sent);
+        shown.is_overtaken = report.has_sent && (shown.is_overtaken || report.is_overtaken);
+        shown.complete = [shown.complete.take(), report.complete]
+            .into_iter()
+            .flatten()
+            .max_by_key(|(_, at_s)| *at_s);
+        for (key, file) in report.done {
+            shown.files += 1;
+            shown.bytes += files[key].length();
+            shown.waiting -= 1;
+            state.blocked.remove(key);
+            known.insert(key.to_owned(), file);
+        }
+        // Otherwise the parts of a long file may be in the bucket, and only the metadata server knows.
+        state.known = (!report.is_unfinished).then_some(known);
+        for (key, why) in report.blocked {
+            let pause = state
+                .blocked
+                .get(key)
+                .map_or(PAUSE_MIN, |before| (before.pause * 2).min(PAUSE_MAX));
+            let (version, until) = (
+                FileVersion::of(&files[key]),
+                self.duty.client.env.now() + pause,
+            );
+            state.blocked.insert(
+                key.to_owned(),
+                Blocked {
+                    version,
+                    why,
+                    pause,
+                    until,
+                },
+            );
+        }
+        Ok(())
     }
 
     /// Forgets the objects of files that do not exist any more. The objects stay, but not the parts of unfinished ones.
@@ -269,24 +338,33 @@ impl Uploads {
         known: &mut Known,
         files: &BTreeMap<String, Inode>,
     ) -> Result<(), Status> {
-        let removed = known.keys().filter(|key| !files.contains_key(*key));
-        let removed: Vec<String> = removed.cloned().collect();
+        // In a data set, the record says which object may be replaced, and that a refresh must not bring it back.
+        let stays = |key: &str| target.upload.is_data_set || shards::may_be_replaced(key, files);
+        let removed = known.iter().filter(|(key, file)| {
+            !files.contains_key(*key) && (file.partial.is_some() || !stays(key))
+        });
+        let removed: Vec<String> = removed.map(|(key, _)| key.clone()).collect();
         for keys in removed.chunks(1000) {
-            for key in keys {
-                if let Some(file) = known.get(key) {
-                    self.abort(target, key, file).await?;
-                }
-            }
-            let request = NoteUploadRequest {
+            let mut request = NoteUploadRequest {
                 directory: target.upload.directory,
                 upload: Some(target.upload.clone()),
                 files: Vec::new(),
-                removed: keys.to_vec(),
+                removed: Vec::new(),
             };
-            self.duty.ask::<NoteUpload>(&request).await?;
-            for key in keys {
-                known.remove(key);
+            for (key, mut file) in keys
+                .iter()
+                .filter_map(|key| known.remove_entry(key))
+                .collect::<Vec<_>>()
+            {
+                self.abort(target, &key, &file).await?;
+                file.partial = None;
+                match stays(&key) && !file.etag.is_empty() {
+                    true => request.files.push((key, file)),
+                    false => request.removed.push(key),
+                }
             }
+            self.duty.ask::<NoteUpload>(&request).await?;
+            known.extend(request.files);
         }
         Ok(())
     }
@@ -299,89 +377,18 @@ impl Uploads {
         // This removes the record, unless the directory was bound again meanwhile.
         self.note(target.upload, Vec::new()).await
     }
-
-    /// Uploads the finished files of one directory, in the order in which they were finished.
-    async fn upload_directory(
-        &self,
-        target: &Target<'_>,
-        mut files: Vec<(String, Inode)>,
-        known: &Known,
-        blocked: Option<Blocked>,
-        end: Instant,
-    ) -> Directory {
-        // Not by the time of the last change of attributes: `chmod -R` changes it in the order of the names.
-        files.sort_by_key(|(_, inode)| (inode.times.mtime_ns, inode.times.ctime_ns));
-        let mut result = Directory {
-            waiting: files.len() as u64,
-            ..Directory::default()
-        };
-        let env = &self.duty.client.env;
-        let now_s = env.wall().0 / 1_000_000_000;
-        for (key, inode) in files {
-            let version = FileVersion::of(&inode);
-            let before = blocked
-                .as_ref()
-                .filter(|blocked| blocked.key == key && blocked.version == version);
-            if let Some(blocked) = before.filter(|blocked| blocked.until > env.now()) {
-                result.blocked = Some(blocked.clone());
-                break;
-            }
-            let unchanged_s = now_s.saturating_sub(changed_s(&inode));
-            if unchanged_s < self.after_s || env.now() >= end {
-                break;
-            }
-            let uploaded = known.get(&key).cloned().unwrap_or_default();
-            let is_conflict = before.is_some();
-            let sent = self.send(target, &key, &inode, uploaded, is_conflict).await;
-            let why = match sent {
-                Ok(Sent::Done(file)) => {
-                    let noted = vec![(key.clone(), file.clone())];
-                    match self.note(target.upload, noted).await {
-                        Ok(()) => {
-                            result.waiting -= 1;
-                            result.done.push((key, inode.length(), file));
-                            continue;
-                        }
-                        // The next attempt finds the object in the bucket.
-                        Err(status) => Why::Failure(status.message),
-                    }
-                }
-                Ok(Sent::Open) if unchanged_s >= IDLE_S => continue,
-                Ok(Sent::Open | Sent::Changed) => break,
-                Ok(Sent::Refused(reason)) => Why::Problem(reason),
-                Err(status) => {
-                    tracing::info!(key, %status, "cannot upload a file now");
-                    Why::Failure(status.message)
-                }
-            };
-            let pause = before.map_or(PAUSE_MIN, |before| (before.pause * 2).min(PAUSE_MAX));
-            result.blocked = Some(Blocked {
-                key,
-                version,
-                why,
-                pause,
-                until: env.now() + pause,
-            });
-            break;
-        }
-        result
-    }
 }
 
-/// What has become of the files of one directory.
-#[derive(Default)]
-struct Directory {
-    /// Keys and lengths.
-    done: Vec<(String, u64, UploadedFile)>,
-    waiting: u64,
-    blocked: Option<Blocked>,
-}
-
-/// Files by their keys.
+/// The regular files by their keys.
 fn by_key(found: Vec<FileBelow>, shown: &mut Upload) -> BTreeMap<String, Inode> {
     let mut files = BTreeMap::new();
     for FileBelow { path, inode } in found {
         match String::from_utf8(path) {
+            Ok(key) if inode.layout().is_none() => {
+                shown.left_out += 1;
+                shown.left_out_keys.push(shortened(&key).to_owned());
+                shown.left_out_keys.truncate(PROBLEMS_MAX);
+            }
             Ok(key) => drop(files.insert(key, inode)),
             Err(error) => {
                 let path = String::from_utf8_lossy(error.as_bytes()).into_owned();
@@ -391,39 +398,6 @@ fn by_key(found: Vec<FileBelow>, shown: &mut Upload) -> BTreeMap<String, Inode> 
         }
     }
     files
-}
-
-/// The files whose present version is not in the bucket, by directory. Counts the others.
-fn not_uploaded(
-    files: BTreeMap<String, Inode>,
-    known: &Known,
-    shown: &mut Upload,
-) -> BTreeMap<String, Vec<(String, Inode)>> {
-    let mut directories: BTreeMap<String, Vec<(String, Inode)>> = BTreeMap::new();
-    for (key, inode) in files {
-        let uploaded = known.get(&key).and_then(|file| file.version);
-        if uploaded.is_some() && uploaded == FileVersion::of(&inode) {
-            shown.files += 1;
-            shown.bytes += inode.length();
-            continue;
-        }
-        let above = key.rsplit_once('/').map_or("", |(above, _)| above);
-        let directory = directories.entry(above.to_owned()).or_default();
-        directory.push((key, inode));
-    }
-    directories
-}
-
-/// The directories whose files have waited longest come first, so that none waits for ever.
-fn oldest_first(
-    directories: BTreeMap<String, Vec<(String, Inode)>>,
-) -> Vec<(String, Vec<(String, Inode)>)> {
-    let mut directories: Vec<_> = directories.into_iter().collect();
-    directories.sort_by_key(|(_, files)| {
-        let times = files.iter().map(|(_, inode)| inode.times.mtime_ns);
-        times.min()
-    });
-    directories
 }
 
 fn add_problem(upload: &mut Upload, key: &str, reason: &str) {

@@ -1,63 +1,94 @@
-//! Counts what each data set costs (protocol DS19). The metadata servers keep the sums.
+//! Counts what each data set costs, which of its directories are in use, and whether its fetches fail (protocol DS11 and DS19). The metadata
+//! servers keep all this.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::collections::BTreeMap;
 
-use client::MetaClient;
-use common::{
-    sync::Mutex,
-    worker::{Next, Worker},
-};
+use common::sync::Mutex;
 use types::{
-    data_set::DataSetUse,
+    data_set::{DataSetUse, directory_of},
     id::InodeId,
-    rpc::meta::{CountUse, CountUseRequest},
-    user::Identity,
+    rpc::meta::{CacheUse, CountUse, CountUseRequest, DataSetChange, NoteUses, USES_MAX},
 };
 
-use crate::metrics;
+use crate::{duty::Duty, files::SourceFile, metrics};
 
-const REPORT_EVERY: Duration = Duration::from_secs(2);
-
-/// What was counted since the last report.
+/// See the module documentation.
 #[derive(Debug, Default)]
-pub(crate) struct Uses(Mutex<BTreeMap<InodeId, DataSetUse>>);
+pub(crate) struct Uses {
+    new: Mutex<Unreported>,
+    /// Whether the last report of this mover about a data set was a failure.
+    failing: Mutex<BTreeMap<InodeId, bool>>,
+}
+
+#[derive(Debug, Default)]
+struct Unreported {
+    sums: BTreeMap<InodeId, DataSetUse>,
+    /// One file of each directory that was used.
+    used: BTreeMap<(InodeId, String), InodeId>,
+    /// The last failure of a fetch. `None` if all have succeeded.
+    fetched: BTreeMap<InodeId, Option<String>>,
+}
 
 impl Uses {
     pub(crate) fn count(&self, set: InodeId, add: impl FnOnce(&mut DataSetUse)) {
-        add(self.0.lock().entry(set).or_default());
+        add(self.new.lock().sums.entry(set).or_default());
+    }
+
+    /// Counts bytes that were stored, or removed if the number is negative.
+    pub(crate) fn count_stored(&self, set: InodeId, bytes: i64) {
+        self.count(set, |uses| {
+            uses.stored_bytes = uses.stored_bytes.wrapping_add_signed(bytes)
+        });
+    }
+
+    /// A chunk of the file is wanted.
+    pub(crate) fn note_use(&self, file: &SourceFile) {
+        let directory = (file.set, directory_of(&file.key).to_owned());
+        self.new.lock().used.insert(directory, file.inode);
+    }
+
+    /// A fetch has succeeded.
+    pub(crate) fn note_success(&self, set: InodeId) {
+        self.new.lock().fetched.entry(set).or_default();
+    }
+
+    /// A program gets an error, or has been waiting for a while.
+    pub(crate) fn note_failure(&self, set: InodeId, failure: String) {
+        self.new.lock().fetched.insert(set, Some(failure));
     }
 
     /// Reports everything to a metadata server. What cannot be reported is lost after a minute.
-    pub(crate) async fn report(&self, meta: &MetaClient) {
-        let counted = std::mem::take(&mut *self.0.lock());
-        for (data_set, added) in counted {
+    pub(crate) async fn report(&self, duty: &Duty) {
+        let new = std::mem::take(&mut *self.new.lock());
+        let mut results = Vec::new();
+        let used = Vec::from_iter(
+            new.used
+                .into_values()
+                .map(|file| (file, CacheUse::default())),
+        );
+        for files in used.chunks(USES_MAX) {
+            results.push(duty.ask::<NoteUses>(&files.to_vec()).await);
+        }
+        for (data_set, added) in new.sums {
             metrics::used(&added);
-            let request = CountUseRequest { data_set, added };
-            let reported = meta.call::<CountUse>(&Identity::root(), &request).await;
-            if let Err(status) = reported {
-                tracing::info!(%data_set, %status, "cannot report what was counted");
+            results.push(
+                duty.ask::<CountUse>(&CountUseRequest { data_set, added })
+                    .await,
+            );
+        }
+        for (set, failure) in new.fetched {
+            // A mover that works does not hide the failures of another one.
+            let was_failing = self.failing.lock().insert(set, failure.is_some());
+            if failure.is_some() || was_failing != Some(false) {
+                results.push(
+                    duty.change(set, DataSetChange::FetchFailed(failure))
+                        .await
+                        .map(drop),
+                );
             }
         }
-    }
-}
-
-/// Reports again and again.
-pub(crate) struct Reporter {
-    pub(crate) uses: Arc<Uses>,
-    pub(crate) meta: MetaClient,
-}
-
-impl Worker for Reporter {
-    fn name(&self) -> &'static str {
-        "use-reports"
-    }
-
-    async fn step(&mut self) -> Next {
-        self.uses.report(&self.meta).await;
-        Next::Wait(REPORT_EVERY)
-    }
-
-    fn status(&self) -> String {
-        "reporting".to_owned()
+        if let Some(status) = results.into_iter().find_map(Result::err) {
+            tracing::info!(%status, "cannot report what was counted");
+        }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::{
     fs::{self, File},
+    io::{Read as _, Write as _},
     os::unix::fs::FileExt as _,
     process::{Child, Command, Stdio},
     time::Duration,
@@ -59,6 +60,31 @@ fn many_keys_are_listed_with_one_request_for_each_thousand() {
 /// A process that ends with the test.
 struct Server(Child);
 
+impl Server {
+    /// Lets the script run a line of Python.
+    fn run(&mut self, line: &str) {
+        writeln!(self.0.stdin.as_mut().unwrap(), "{line}").unwrap();
+        self.0
+            .stdout
+            .as_mut()
+            .unwrap()
+            .read_exact(&mut [0])
+            .expect(line);
+    }
+
+    fn put(&mut self, key: &str, text: &str) {
+        self.run(&format!(
+            "s3.put_object(Bucket='lake', Key='{key}', Body=b'{text}')"
+        ));
+    }
+
+    fn expect(&mut self, key: &str, text: &str) {
+        self.run(&format!(
+            "assert s3.get_object(Bucket='lake', Key='{key}')['Body'].read() == b'{text}'"
+        ));
+    }
+}
+
 impl Drop for Server {
     fn drop(&mut self) {
         // It may have failed by itself.
@@ -82,10 +108,11 @@ fn a_foreign_server_is_used_with_keys_from_a_file() {
         .arg(tool)
         .arg(&url)
         .args(std::env::var_os("PENSTOCK_S3"))
-        .stdin(Stdio::null())
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
         .stderr(log)
         .spawn();
-    let _server = Server(server.unwrap());
+    let mut server = Server(server.unwrap());
     let url = wait::until("moto to listen", Duration::from_secs(60), || {
         let url = fs::read_to_string(&url).map_err(|error| error.to_string())?;
         if url.ends_with('\n') {
@@ -95,7 +122,7 @@ fn a_foreign_server_is_used_with_keys_from_a_file() {
         }
     });
     let keys = directory.join("keys");
-    let text = "[lake]\naws_access_key_id = S3RVER\naws_secret_access_key = S3RVER\n";
+    let text = "[lake]\naws_access_key_id = penstock\naws_secret_access_key = penstock\n";
     fs::write(&keys, text).unwrap();
     let settings = format!(
         "{{ endpoint = \"{url}\", keys = \"{}\", profile = \"lake\" }}",
@@ -103,6 +130,11 @@ fn a_foreign_server_is_used_with_keys_from_a_file() {
     );
     world.start_mover_with(300, &settings);
     world.add(&[]);
+    read_and_upload(&world);
+    follow_changes(&world, &mut server);
+}
+
+fn read_and_upload(world: &World) {
     // The script has written these objects: two parts of 5 MiB and 1 MiB, an odd key, an empty one, and 2500 small ones.
     let long = fs::read(world.path("multipart")).unwrap();
     assert!(long.len() == 6 << 20 && long.ends_with(b"end"));
@@ -131,4 +163,53 @@ fn a_foreign_server_is_used_with_keys_from_a_file() {
         let back = fs::read(world.cluster.mount().join("back").join(name)).unwrap();
         assert!(back == content(seed, length), "{name}");
     }
+}
+
+/// Another program writes to the prefix of a data set that is uploaded too.
+fn follow_changes(world: &World, server: &mut Server) {
+    let path = |name: &str| world.cluster.mount().join("both").join(name);
+    for key in ["both/latest", "both/replaced", "both/long"] {
+        server.put(key, "1");
+    }
+    world
+        .dataset(&[
+            "add",
+            "s3://lake/both",
+            "/both",
+            "--upload",
+            "--prefetch",
+            "1",
+        ])
+        .expect_ok("add");
+    server.put("both/new/a", "2");
+    server.put("both/replaced", "22");
+    assert_eq!(fs::read(path("new/a")).unwrap(), b"2");
+    fs::read(path("replaced")).unwrap_err();
+    assert_eq!(fs::read(path("replaced")).unwrap(), b"22");
+    fs::write(path("latest"), "ours").unwrap();
+    world.dataset(&["wait", "/both"]).expect_ok("wait");
+    server.expect("both/latest", "ours");
+    for (name, length) in [("latest", 5), ("long", 20 << 20)] {
+        fs::remove_file(path(name)).unwrap();
+        server.put(&format!("both/{name}"), "theirs");
+        fs::write(path("new/temporary"), content(1, length)).unwrap();
+        fs::rename(path("new/temporary"), path(name)).unwrap();
+        world
+            .dataset(&["wait", &format!("/both/{name}")])
+            .expect_error(1, &["another object"]);
+        server.expect(&format!("both/{name}"), "theirs");
+        fs::remove_file(path(name)).unwrap();
+    }
+    // With versions, a file keeps its content until the next refresh.
+    server.run(
+        "s3.put_bucket_versioning(Bucket='lake', VersioningConfiguration={'Status': 'Enabled'})",
+    );
+    server.put("both/versioned", "old");
+    world.dataset(&["refresh", "/both"]).expect_ok("refresh");
+    server.put("both/versioned", "newer");
+    assert_eq!(fs::read(path("versioned")).unwrap(), b"old");
+    world
+        .dataset(&["refresh", "/both/versioned"])
+        .expect_ok("refresh");
+    assert_eq!(fs::read(path("versioned")).unwrap(), b"newer");
 }

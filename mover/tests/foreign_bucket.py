@@ -3,10 +3,11 @@
 
 usage: foreign_bucket.py FILE [URL]    (needs the packages moto[server] and boto3)
 
-With URL, it fills an empty bucket of the server there instead, which accepts the keys `S3RVER` and `S3RVER`.
+Afterwards it runs each line of its input as Python, with the client `s3`, and prints an empty line.
+
+With URL, it fills an empty bucket of the server there instead, which accepts the keys `penstock` and `penstock`.
 """
 
-import signal
 import sys
 
 import boto3
@@ -23,8 +24,8 @@ s3 = boto3.client(
     "s3",
     endpoint_url=url,
     region_name="us-east-1",
-    aws_access_key_id="S3RVER",
-    aws_secret_access_key="S3RVER",
+    aws_access_key_id="penstock",
+    aws_secret_access_key="penstock",
     config=Config(s3={"addressing_style": "path"}),
 )
 s3.create_bucket(Bucket="lake")
@@ -37,9 +38,10 @@ s3.complete_multipart_upload(Bucket="lake", Key="multipart", UploadId=upload, Mu
 s3.put_object(Bucket="lake", Key="a b+c%/\u00fc&<.txt", Body=b"odd")
 # Other substitutes refuse a key with an empty part.
 odd = ["a//b"] if len(sys.argv) == 2 else []
-for key in ["empty"] + odd + [f"many/{number:04}" for number in range(2500)]:
+for key in ["empty", "many.csv"] + odd + [f"many/{number:04}" for number in range(2500)]:
     s3.put_object(Bucket="lake", Key=key, Body=b"")
 with open(sys.argv[1], "w", encoding="ascii") as file:
     file.write(f"{url}\n")
-# The test ends this process.
-signal.pause()
+for line in sys.stdin:
+    exec(line)
+    print(flush=True)

@@ -4,7 +4,9 @@
 
 mod buckets;
 mod changes;
+mod first_epoch;
 mod reading;
+mod regions;
 mod space;
 mod support;
 mod training;

@@ -2,13 +2,16 @@
 
 use std::{
     fs,
+    io::Write as _,
+    path::Path,
     sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
 
+use mover::local_bucket::Trouble;
 use tests::{run, second_mount::SecondMount, wait};
 
-use crate::support::{World, content};
+use crate::support::{EVICT_AFTER_S, World, content};
 
 #[test]
 fn data_is_loaded_and_evicted_on_request() {
@@ -58,7 +61,9 @@ fn what_exceeds_the_limit_passes_through() {
         world.cluster.remount();
     }
     let stored = world.show()["stored_bytes"].as_u64().unwrap();
-    assert!((5 << 20..20 << 20).contains(&stored), "{stored}");
+    assert!((4 << 20..8 << 20).contains(&stored), "{stored}");
+    let refused = world.dataset(&["load", "/data"]);
+    refused.expect_error(1, &["no room for"]);
 }
 
 /// Ordinary files get the space that they need, and a data set that is too large keeps what fits.
@@ -69,10 +74,7 @@ fn a_data_set_of_twice_the_space_is_read_beside_programs_that_write() {
     const CAPACITY: u64 = 400 << 20;
     let world = World::new(&["--storage", "1", "--replicas", "1"]);
     let cluster = &world.cluster;
-    cluster.configure("storage-1", "capacity_bytes", &CAPACITY.to_string());
-    cluster.kill("storage-1");
-    cluster.start("storage-1");
-    cluster.wait_all_serving();
+    world.limit_disks(1, CAPACITY);
     for object in 0..OBJECTS {
         let bytes = content(object, usize::try_from(LENGTH).unwrap());
         world.bucket.put(&object.to_string(), bytes, 1);
@@ -109,4 +111,163 @@ fn a_data_set_of_twice_the_space_is_read_beside_programs_that_write() {
         }
         is_over.store(true, Ordering::Relaxed);
     });
+}
+
+fn write_synced(path: &Path, bytes: &[u8]) {
+    let mut file = fs::File::create(path).unwrap();
+    file.write_all(bytes).unwrap();
+    file.sync_all().unwrap();
+}
+
+#[test]
+fn a_full_cache_is_healthy_and_makes_room_without_the_bucket() {
+    let world = World::new(&["--storage", "3", "--replicas", "3"]);
+    world.limit_disks(3, 200 << 20);
+    for object in 0..60_u64 {
+        world
+            .bucket
+            .put(&object.to_string(), content(object, 4 << 20), 1);
+    }
+    world.add(&["--keep"]);
+    world
+        .dataset(&["load", "/data"])
+        .expect_error(1, &["no room for"]);
+    world.until_healthy();
+    let mount = world.cluster.mount();
+    let free = run::ok("df", ["--output=avail", "-m", mount.to_str().unwrap()]).stdout;
+    assert!(
+        free.lines().last().unwrap().trim().parse::<u64>().unwrap() > 170,
+        "{free}"
+    );
+
+    // What finds no room costs one request for all mounts.
+    let (second, before) = (SecondMount::new(&world.cluster), world.counts.now());
+    for object in 0..60_u64 {
+        for top in [&*mount, second.path()] {
+            assert!(
+                fs::read(top.join(format!("data/{object}"))).unwrap() == content(object, 4 << 20)
+            );
+        }
+    }
+    let [gets, bytes] = [0, 3].map(|at| world.counts.now()[at] - before[at]);
+    assert!(
+        (10..=22).contains(&gets) && bytes == gets * (4 << 20),
+        "{gets} {bytes}"
+    );
+
+    world.counts.disturb(|_| Trouble {
+        status: Some(http::StatusCode::SERVICE_UNAVAILABLE),
+        ..Trouble::default()
+    });
+    let (checkpoint, begun) = (content(99, 150 << 20), wait::now());
+    write_synced(&mount.join("checkpoint"), &checkpoint);
+    run::note(&format!(
+        "150 MiB into a full cache: {:.1} s",
+        (wait::now() - begun).as_secs_f64()
+    ));
+    assert!(fs::read(second.path().join("checkpoint")).unwrap() == checkpoint);
+    // Without cached chunks, the disks are really full.
+    let error = fs::File::create(mount.join("more"))
+        .and_then(|mut file| file.write_all(&checkpoint).and_then(|()| file.sync_all()));
+    assert_eq!(error.unwrap_err().kind(), std::io::ErrorKind::StorageFull);
+}
+
+/// The lake has three times the space of the cluster. One job reads a part again and again, another one reads all of it in a loop, and a third
+/// one writes checkpoints. Meanwhile a node is drained.
+#[test]
+fn the_part_of_a_lake_that_is_in_use_stays_cached() {
+    const LENGTH: usize = 2 << 20;
+    const PARTS: u64 = 30;
+    let world = &World::new(&["--storage", "4", "--replicas", "2", "--chains", "8"]);
+    world.limit_disks(4, 100 << 20);
+    let bytes = bytes::Bytes::from(content(1, LENGTH + 300));
+    let object = |number: u64| {
+        bytes
+            .slice(usize::try_from(number).unwrap()..)
+            .slice(..LENGTH)
+    };
+    let key = |number: u64| format!("{:02}/{number}", number / 10);
+    (0..PARTS * 10).for_each(|number| world.bucket.put(&key(number), object(number), 1));
+    world.add(&["--prefetch", "1"]);
+    // The first files of the lake fill the cache.
+    world
+        .dataset(&["load", "/data"])
+        .expect_error(1, &["no room"]);
+    let hot_gets = std::sync::Arc::new(std::sync::atomic::AtomicU64::new(0));
+    let counted = hot_gets.clone();
+    world.counts.disturb(move |seen| {
+        let is_hot = seen.range.is_some() && seen.key.is_some_and(|key| key >= "28");
+        counted.fetch_add(is_hot.into(), Ordering::Relaxed);
+        Trouble::default()
+    });
+    let uncached = SecondMount::with_options(&world.cluster, "uncached", "cache=0");
+    let read = |number: u64| {
+        assert!(fs::read(uncached.path().join("data").join(key(number))).unwrap() == object(number))
+    };
+    // Returns the number of misses.
+    let read_hot = || {
+        let before = hot_gets.load(Ordering::Relaxed);
+        (280..300).for_each(read);
+        hot_gets.load(Ordering::Relaxed) - before
+    };
+    wait::until(
+        "the new part to replace the first files",
+        Duration::from_secs(EVICT_AFTER_S * 5),
+        || {
+            wait::pause(Duration::from_secs(6));
+            let misses = read_hot();
+            (misses == 0)
+                .then_some(())
+                .ok_or(format!("{misses} misses"))
+        },
+    );
+    let (misses, reads) = under_load(world, read, read_hot);
+    world.until_healthy();
+    run::note(&format!(
+        "the part in use had {misses} misses in {reads} reads"
+    ));
+    assert!(misses * 10 <= reads, "{misses} of {reads}");
+}
+
+/// Runs the three jobs and the drain. Returns the misses and the reads of the part that is in use.
+fn under_load(
+    world: &World,
+    read_cold: impl Fn(u64) + Sync,
+    read_hot: impl Fn() -> u64 + Sync,
+) -> (u64, u64) {
+    let is_over = &AtomicBool::new(false);
+    let until_over = || (0..2000_u64).take_while(|_| !is_over.load(Ordering::Relaxed));
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            for number in until_over() {
+                read_cold(number % 280);
+                wait::pause(Duration::from_millis(50));
+            }
+        });
+        scope.spawn(|| {
+            for step in until_over() {
+                write_synced(
+                    &world
+                        .cluster
+                        .mount()
+                        .join(format!("checkpoint-{}", step % 2)),
+                    &content(step, 12 << 20),
+                );
+                wait::pause(Duration::from_secs(1));
+            }
+        });
+        let hot = scope.spawn(|| {
+            until_over()
+                .map(|_| (wait::pause(Duration::from_secs(1)), read_hot()).1)
+                .fold((0, 0), |(sum, reads), misses| (sum + misses, reads + 20))
+        });
+        wait::pause(Duration::from_secs(EVICT_AFTER_S));
+        let before = world.cluster.command(&["status"]);
+        let drained = world.cluster.command(&["admin", "node", "drain", "4"]);
+        wait::pause(Duration::from_secs(EVICT_AFTER_S));
+        is_over.store(true, Ordering::Relaxed);
+        before.expect_ok("status");
+        drained.expect_ok("drain");
+        hot.join().unwrap()
+    })
 }

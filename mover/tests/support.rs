@@ -21,6 +21,9 @@ use tokio::runtime::Runtime;
 /// How long a command of a test may take.
 const LIMIT: Duration = Duration::from_secs(60);
 
+/// The setting of all movers. Mounts report every 5 s what they read.
+pub(crate) const EVICT_AFTER_S: u64 = 12;
+
 /// What follows in the configuration of a mover was added by a test.
 const OWN_SETTINGS: &str = "\n# Added by a test.\n";
 
@@ -35,6 +38,8 @@ pub(crate) struct Counts {
     pub(crate) others: AtomicU64,
     /// The bytes that were asked for.
     pub(crate) bytes: AtomicU64,
+    /// The bytes that were uploaded.
+    pub(crate) uploaded: AtomicU64,
     judge: Mutex<Option<Arc<Judge>>>,
 }
 
@@ -47,6 +52,12 @@ impl Counts {
         };
         counter.fetch_add(1, Ordering::Relaxed);
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
+        let length = seen
+            .headers
+            .get(http::header::CONTENT_LENGTH)
+            .and_then(|it| it.to_str().ok()?.parse().ok());
+        self.uploaded
+            .fetch_add(length.unwrap_or(0), Ordering::Relaxed);
         let judge = self.judge.lock().clone();
         judge.map_or(Trouble::default(), |judge| judge(seen))
     }
@@ -109,6 +120,81 @@ impl World {
         }
     }
 
+    /// Another cluster with a mover, for the same bucket.
+    pub(crate) fn beside(&self, args: &[&str]) -> Self {
+        let world = Self {
+            bucket: self.bucket.clone(),
+            counts: self.counts.clone(),
+            endpoint: self.endpoint.clone(),
+            movers: Mutex::default(),
+            runtime: None,
+            end: Shutdown::new(),
+            cluster: Cluster::up(args),
+        };
+        world.start_mover(300);
+        world
+    }
+
+    /// Gives the disks of these storage nodes a capacity.
+    pub(crate) fn limit_disks(&self, nodes: u32, bytes: u64) {
+        for name in (1..=nodes).map(|node| format!("storage-{node}")) {
+            self.cluster
+                .configure(&name, "capacity_bytes", &bytes.to_string());
+            self.cluster.kill(&name);
+            self.cluster.start(&name);
+        }
+        self.cluster.wait_all_serving();
+    }
+
+    /// Lets every answer of the bucket begin this much later.
+    pub(crate) fn delay(&self, ms: u64) {
+        self.counts.disturb(move |_| Trouble {
+            delay: Duration::from_millis(ms),
+            ..Trouble::default()
+        });
+    }
+
+    /// Waits until `penstock status` has this text, and returns all of it.
+    pub(crate) fn until_status(&self, wanted: &str) -> String {
+        wait::until(wanted, LIMIT, || {
+            let text = self.cluster.command(&["status"]).stdout;
+            if text.contains(wanted) {
+                Ok(text)
+            } else {
+                Err(text)
+            }
+        })
+    }
+
+    pub(crate) fn until_healthy(&self) {
+        wait::until("a healthy cluster", LIMIT, || {
+            let status =
+                serde_json::from_str::<Value>(&self.cluster.command(&["status", "--json"]).stdout)
+                    .unwrap_or_default();
+            (status["healthy"] == true)
+                .then_some(())
+                .ok_or_else(|| status.to_string())
+        });
+    }
+
+    /// Waits until the bucket has had no request for content during a second, and returns their number.
+    pub(crate) fn settled_gets(&self) -> u64 {
+        wait::until("the end of the fetches", LIMIT, || {
+            let before = self.counts.now()[0];
+            wait::pause(Duration::from_secs(1));
+            (self.counts.now()[0] == before)
+                .then_some(before)
+                .ok_or_else(String::new)
+        })
+    }
+
+    /// The content of an object as text.
+    pub(crate) fn text(&self, key: &str) -> Option<String> {
+        self.bucket
+            .get(key)
+            .map(|object| String::from_utf8_lossy(&object).into_owned())
+    }
+
     /// Starts a mover, and waits until the cluster knows it.
     pub(crate) fn start_mover(&self, node: u32) {
         let settings = format!("{{ endpoint = \"{}\", anonymous = true }}", self.endpoint);
@@ -125,7 +211,7 @@ impl World {
         let text = fs::read_to_string(&config).unwrap();
         let (joined, _) = text.split_once(OWN_SETTINGS).unwrap_or((&text, ""));
         let text = format!(
-            "{joined}{OWN_SETTINGS}upload_after_s = 1\nbuckets = {{ \"s3://lake\" = {bucket} }}\n"
+            "{joined}{OWN_SETTINGS}upload_after_s = 1\nevict_after_s = {EVICT_AFTER_S}\nbuckets = {{ \"s3://lake\" = {bucket} }}\n"
         );
         fs::write(&config, text).unwrap();
         let log = File::create(self.cluster.dir().join(format!("logs/mover-{node}.log"))).unwrap();
@@ -197,7 +283,7 @@ impl World {
             .expect_ok("dataset add");
     }
 
-    fn json(&self, args: &[&str]) -> Value {
+    pub(crate) fn json(&self, args: &[&str]) -> Value {
         let all: Vec<&str> = args.iter().chain(&["--json"]).copied().collect();
         let ended = self.cluster.command(&all).expect_ok(args[1]);
         serde_json::from_str(&ended.stdout).unwrap()

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Reads all samples of a data set for two epochs with a PyTorch DataLoader: as files, from the bucket, and from a plain copy.
 
-usage: training.py DATA_SET BUCKET_URL COPY    (prints the samples per second of each epoch)
+usage: training.py DATA_SET BUCKET_URL COPY SECOND_DATA_SET    (prints the samples per second of each epoch)
 """
 
 import http.client
@@ -13,6 +13,7 @@ import urllib.parse
 from concurrent.futures import ThreadPoolExecutor
 
 import torch
+from penstock.torch import Announcing
 
 WORKERS = 4
 
@@ -73,9 +74,11 @@ def copy_object(objects, index, directory):
     (directory / objects.keys[index]).write_bytes(reader.read(index))
 
 
-def main(data_set, url, copy):
+def main(data_set, url, copy, second):
     files = Files(data_set)
     seen = train("data set", files)
+    again = Files(second)
+    seen += train("data set with Announcing", Announcing(again, again.paths.__getitem__))
     objects = Objects(url, [path.name for path in files.paths])
     seen += train("bucket", objects)
     copy = pathlib.Path(copy)

@@ -64,7 +64,7 @@ fn a_lost_chain_and_a_refusing_bucket_are_handled() {
         world.bucket.put(key, bytes.clone(), 1);
         world.bucket.put(&format!("new/{key}"), bytes.clone(), 1);
     }
-    world.add(&[]);
+    world.add(&["--prefetch", "1"]);
     for key in ["a", "b", "c", "d", "e"] {
         assert!(fs::read(world.path(key)).unwrap() == bytes);
     }
@@ -85,11 +85,7 @@ fn a_lost_chain_and_a_refusing_bucket_are_handled() {
     assert!(wait::now().duration_since(begin) < Duration::from_secs(10));
     let refresh = world.dataset(&["refresh", "/data"]);
     refresh.expect_error(1, &["403", "s3://lake"]);
-    let status = world.cluster.command(&["status"]).stdout;
-    assert!(
-        status.contains("data set /data: s3://lake: 403"),
-        "{status}"
-    );
+    world.until_status("data set /data: s3://lake: 403");
 }
 
 #[test]
@@ -97,7 +93,7 @@ fn without_a_mover_files_that_are_here_can_be_read() {
     let world = World::new(&["--storage", "1", "--replicas", "1"]);
     world.bucket.put("a", "1", 1);
     world.bucket.put("b", "2", 1);
-    world.add(&[]);
+    world.add(&["--prefetch", "1"]);
     assert_eq!(fs::read(world.path("a")).unwrap(), b"1");
     // Until then, the chunk may be only in the memory of the mover.
     wait::until("the chunk to be stored", Duration::from_secs(10), || {
@@ -119,4 +115,118 @@ fn without_a_mover_files_that_are_here_can_be_read() {
         world.start_mover(302);
         assert_eq!(waiting.join().unwrap(), b"2");
     });
+}
+
+/// Protocol DS17 and DS19.
+#[test]
+fn reads_wait_for_new_keys_and_the_status_says_why() {
+    let world = World::without_mover(&["--storage", "1", "--replicas", "1"]);
+    let keys = world.cluster.dir().join("keys");
+    let set_key = |id: &str| {
+        fs::write(
+            &keys,
+            format!("[default]\naws_access_key_id={id}\naws_secret_access_key=s\n"),
+        )
+        .unwrap()
+    };
+    let accept = |id: &'static str, code| {
+        world.counts.disturb(move |seen| Trouble {
+            status: (!seen.headers["authorization"].to_str().unwrap().contains(id))
+                .then_some(StatusCode::FORBIDDEN),
+            code: Some(code),
+            ..Trouble::default()
+        });
+    };
+    set_key("FIRST");
+    world.start_mover_with(
+        300,
+        &format!("{{ endpoint = {:?}, keys = {keys:?} }}", world.endpoint()),
+    );
+    for key in ["a", "b"] {
+        world.bucket.put(key, key, 1);
+    }
+    world.add(&["--prefetch", "1"]);
+    // The file is read again after any refusal.
+    accept("SECOND", "AccessDenied");
+    set_key("SECOND");
+    assert_eq!(fs::read(world.path("a")).unwrap(), b"a");
+    accept("THIRD", "ExpiredToken");
+    thread::scope(|scope| {
+        let waiting = scope.spawn(|| fs::read(world.path("b")).unwrap());
+        assert!(world.until_status("ExpiredToken").contains("NOT HEALTHY"));
+        set_key("THIRD");
+        assert_eq!(waiting.join().unwrap(), b"b");
+    });
+    world.until_healthy();
+}
+
+#[test]
+fn a_read_fails_after_one_minute_of_an_outage_and_names_are_still_missing() {
+    let world = World::new(&["--storage", "1", "--replicas", "1"]);
+    world.bucket.put("a", content(1, 100_000), 1);
+    world.add(&[]);
+    world.counts.disturb(|_| Trouble {
+        status: Some(StatusCode::BAD_GATEWAY),
+        ..Trouble::default()
+    });
+    let begun = wait::now();
+    assert!((0..100).all(|name| !world.path(&name.to_string()).exists()));
+    assert!(wait::now() - begun < Duration::from_secs(20));
+    let begun = wait::now();
+    assert_eq!(
+        fs::read(world.path("a")).unwrap_err().raw_os_error(),
+        Some(5)
+    );
+    assert!(
+        (55..90).contains(&(wait::now() - begun).as_secs()),
+        "{:?}",
+        wait::now() - begun
+    );
+    world.until_status("data set /data: s3://lake: 502");
+}
+
+/// The bucket is in another region than the configuration says, demands payment and encryption, and refuses every third request.
+#[test]
+fn a_demanding_bucket_is_listed_read_and_written() {
+    let world = World::without_mover(&["--storage", "1", "--replicas", "1"]);
+    let keys = world.cluster.dir().join("keys");
+    fs::write(
+        &keys,
+        "[default]\naws_access_key_id=a\naws_secret_access_key=s\n",
+    )
+    .unwrap();
+    let settings = format!(
+        "{{ endpoint = {:?}, keys = {keys:?}, requester_pays = true, kms_key = \"k7\" }}",
+        world.endpoint()
+    );
+    world.start_mover_with(300, &settings);
+    let number = std::sync::atomic::AtomicU64::new(0);
+    world.counts.disturb(move |seen| {
+        let has = |name: &str, part| {
+            seen.headers
+                .get(name)
+                .is_some_and(|it| it.to_str().unwrap().contains(part))
+        };
+        let is_encrypted =
+            seen.method != "PUT" || has("x-amz-server-side-encryption-aws-kms-key-id", "k7");
+        let status = match number.fetch_add(1, std::sync::atomic::Ordering::Relaxed) % 3 {
+            _ if !has("authorization", "/eu-west-3/") => Some(StatusCode::MOVED_PERMANENTLY),
+            _ if !has("x-amz-request-payer", "requester") || !is_encrypted => {
+                Some(StatusCode::FORBIDDEN)
+            }
+            1 => Some(StatusCode::SERVICE_UNAVAILABLE),
+            _ => None,
+        };
+        Trouble {
+            status,
+            region: Some("eu-west-3"),
+            ..Trouble::default()
+        }
+    });
+    (0..2500).for_each(|key| world.bucket.put(&format!("many/{key}"), "x", 1));
+    world.add(&["--upload"]);
+    assert_eq!(fs::read(world.path("many/2499")).unwrap(), b"x");
+    fs::write(world.path("own"), "own").unwrap();
+    world.dataset(&["wait", "/data"]).expect_ok("wait");
+    assert_eq!(world.text("own").as_deref(), Some("own"));
 }

@@ -3,11 +3,14 @@
 use std::{
     fs,
     io::Write as _,
-    sync::atomic::{AtomicU64, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
-use common::testing::by_effort;
+use common::{sync::Mutex, testing::by_effort};
 use mover::local_bucket::Trouble;
 use tests::wait;
 
@@ -15,7 +18,6 @@ use crate::support::{World, content};
 
 fn upload(world: &World) -> std::path::PathBuf {
     let directory = world.cluster.mount().join("ckpt");
-    fs::create_dir(&directory).unwrap();
     let bound = world.dataset(&["upload", "/ckpt", "s3://lake/ckpt"]);
     bound.expect_ok("upload");
     directory
@@ -124,12 +126,7 @@ fn a_file_that_changes_is_uploaded_again_and_foreign_objects_stay() {
     fs::write(directory.join("b/foreign"), "ours").unwrap();
     wait::pause(Duration::from_millis(50));
     fs::write(directory.join("b/last"), "1").unwrap();
-    let get = |key: &str| {
-        world
-            .bucket
-            .get(key)
-            .map(|object| String::from_utf8_lossy(&object).into_owned())
-    };
+    let get = |key: &str| world.text(key);
     let limit = Duration::from_secs(30);
     wait::until("the first version", limit, || {
         match get("ckpt/a/log").as_deref() {
@@ -176,4 +173,166 @@ fn a_file_that_changes_is_uploaded_again_and_foreign_objects_stay() {
         .dataset(&["upload", "/ckpt", "--stop"])
         .expect_ok("stop");
     assert!(!world.dataset(&["uploads"]).stdout.contains("/ckpt"));
+}
+
+/// The job keeps its last two checkpoints, and saves several in the time that one needs to arrive.
+#[test]
+fn checkpoints_arrive_although_the_job_saves_faster_than_the_line() {
+    let world = World::without_mover(&["--storage", "1", "--replicas", "1"]);
+    let settings = format!(
+        "{{ endpoint = {:?}, anonymous = true, bytes_per_second = 1000000 }}",
+        world.endpoint()
+    );
+    world.start_mover_with(300, &settings);
+    let directory = upload(&world);
+    let shard = |step: u64, rank: u64| content(step * 10 + rank, 1_500_000);
+    let (mut named, mut has_warned) = (Vec::new(), false);
+    for step in 10..40_u64 {
+        fs::create_dir(directory.join(format!("step-{step}"))).unwrap();
+        for rank in 0..6 {
+            fs::write(
+                directory.join(format!("step-{step}/{rank}")),
+                shard(step, rank),
+            )
+            .unwrap();
+        }
+        fs::write(directory.join("latest"), step.to_string()).unwrap();
+        if step >= 12 {
+            fs::remove_dir_all(directory.join(format!("step-{}", step - 2))).unwrap();
+        }
+        // The time between two saves.
+        wait::pause(Duration::from_millis(3500));
+        if let Some(latest) = world.text("ckpt/latest").map(|it| it.parse().unwrap()) {
+            for rank in 0..6 {
+                let object = world.bucket.get(&format!("ckpt/step-{latest}/{rank}"));
+                assert!(
+                    object.is_some_and(|object| object == shard(latest, rank)),
+                    "{latest}/{rank}"
+                );
+            }
+            named.push(latest);
+            named.dedup();
+        }
+        let status = world.cluster.command(&["status"]).stdout;
+        has_warned |= status.contains("faster than their files are uploaded; the last complete checkpoint in the bucket is step-");
+        if named.len() >= 3 && has_warned {
+            break;
+        }
+    }
+    assert!(named.len() >= 3 && has_warned, "{named:?}");
+    assert!(
+        named.windows(2).all(|pair| pair[1] > pair[0] + 1),
+        "{named:?}"
+    );
+    world.dataset(&["wait", "/ckpt"]).expect_ok("wait");
+    world.until_healthy();
+    // The removed files are not kept any longer.
+    let checked = world
+        .cluster
+        .command(&["admin", "check"])
+        .expect_ok("check")
+        .stdout;
+    assert!(!checked.contains("still open"), "{checked}");
+}
+
+/// Cases 87 and 88.
+#[test]
+fn shards_are_sent_together_and_appear_in_order_and_links_are_named() {
+    let world = World::new(&["--storage", "1", "--replicas", "1"]);
+    let seen = Arc::new(Mutex::new(Vec::new()));
+    let (noted, delay) = (seen.clone(), Duration::from_millis(200));
+    world.counts.disturb(move |request| {
+        let has = |name| request.headers.contains_key(name);
+        let is_last = has("if-none-match") && request.method != "HEAD";
+        noted.lock().push((
+            wait::now(),
+            request.method == "PUT",
+            request.key.filter(|_| is_last).map(str::to_owned),
+        ));
+        Trouble {
+            delay,
+            ..Trouble::default()
+        }
+    });
+    let directory = world.cluster.mount().join("ckpt");
+    fs::create_dir_all(directory.join("step-9")).unwrap();
+    let keys = Vec::from_iter(
+        (10..26)
+            .rev()
+            .map(|rank| format!("step-9/{rank}"))
+            .chain(["latest".to_owned()]),
+    );
+    for key in &keys {
+        fs::write(
+            directory.join(key),
+            content(1, if key == "latest" { 6 } else { 2 << 20 }),
+        )
+        .unwrap();
+    }
+    std::os::unix::fs::symlink("step-9", directory.join("last")).unwrap();
+    // Then all of them are finished at the first look.
+    wait::pause(Duration::from_secs(2));
+    upload(&world);
+    let waited = world.dataset(&["wait", "/ckpt"]).expect_ok("wait").stdout;
+    assert!(
+        waited.contains("last: not uploaded, because it is a symbolic link"),
+        "{waited}"
+    );
+    let seen = seen.lock();
+    let order = seen
+        .iter()
+        .filter_map(|(.., key)| key.as_deref()?.strip_prefix("ckpt/"));
+    assert_eq!(Vec::from_iter(order), keys);
+    let parts = Vec::from_iter(
+        seen.iter()
+            .filter(|(_, is_put, _)| *is_put)
+            .map(|(at, ..)| *at),
+    );
+    let most = parts
+        .iter()
+        .map(|at| {
+            parts
+                .iter()
+                .filter(|other| (*at..*at + delay).contains(other))
+                .count()
+        })
+        .max();
+    assert!(most >= Some(4), "{most:?}");
+    assert!(
+        world
+            .dataset(&["uploads"])
+            .stdout
+            .contains("/ckpt/last: not uploaded")
+    );
+}
+
+/// The steps of `CheckpointWriter` (protocol TR1).
+#[test]
+fn a_save_is_uploaded_when_it_is_published_and_replaces_the_old_shards() {
+    let world = World::new(&["--storage", "1", "--replicas", "1"]);
+    let directory = upload(&world);
+    world.bucket.put("ckpt/last/__0_other.distcp", "theirs", 1);
+    for save in ["1", "2"] {
+        let staging = directory.join(format!(".last.{}.saving", save.repeat(32)));
+        fs::create_dir(&staging).unwrap();
+        let shard = format!("__0_{save}.distcp");
+        fs::write(staging.join(&shard), save).unwrap();
+        fs::write(staging.join(".metadata"), format!("names {shard}.")).unwrap();
+        fs::write(directory.join("log"), save).unwrap();
+        world.dataset(&["wait", "/ckpt"]).expect_ok("wait");
+        let old = directory.join(format!(".last.{}.removing", save.repeat(32)));
+        let _is_first = fs::rename(directory.join("last"), old).is_err();
+        fs::rename(staging, directory.join("last")).unwrap();
+        let expected = [
+            "last/.metadata",
+            &format!("last/{shard}"),
+            "last/__0_other.distcp",
+            "log",
+        ]
+        .map(|key| format!("ckpt/{key}"));
+        wait::until("the save", Duration::from_secs(30), || {
+            let keys = world.bucket.keys();
+            (keys == expected).then_some(()).ok_or(format!("{keys:?}"))
+        });
+    }
 }

@@ -18,7 +18,7 @@ use tokio::sync::OnceCell;
 use types::{
     id::{DiskId, DiskIndex},
     report::{DiskDetails, Traffic},
-    rpc::mgmtd::DiskReport,
+    rpc::{mgmtd::DiskReport, storage::DiskUse},
     status::{Status, StatusCode},
 };
 
@@ -71,6 +71,8 @@ pub(crate) struct Disk {
     pub(crate) pace: Pace,
     /// The most bytes that the running updates can take.
     claimed: AtomicU64,
+    /// In how many reports in a row it had no space.
+    refusals: AtomicU64,
 }
 
 /// The space that a running update can take. It is counted until this is dropped.
@@ -121,6 +123,7 @@ impl Disk {
             writes: Counted::default(),
             pace: Pace::new(limits),
             claimed: AtomicU64::new(0),
+            refusals: AtomicU64::new(0),
         }
     }
 
@@ -177,10 +180,30 @@ impl Disk {
         Some(reason.chars().take(FAILURE_CHARS_MAX).collect())
     }
 
-    /// Whether the disk has refused data for lack of space, and still has none for it.
+    /// Whether the disk has refused data for lack of space, and still has none for it. To be called for each report.
     pub(crate) fn is_refusing(&self) -> bool {
-        let engine = self.engine.as_ref();
-        engine.is_ok_and(|engine| engine.failure().is_none() && engine.space().is_refusing)
+        /// So many reports are the time that movers get to make room.
+        const EVICTING_REPORTS: u64 = 5;
+        let engine = self.engine.as_ref().ok();
+        let refusing = engine.filter(|it| it.failure().is_none() && it.space().is_refusing);
+        let Some(engine) = refusing else {
+            self.refusals.store(0, Ordering::Relaxed);
+            return false;
+        };
+        self.refusals.fetch_add(1, Ordering::Relaxed) >= EVICTING_REPORTS
+            || engine.cached_bytes() == 0
+    }
+
+    /// `None` if the disk is not open.
+    pub(crate) fn space(&self) -> Option<DiskUse> {
+        let engine = self.engine.as_ref().ok()?;
+        let space = engine.space();
+        Some(DiskUse {
+            disk: self.index,
+            capacity_bytes: space.capacity_bytes,
+            used_bytes: space.used_bytes,
+            cached_bytes: engine.cached_bytes().min(space.used_bytes),
+        })
     }
 
     /// Counts an update that can take this many bytes.
@@ -220,12 +243,14 @@ impl Disk {
 
     /// The disk's part of a heartbeat.
     pub(crate) fn report(&self) -> DiskReport {
-        let space = self.engine.as_ref().ok().map(Engine::space);
+        let space = self.space();
         DiskReport {
             disk: self.index,
             id: self.id,
             capacity_bytes: space.as_ref().map_or(0, |space| space.capacity_bytes),
-            used_bytes: space.as_ref().map_or(0, |space| space.used_bytes),
+            used_bytes: space
+                .as_ref()
+                .map_or(0, |space| space.used_bytes - space.cached_bytes),
             failure: self.failure(),
             times: self.engine.as_ref().map(Engine::times).unwrap_or_default(),
         }

@@ -11,9 +11,9 @@ use types::{
         BulkIndex,
         storage::{
             AdoptChannels, BATCH_LENGTH_MAX, CheckChunks, ConfirmVersions, FinishSync, ForwardAll,
-            ForwardAllReply, ForwardReply, ForwardRequest, ForwardUpdate, GetDigest, ListChunks,
-            ListFiles, ListTargets, MeasureFiles, QueryChunks, QueryLastChunk, ReadChunks,
-            ReadDone, ReportNow, UpdateChunks, UpdateItem, UpdateReply, UpdateRequest,
+            ForwardAllReply, ForwardReply, ForwardRequest, ForwardUpdate, GetDigest, GetDiskUse,
+            ListChunks, ListFiles, ListTargets, MeasureFiles, QueryChunks, QueryLastChunk,
+            ReadChunks, ReadDone, ReportNow, UpdateChunks, UpdateItem, UpdateReply, UpdateRequest,
         },
     },
     status::{Status, StatusCode},
@@ -36,13 +36,18 @@ pub(crate) fn router(node: &Arc<Node>) -> Router {
     let with = || node.clone();
     let (updates, reads, lasts) = (with(), with(), with());
     let (files, all_files, sizes) = (with(), with(), with());
-    let (checks, targets) = (with(), with());
+    let (checks, targets, spaces) = (with(), with(), with());
     neighbour_routes(node)
         .on::<CheckChunks, _, _>(move |(request, verifies), incoming| {
             let node = checks.clone();
             async move { file_chunks::check_chunks(&node, &request, verifies, incoming.deadline).await }
         })
         .on::<ListTargets, _, _>(move |(), _| std::future::ready(Ok(file_chunks::list_targets(&targets))))
+        .on::<GetDiskUse, _, _>(move |(), _| {
+            let disks = spaces.disks();
+            let working = disks.iter().filter(|disk| disk.failure().is_none());
+            std::future::ready(Ok(working.filter_map(|disk| disk.space()).collect()))
+        })
         .on::<UpdateChunks, _, _>(move |request, incoming| {
             update_chunks(updates.clone(), request, incoming)
         })

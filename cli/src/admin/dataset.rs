@@ -2,21 +2,22 @@
 
 pub(crate) mod args;
 mod uploads;
+mod users;
 
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use client::Client;
-use common::env::Env;
+use common::env::{Env, Instant};
 use serde::Serialize;
 use types::{
-    data_set::{DataSet, DataSetOptions, DataSetState, DataSetUse, LeftOut, WorkKind},
+    data_set::{DataSet, DataSetOptions, DataSetState, DataSetUse, LeftOut},
     id::{ChainTableId, InodeId, ROOT_INODE},
     inode::FileKind,
     node::{NodeKind, NodeStatus},
     rpc::meta::{
         AddDataSet, AddDataSetRequest, ChangeDataSet, ChangeDataSetRequest, DataSetChange, GetAttr,
-        InodeRequest, ListDataSets, ListObjects, ListObjectsRequest,
+        InodeRequest, ListDataSets, Mkdir, MkdirRequest,
     },
     status::StatusCode,
 };
@@ -44,6 +45,8 @@ struct View<'a> {
     failure: Option<&'a str>,
     files: u64,
     bytes: u64,
+    /// It is the same in all clusters that have the same versions of the same objects.
+    fingerprint: Option<String>,
     /// About how many of these bytes are on the disks of the cluster.
     stored_bytes: u64,
     /// Percent of the bytes that programs have read and that were here.
@@ -69,8 +72,9 @@ impl<'a> View<'a> {
         Self {
             path: &set.path,
             source: &set.source,
-            state: state_of(set),
-            failure: set.failure.as_deref(),
+            state: state_of(set, now_s),
+            failure: set.problem(now_s),
+            fingerprint: set.fingerprint.map(|sum| format!("{sum:016x}")),
             files: set.files,
             bytes: set.bytes,
             stored_bytes: stored(set, used),
@@ -112,15 +116,37 @@ fn stored(set: &DataSet, used: &DataSetUse) -> u64 {
     stored.min(set.bytes)
 }
 
-fn state_of(set: &DataSet) -> &'static str {
-    match (set.state, set.work.as_ref().map(|work| work.kind)) {
-        (DataSetState::Removing, _) => "removing",
-        _ if set.failure.is_some() => "failing",
-        (DataSetState::Listing, _) => "listing",
-        (DataSetState::Refreshing { .. } | DataSetState::Pruning, _) => "refreshing",
-        (DataSetState::Ready, None) => "ready",
-        (DataSetState::Ready, Some(WorkKind::Load)) => "loading",
-        (DataSetState::Ready, Some(WorkKind::Evict | WorkKind::FreeSpace)) => "evicting",
+fn state_of(set: &DataSet, now_s: u64) -> &'static str {
+    match set.state {
+        DataSetState::Removing => "removing",
+        _ if set.problem(now_s).is_some() => "failing",
+        DataSetState::Listing => "listing",
+        DataSetState::Ready if set.eviction.is_some() => "evicting",
+        DataSetState::Ready => "ready",
+    }
+}
+
+/// Prints lines of progress, but not too often, and none twice.
+struct Progress<'a> {
+    env: &'a Env,
+    printed: Instant,
+    last: String,
+}
+
+impl<'a> Progress<'a> {
+    fn new(env: &'a Env) -> Self {
+        let (printed, last) = (env.now(), String::new());
+        Self { env, printed, last }
+    }
+
+    fn show(&mut self, line: impl FnOnce() -> String) {
+        if self.env.now() - self.printed >= PRINT_EVERY
+            && let line = line()
+            && line != self.last
+        {
+            out::progress(&line);
+            (self.printed, self.last) = (self.env.now(), line);
+        }
     }
 }
 
@@ -140,19 +166,19 @@ pub(super) async fn run(
         DatasetVerb::Add(args) => add(&client, args, json).await,
         DatasetVerb::List => list(&client, json).await,
         DatasetVerb::Show { path } => show(&client, path, json).await,
-        DatasetVerb::Load { path } => work(&client, path, WorkKind::Load, json).await,
-        DatasetVerb::Evict { path } => work(&client, path, WorkKind::Evict, json).await,
+        DatasetVerb::Load { path } => users::load(&client, path, json).await,
+        DatasetVerb::Evict { path } => evict(&client, path, json).await,
         DatasetVerb::Refresh {
             path,
             dry_run,
             force,
-        } => refresh(&client, path, *dry_run, *force, json).await,
+        } => users::refresh(&client, path, *dry_run, *force, json).await,
         DatasetVerb::Remove { path } => remove(&client, path, json).await,
         DatasetVerb::Upload { path, target, .. } => {
             uploads::bind(&client, path, target.as_deref(), json).await
         }
         DatasetVerb::Uploads => uploads::list(&client, json).await,
-        DatasetVerb::Wait { path } => uploads::wait(&client, path, json).await,
+        DatasetVerb::Wait { path } => users::wait(&client, path, json).await,
     };
     client.end_session().await;
     end.trigger();
@@ -171,11 +197,10 @@ pub(crate) async fn add(client: &Client, args: &DatasetAddArgs, json: bool) -> a
     let Some((_, above)) = names.split_last() else {
         bail!("the root of the file system cannot be a data set; choose a new directory");
     };
-    let above = format!("/{}", above.join("/"));
-    let parent = find(client, &above).await?;
+    let parent = make_directories(client, above).await?;
     let (uid, gid) = owner(&args.owner)?;
     let request = AddDataSetRequest {
-        parent: parent.id,
+        parent,
         path: format!("/{}", names.join("/")),
         source: format!("{}/", args.source.trim_end_matches('/')),
         options: DataSetOptions {
@@ -187,6 +212,8 @@ pub(crate) async fn add(client: &Client, args: &DatasetAddArgs, json: bool) -> a
             limit_bytes: args.limit,
             refresh_s: args.refresh,
             keep: args.keep,
+            prefetch: args.prefetch,
+            uploads: args.upload,
         },
     };
     let added = ask::<AddDataSet>(client, &request).await;
@@ -201,12 +228,21 @@ pub(crate) async fn add(client: &Client, args: &DatasetAddArgs, json: bool) -> a
         );
     }
     let set = added.with_context(|| format!("add {}", args.path))?;
+    let is_new = !set.is_named;
     let is_listed = |set: &DataSet| set.state != DataSetState::Listing;
     let shown = |set: &DataSet| format!("{} objects found", set.listing.found);
     let set = watch(client, set, is_listed, shown).await?;
     let Some(set) = set else {
         bail!("the data set was removed meanwhile");
     };
+    if is_new && set.listing.found == 0 && !args.allow_empty && !args.upload {
+        let removing = change(client, &set, DataSetChange::Remove).await?;
+        watch(client, removing, |_| false, |_| String::new()).await?;
+        bail!(
+            "{} has no objects, so nothing was added; check the prefix, or use --allow-empty",
+            set.source
+        );
+    }
     if json {
         return show(client, &set.path, json).await;
     }
@@ -223,6 +259,28 @@ pub(crate) async fn add(client: &Client, args: &DatasetAddArgs, json: bool) -> a
         ));
     }
     Ok(())
+}
+
+/// The directory with these names from the root on. Those that are missing are created.
+async fn make_directories(client: &Client, names: &[&str]) -> anyhow::Result<InodeId> {
+    let mut parent = find(client, "/").await?.id;
+    for (depth, name) in names.iter().enumerate() {
+        let path = format!("/{}", names[..=depth].join("/"));
+        let request = MkdirRequest {
+            parent,
+            name: (*name).into(),
+            mode: 0o755,
+            umask: 0,
+        };
+        parent = match ask::<Mkdir>(client, &request).await {
+            Ok(made) => made.inode.id,
+            Err(status) if status.code == StatusCode::Exists => {
+                lookup(client, parent, name, &path).await?.id
+            }
+            Err(status) => return Err(status).with_context(|| format!("create {path}")),
+        };
+    }
+    Ok(parent)
 }
 
 fn require_mover(client: &Client) -> anyhow::Result<()> {
@@ -274,7 +332,7 @@ async fn watch(
     is_done: impl Fn(&DataSet) -> bool,
     shown: impl Fn(&DataSet) -> String,
 ) -> anyhow::Result<Option<DataSet>> {
-    let (mut printed, mut last) = (client.env.now(), String::new());
+    let mut progress = Progress::new(&client.env);
     while !is_done(&set) {
         client.env.sleep(LOOK_EVERY).await;
         let sets = sets(client).await?;
@@ -291,12 +349,7 @@ async fn watch(
                 set.path
             );
         }
-        let line = shown(&set);
-        if client.env.now() - printed >= PRINT_EVERY && line != last {
-            out::progress(&line);
-            printed = client.env.now();
-            last = line;
-        }
+        progress.show(|| shown(&set));
     }
     Ok(Some(set))
 }
@@ -313,23 +366,11 @@ async fn locate(client: &Client, path: &str) -> anyhow::Result<((DataSet, DataSe
     if let Some(hidden) = hidden {
         return Ok((sets[hidden].clone(), String::new()));
     }
+    // The innermost one.
     let of = |inode| sets.iter().find(|(set, _)| set.directory == inode);
-    let found = innermost(client, path, of).await?;
-    let (set, below) = found.with_context(|| {
-        format!("{path} is in no data set; `penstock admin dataset list` shows them")
-    })?;
-    Ok((set.clone(), below))
-}
-
-/// The innermost of some directories that contains a path, and the rest of the path as a part of it (`data_set::is_below`).
-async fn innermost<'a, T: 'a>(
-    client: &Client,
-    path: &str,
-    of: impl Fn(InodeId) -> Option<&'a T>,
-) -> anyhow::Result<Option<(&'a T, String)>> {
     let mut at = ask::<GetAttr>(client, &InodeRequest { inode: ROOT_INODE }).await?;
-    let mut found = of(at.id).map(|found| (found, String::new()));
-    for name in names(path)? {
+    let mut found: Option<(_, String)> = None;
+    for name in names {
         at = lookup(client, at.id, name, path).await?;
         if let Some((_, below)) = &mut found {
             below.push_str(name);
@@ -337,9 +378,11 @@ async fn innermost<'a, T: 'a>(
                 below.push('/');
             }
         }
-        found = of(at.id).map(|found| (found, String::new())).or(found);
+        found = of(at.id).map(|set| (set.clone(), String::new())).or(found);
     }
-    Ok(found)
+    found.with_context(|| {
+        format!("{path} is in no data set; `penstock admin dataset list` shows them")
+    })
 }
 
 /// The data set at a path, not only one that contains it.
@@ -421,6 +464,12 @@ async fn show(client: &Client, path: &str, json: bool) -> anyhow::Result<()> {
                 None => "nothing yet".to_owned(),
             },
         ),
+        (
+            "version",
+            view.fingerprint
+                .clone()
+                .unwrap_or_else(|| "unknown".to_owned()),
+        ),
         ("last used", view.last_used()),
         (
             "bucket",
@@ -468,96 +517,24 @@ async fn change(client: &Client, set: &DataSet, change: DataSetChange) -> anyhow
     changed.map_err(|status| anyhow::Error::msg(status.message))
 }
 
-/// Fetches or removes the data of files.
-async fn work(client: &Client, path: &str, kind: WorkKind, json: bool) -> anyhow::Result<()> {
+/// Removes the data of files from the disks.
+async fn evict(client: &Client, path: &str, json: bool) -> anyhow::Result<()> {
     require_mover(client)?;
     let ((set, _), below) = locate(client, path).await?;
-    let (files, bytes) = measure(client, &set, &below).await?;
-    let (verb, done) = match kind {
-        WorkKind::Load => ("loading", "loaded"),
-        WorkKind::Evict | WorkKind::FreeSpace => ("evicting", "evicted"),
-    };
+    let set = change(client, &set, DataSetChange::Evict(below)).await?;
     if !json {
-        out::say(&format!(
-            "{verb} {files} files, {}; Ctrl-C only stops watching",
-            out::bytes(bytes)
-        ));
+        out::say("evicting; Ctrl-C only stops watching");
     }
-    let set = change(client, &set, DataSetChange::Begin(kind, below)).await?;
-    let is_done = |set: &DataSet| set.work.is_none();
     let shown = |set: &DataSet| {
-        let work = set.work.as_ref();
-        let (now, so_far) = work.map_or((0, 0), |work| (work.files, work.bytes));
-        let percent = so_far.saturating_mul(100).checked_div(bytes);
-        let so_far = out::bytes(so_far);
-        format!(
-            "{now} of {files} files, {so_far} ({} %)",
-            percent.unwrap_or(100)
-        )
+        let done = set.eviction.clone().unwrap_or_default();
+        format!("{} files, {}", done.files, out::bytes(done.bytes))
     };
-    watch(client, set, is_done, shown).await?;
+    watch(client, set, |set| set.eviction.is_none(), shown).await?;
     if json {
         return show(client, path, json).await;
     }
-    out::say(done);
+    out::say("evicted");
     Ok(())
-}
-
-/// The number and the length of the files in a part of a data set.
-async fn measure(client: &Client, set: &DataSet, below: &str) -> anyhow::Result<(u64, u64)> {
-    if below.is_empty() {
-        return Ok((set.files, set.bytes));
-    }
-    let (mut files, mut bytes) = (0, 0);
-    let mut after = Some(String::new());
-    while let Some(from) = after {
-        let request = ListObjectsRequest {
-            data_set: set.directory,
-            below: below.to_owned(),
-            after: from,
-        };
-        let page = ask::<ListObjects>(client, &request).await?;
-        files += page.files.len() as u64;
-        bytes += page.files.iter().map(|(_, file)| file.length).sum::<u64>();
-        after = page.next;
-    }
-    Ok((files, bytes))
-}
-
-async fn refresh(
-    client: &Client,
-    path: &str,
-    dry_run: bool,
-    force: bool,
-    json: bool,
-) -> anyhow::Result<()> {
-    require_mover(client)?;
-    let set = exactly(client, path).await?;
-    let refresh = DataSetChange::Refresh {
-        applies: !dry_run,
-        force,
-    };
-    let set = change(client, &set, refresh).await?;
-    let is_done = |set: &DataSet| set.state == DataSetState::Ready;
-    let shown = |set: &DataSet| format!("{} objects compared", set.listing.found);
-    let Some(set) = watch(client, set, is_done, shown).await? else {
-        bail!("the data set was removed meanwhile");
-    };
-    if json {
-        return show(client, path, json).await;
-    }
-    let listing = &set.listing;
-    out::say(&format!(
-        "{} new, {} changed, {} vanished{}",
-        listing.added,
-        listing.changed,
-        listing.vanished,
-        if dry_run { "; nothing was applied" } else { "" }
-    ));
-    match set.failure {
-        Some(failure) => bail!("{failure}"),
-        None => Ok(()),
-    }
 }
 
 async fn remove(client: &Client, path: &str, json: bool) -> anyhow::Result<()> {

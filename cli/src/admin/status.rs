@@ -15,10 +15,11 @@ use types::{
     report::MetaState,
     routing::RoutingInfo,
     rpc::{
-        meta::{LastBackup, ListDataSets},
+        meta::{LastBackup, ListDataSets, ListUploads},
         mgmtd::{GetOverview, GetSpace, ManagersReply, SpaceReply},
     },
     status::Status,
+    upload::Upload,
 };
 
 use super::word;
@@ -144,7 +145,9 @@ pub(crate) async fn run(env: &Env, args: &StatusArgs) -> anyhow::Result<()> {
     let backup = cluster.ask_meta::<LastBackup>(&routing, &(), BACKUP_LIMIT);
     let backup = backup.await;
     let sets = cluster.ask_meta::<ListDataSets>(&routing, &(), BACKUP_LIMIT);
-    let sets = sets.await.unwrap_or_default();
+    let uploads = cluster.ask_meta::<ListUploads>(&routing, &(), BACKUP_LIMIT);
+    let (sets, uploads) = tokio::join!(sets, uploads);
+    let (sets, uploads) = (sets.unwrap_or_default(), uploads.unwrap_or_default());
     let mut overview = cluster.ask::<GetOverview>(&()).await?;
     let last_backup = backup
         .clone()
@@ -163,7 +166,10 @@ pub(crate) async fn run(env: &Env, args: &StatusArgs) -> anyhow::Result<()> {
     let failure = backup.as_ref().err().filter(|_| !is_explained);
     overview
         .checks
-        .extend(check_namespace(failure, last_backup.as_ref(), &sets));
+        .extend(check_namespace(failure, last_backup.as_ref()));
+    overview
+        .checks
+        .extend(check_buckets(&sets, &uploads, env.wall().0 / 1_000_000_000));
     let jobs = std::mem::take(&mut overview.jobs);
     let mut details = cluster.details().await;
     let leader = managers.leader.and_then(|leader| details.remove(&leader));
@@ -179,7 +185,7 @@ pub(crate) async fn run(env: &Env, args: &StatusArgs) -> anyhow::Result<()> {
         out::json(&report)?;
     } else {
         print(&report);
-        print_rest(&report, sets.len(), &jobs, backup.is_ok());
+        print_rest(&report, &sets, &jobs, backup.is_ok());
     }
     match report.healthy {
         true => Ok(()),
@@ -187,56 +193,87 @@ pub(crate) async fn run(env: &Env, args: &StatusArgs) -> anyhow::Result<()> {
     }
 }
 
-/// Checks what the metadata servers store. The managers do not know it.
-fn check_namespace(
-    failure: Option<&Status>,
-    last_backup: Option<&LastBackupView>,
-    sets: &[(DataSet, DataSetUse)],
-) -> Vec<Check> {
+fn check(kind: Kind, subject: &str, text: String, remedy: &str) -> Check {
+    let [id, subject, remedy] = [kind.id(), subject, remedy].map(str::to_owned);
+    let severity = kind.severity();
+    Check {
+        id,
+        severity,
+        subject,
+        text,
+        remedy,
+    }
+}
+
+/// Checks the data sets and uploads. The managers do not know them.
+fn check_buckets(sets: &[(DataSet, DataSetUse)], uploads: &[Upload], now_s: u64) -> Vec<Check> {
     let mut checks = Vec::new();
-    let mut warn = |kind: Kind, subject: &str, text: String, remedy: &str| {
-        let [id, subject, remedy] = [kind.id(), subject, remedy].map(str::to_owned);
-        let severity = kind.severity();
-        checks.push(Check {
-            id,
-            severity,
-            subject,
-            text,
-            remedy,
-        });
-    };
     for (set, _) in sets {
-        if let Some(failure) = &set.failure {
-            let subject = format!("data set {}", set.path);
-            warn(
+        let subject = format!("data set {}", set.path);
+        let failing = |problem| {
+            check(
                 Kind::DatasetFailing,
                 &subject,
-                format!("{subject}: {failure}"),
+                format!("{subject}: {problem}"),
                 "penstock admin dataset show PATH",
-            );
+            )
+        };
+        checks.extend(set.problem(now_s).map(failing));
+    }
+    for upload in uploads {
+        let subject = format!("upload of {}", upload.path);
+        let last = match &upload.complete {
+            Some((key, at_s)) => format!(
+                "the last complete checkpoint in the bucket is {}, which is {} old",
+                key.escape_debug(),
+                out::duration(now_s.saturating_sub(*at_s))
+            ),
+            None => "no complete checkpoint is known in the bucket".to_owned(),
+        };
+        let problem = upload
+            .problems
+            .first()
+            .map(|(key, reason)| format!("{}: {reason}", key.escape_debug()));
+        if let Some(problem) = upload.failure.clone().or(problem) {
+            checks.push(check(
+                Kind::UploadFailing,
+                &subject,
+                format!("{subject}: {problem}; {last}"),
+                "penstock admin dataset uploads",
+            ));
+        } else if upload.is_behind(now_s) {
+            let text =
+                format!("{subject}: programs write faster than their files are uploaded; {last}");
+            checks.push(check(
+                Kind::UploadBehind,
+                &subject,
+                text,
+                "save less often, or give the movers a faster line",
+            ));
         }
     }
+    checks
+}
+
+/// Checks the other things that the metadata servers store.
+fn check_namespace(failure: Option<&Status>, last_backup: Option<&LastBackupView>) -> Vec<Check> {
+    let mut checks = Vec::new();
     if let Some(last) = last_backup.filter(|last| last.age_seconds > BACKUP_AGE_MAX) {
         let text = format!(
             "the last backup of the namespace is {} old",
             out::duration(last.age_seconds)
         );
-        warn(
+        checks.push(check(
             Kind::BackupOld,
             "backup",
             text,
             "penstock admin backup create --help",
-        );
+        ));
     }
     if let Some(status) = failure {
         let text = format!("no metadata server answers: {}", status.message);
-        checks.push(Check {
-            id: Kind::MetaUnreachable.id().to_owned(),
-            severity: Severity::Error,
-            subject: "meta".to_owned(),
-            text,
-            remedy: "if one runs, its /healthz and its log say why; otherwise start one".to_owned(),
-        });
+        let remedy = "if one runs, its /healthz and its log say why; otherwise start one";
+        checks.push(check(Kind::MetaUnreachable, "meta", text, remedy));
     }
     checks
 }
@@ -360,9 +397,21 @@ fn print(report: &Report) {
 }
 
 /// Prints the data sets, the jobs and the backup. `has_answered` is about a metadata server.
-fn print_rest(report: &Report, sets: usize, jobs: &[types::job::JobProgress], has_answered: bool) {
-    if sets > 0 {
-        out::say(&format!("data sets {sets}"));
+fn print_rest(
+    report: &Report,
+    sets: &[(DataSet, DataSetUse)],
+    jobs: &[types::job::JobProgress],
+    has_answered: bool,
+) {
+    if !sets.is_empty() {
+        let cached = sets.iter().fold(0_u64, |sum, (_, used)| {
+            sum.saturating_add(used.stored_bytes)
+        });
+        out::say(&format!(
+            "data sets {}, with {} cached in the free space",
+            sets.len(),
+            out::bytes(cached)
+        ));
     }
     for progress in jobs.iter().filter(|it| it.job.state.is_active()) {
         let (job, line) = (progress.job, common::text::job_progress(progress));

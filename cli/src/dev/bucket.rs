@@ -57,6 +57,9 @@ pub(crate) async fn add(env: &Env, cluster: &Path) -> anyhow::Result<()> {
         limit: None,
         refresh: None,
         keep: false,
+        prefetch: types::data_set::PREFETCH_USUAL,
+        upload: false,
+        allow_empty: true,
     };
     out::say("  data set     listing the bucket");
     let added = dataset::add(&client, &args, false).await;

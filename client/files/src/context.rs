@@ -104,7 +104,7 @@ impl Context {
         page_cache: Option<Arc<dyn PageCache>>,
         connection: EndOnDrop,
     ) -> Arc<Self> {
-        let uses = Arc::<Uses>::default();
+        let uses = Arc::new(Uses::new(&client.env));
         Arc::new(Self {
             read_ahead: ReadAhead::new(&client, &uses),
             just_written: JustWritten::default(),

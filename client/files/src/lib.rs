@@ -269,6 +269,11 @@ impl FileSystem {
         })
     }
 
+    /// The connection to the cluster, for what is not an operation on files.
+    pub fn client(&self) -> &Client {
+        &self.ctx.client
+    }
+
     /// The clock, randomness and threads of this process.
     pub fn env(&self) -> &Env {
         self.ctx.env()

@@ -11,7 +11,7 @@ use crate::{parts::Parts, tables::open_file::OpenFile};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// How many rounds pass between two reports of what was read.
-const READ_ROUNDS: u64 = 20;
+const READ_ROUNDS: u64 = 5;
 /// Reports under way at a time.
 const PARALLEL: usize = 16;
 

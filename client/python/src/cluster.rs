@@ -15,10 +15,9 @@ use discovery::{ClientKey, ClusterConfig};
 use files::{FileSystem, LastName, Location};
 use futures::future::join_all;
 use pyo3::{exceptions::PyValueError, prelude::*};
-use rustix::process::{getegid, geteuid, getgroups};
 use types::{
     status::{Status, StatusCode},
-    user::{Groups, Identity},
+    user::Identity,
 };
 
 use crate::{
@@ -103,7 +102,7 @@ impl Cluster {
     fn existing(&self) -> Option<Connection> {
         let mut connection = self.connection.lock();
         let here = connection.as_mut().filter(|it| it.threads.is_here())?;
-        let user = user();
+        let user = client::user_of_process();
         if here.user != user {
             // The process has changed its user, which may not have the right to use the same directories.
             here.forget_directories();
@@ -136,7 +135,7 @@ impl Cluster {
         Ok(Connection {
             threads,
             files: Local::new(files),
-            user: user(),
+            user: client::user_of_process(),
             key,
         })
     }
@@ -214,16 +213,6 @@ pub(crate) fn end_connections(py: Python<'_>) -> PyResult<()> {
 
 fn ended() -> Status {
     Status::new(StatusCode::BadSession, "the client is closed")
-}
-
-fn user() -> Identity {
-    // The kernel returns an error only for invalid arguments.
-    let groups = getgroups().unwrap_or_default();
-    Identity {
-        uid: geteuid().as_raw(),
-        gid: getegid().as_raw(),
-        groups: Groups::Known(groups.into_iter().map(|group| group.as_raw()).collect()),
-    }
 }
 
 /// The umask of this process. umask(2) could return it only by changing it.

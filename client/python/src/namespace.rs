@@ -128,6 +128,47 @@ impl Namespace {
         })
     }
 
+    /// Lets the movers store the files of a data set. Returns the files, their bytes, and the bytes that are here, found no room, or have changed.
+    fn load(&self, py: Python<'_>, path: &str) -> PyResult<[u64; 5]> {
+        let it = self.cluster.connection(py)?;
+        let loaded = it
+            .threads
+            .wait(py, it.files.client().load(&it.user, path, |_| ()))?;
+        let it = loaded.map_err(|status| path_error(&status, path.as_bytes()))?;
+        Ok([
+            it.files,
+            it.bytes,
+            it.loaded_bytes,
+            it.no_room_bytes,
+            it.changed_bytes,
+        ])
+    }
+
+    /// Lists a part of a bucket again. Returns the numbers of new, changed and vanished objects, and of those without a file.
+    fn refresh(&self, py: Python<'_>, path: &str) -> PyResult<[u64; 4]> {
+        let it = self.cluster.connection(py)?;
+        let listing = it.threads.wait(
+            py,
+            it.files
+                .client()
+                .refresh(&it.user, path, (true, false), |_| ()),
+        )?;
+        it.forget_directories();
+        let it = listing.map_err(|status| path_error(&status, path.as_bytes()))?;
+        Ok([it.added, it.changed, it.vanished, it.left_out])
+    }
+
+    /// Waits until files are in the bucket. Returns their number, and the keys of what is not uploaded.
+    fn wait_for_upload(&self, py: Python<'_>, path: &str) -> PyResult<(u64, Vec<String>)> {
+        let it = self.cluster.connection(py)?;
+        let arrived = it.threads.wait(
+            py,
+            it.files.client().wait_for_upload(&it.user, path, |_| ()),
+        )?;
+        let arrived = arrived.map_err(|status| path_error(&status, path.as_bytes()))?;
+        Ok((arrived.files, arrived.left_out))
+    }
+
     /// Removes an empty directory.
     fn rmdir(&self, py: Python<'_>, path: &[u8]) -> PyResult<()> {
         self.on_path(py, path, |it| async move {

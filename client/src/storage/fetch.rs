@@ -18,11 +18,12 @@ use types::{
     chunk::ChunkId,
     id::InodeId,
     layout::{ChunkRange, Layout},
+    node::Node,
     routing::RoutingInfo,
     rpc::{
         BulkIndex,
-        mover::{Fetch, FetchReply, FetchRequest},
-        storage::Guard,
+        mover::{Fetch, FetchReply, FetchRequest, RunTask, TaskRequest, TaskState},
+        storage::{DiskUse, GetDiskUse, Guard},
     },
     status::{Status, StatusCode},
 };
@@ -37,6 +38,8 @@ use crate::{
 const CHAIN_LIMIT: Duration = Duration::from_secs(8);
 /// How long a mover may take before another one is asked.
 const ATTEMPT_LIMIT: Duration = Duration::from_secs(20);
+/// The same for a task. A mover says after a second how far it is.
+const TASK_ATTEMPT_LIMIT: Duration = Duration::from_secs(3);
 
 impl StorageClient {
     /// Fills `buf` with the bytes of a file that belongs to a data set, from `offset` on. The range lies inside the file. Returns how many
@@ -147,6 +150,62 @@ impl StorageClient {
         fetched.map(|reply| reply.is_stored)
     }
 
+    /// How full the disks of a storage node are, with the chunks of data sets. One attempt is made.
+    ///
+    /// # Errors
+    /// When the node does not answer before the deadline.
+    pub async fn disk_use(&self, node: &Node) -> Result<Vec<DiskUse>, Status> {
+        let (address, caller) = (
+            node.addresses.first().map_or("", |it| it),
+            self.shared.caller(),
+        );
+        self.shared
+            .endpoint
+            .ask::<GetDiskUse>(address, &caller, &(), self.deadline())
+            .await
+    }
+
+    /// Lets a mover work on a file or directory of a data set, and waits until it is done, however long that takes. `progress` is called about
+    /// once a second.
+    ///
+    /// # Errors
+    /// Those of the task; when no mover runs, or none has answered for the usual time.
+    pub async fn run_task(
+        &self,
+        request: &TaskRequest,
+        mut progress: impl FnMut(&TaskState) + Send,
+    ) -> Result<TaskState, Status> {
+        let shared = &*self.shared;
+        let (mut retries, mut silent) = (shared.retries("mover.run_task", self.deadline()), 0);
+        loop {
+            let map = shared.routing.current();
+            let movers = map.movers_for(ChunkId::all_of(request.inode));
+            let mover = movers.get(silent % movers.len().max(1));
+            let address = mover.and_then(|mover| mover.addresses.first());
+            let address = address.ok_or_else(no_mover)?;
+            let (caller, until) = (
+                shared.caller(),
+                retries.attempt_deadline(TASK_ATTEMPT_LIMIT),
+            );
+            match shared
+                .endpoint
+                .ask::<RunTask>(address, &caller, request, until)
+                .await
+            {
+                Ok(state) if state.is_done => return Ok(state),
+                Ok(state) => {
+                    progress(&state);
+                    retries = shared.retries("mover.run_task", self.deadline());
+                }
+                Err(status) if is_silence(status.code) || status.code == StatusCode::NotReady => {
+                    silent += 1;
+                    retries.wait(status, map.version).await?;
+                }
+                Err(status) => return Err(status),
+            }
+        }
+    }
+
     /// Asks the mover that is responsible for the chunk. If it does not answer, asks the next one.
     async fn fetch(
         &self,
@@ -192,10 +251,7 @@ impl StorageClient {
                     buf = reply.destinations.pop();
                     reply.result
                 }
-                None => Err(Status::new(
-                    StatusCode::Unreachable,
-                    "the file is in a bucket, and no mover runs that could fetch it; see `penstock mover --help`",
-                )),
+                None => Err(no_mover()),
             };
             let bytes = buf.get_or_insert_with(new);
             let status = match asked {
@@ -218,6 +274,11 @@ impl StorageClient {
             }
         }
     }
+}
+
+fn no_mover() -> Status {
+    let message = "the file is in a bucket, and no mover runs that could reach it; see `penstock mover --help`";
+    Status::new(StatusCode::Unreachable, message)
 }
 
 /// Whether a replica of the chunk serves.

@@ -5,7 +5,7 @@
 //! a reply is lost, all updates of the request are. An update takes its channel before its permit to send, so that
 //! updates never wait for each other in a circle.
 
-use std::{collections::VecDeque, fmt, sync::Arc};
+use std::{collections::VecDeque, fmt, sync::Arc, time::Duration};
 
 use common::{
     buf::{Payload, ProgramBuf, SharedBuf},
@@ -19,7 +19,7 @@ use types::{
     id::InodeId,
     layout::{ChunkRange, Layout},
     rpc::storage::{Guard, UpdateDone},
-    status::{Outcome, Status, StatusCode},
+    status::{Detail, Outcome, Status, StatusCode},
 };
 
 use crate::{
@@ -365,6 +365,18 @@ fn withdraw(from: &ProgramBuf) -> Status {
     Status::new(StatusCode::Cancelled, why)
 }
 
+/// The pause between two attempts while cached chunks are evicted. Each attempt sends the data.
+const EVICTION_PAUSE: Duration = Duration::from_millis(100);
+
+/// The disk will have space again, so buffered data has to be kept as if the chain did not answer (protocol DS11).
+fn waiting_for_space(refusal: Status) -> Status {
+    let message = format!(
+        "{}; a mover has to evict chunks of data sets",
+        refusal.message
+    );
+    Status::new(StatusCode::Overloaded, message).refused()
+}
+
 fn channels_in_use() -> Status {
     let why = "too many updates of this client are under way, for this chain or in total";
     Status::new(StatusCode::DeadlineExceeded, why).refused()
@@ -402,11 +414,37 @@ impl Shared {
         }
     }
 
-    /// Runs one update exactly once. `append` counts its bytes if it is a part of an append.
+    /// Runs one update exactly once. `append` counts its bytes if it is a part of an append. It waits while chunks of data sets take its space.
     ///
     /// # Errors
     /// `Status::outcome` says whether the update may have run.
     pub(super) async fn update(
+        self: &Arc<Self>,
+        job: &Job<'_>,
+        mut append: Option<&mut AppendRecord<'_>>,
+        limit: Option<&BatchLimit>,
+        deadline: Instant,
+    ) -> Result<UpdateDone, Status> {
+        loop {
+            // A tag that was refused stays refused.
+            match self
+                .update_with_new_tag(job, append.as_deref_mut(), limit, deadline)
+                .await
+            {
+                Err(status)
+                    if status.detail == Detail::Evicting && status.outcome == Outcome::Refused =>
+                {
+                    if self.env.now() + 2 * EVICTION_PAUSE >= deadline {
+                        return Err(waiting_for_space(status));
+                    }
+                    Box::pin(self.env.sleep(EVICTION_PAUSE)).await;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    async fn update_with_new_tag(
         self: &Arc<Self>,
         job: &Job<'_>,
         append: Option<&mut AppendRecord<'_>>,

@@ -58,7 +58,7 @@ impl Core {
         let is_file = inode.kind() == FileKind::File;
         // Nothing is stored of what programs write to other kinds.
         let is_stored = (is_file || inode.kind() == FileKind::Directory) && !is_virtual(inode.id);
-        let is_read_only = is_file && inode.data_set.is_some()
+        let is_read_only = is_file && inode.data_set.is_some() && !inode.is_replaceable()
             || is_stored && self.files.grant().is_some_and(|grant| grant.read_only);
         if wanted & WRITE != 0 && is_read_only {
             let message = format!("inode {} cannot be changed", inode.id);

@@ -288,7 +288,12 @@ impl<'a> Retries<'a> {
 fn is_cured_by_newer_map(status: &Status, used: RoutingVersion) -> bool {
     match status.detail {
         Detail::Routing(theirs) => theirs >= used,
-        Detail::None | Detail::Leader(_) | Detail::Cacheable => true,
+        Detail::None
+        | Detail::Leader(_)
+        | Detail::Cacheable
+        | Detail::Evicting
+        | Detail::InDataSet
+        | Detail::NeedsCopy(_) => true,
     }
 }
 

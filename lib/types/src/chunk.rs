@@ -26,6 +26,12 @@ impl ChunkId {
     /// The length of the encoded form.
     pub const ENCODED_LENGTH: usize = 12;
 
+    /// Stands for a file or directory as a whole when a mover is chosen for it.
+    pub fn all_of(inode: InodeId) -> Self {
+        let index = u32::MAX;
+        Self { inode, index }
+    }
+
     /// Encodes the id: inode and index, big-endian. The encoded form sorts like the id.
     pub fn to_bytes(self) -> [u8; Self::ENCODED_LENGTH] {
         let mut bytes = [0; Self::ENCODED_LENGTH];

@@ -128,12 +128,22 @@ kinds! {
     BackupOld = "backup-old", Warning;
     /// The bucket of a data set fails.
     DatasetFailing = "dataset-failing", Warning;
+    /// Files of a directory do not get into their bucket.
+    UploadFailing = "upload-failing", Warning;
+    /// Programs write a directory faster than it is uploaded.
+    UploadBehind = "upload-behind", Warning;
 }
 
 impl Kind {
     /// Those that the managers check. Only `penstock status` checks the others, because it asks the metadata servers.
     pub fn of_managers() -> impl Iterator<Item = Self> {
-        let others = [Self::MetaUnreachable, Self::BackupOld, Self::DatasetFailing];
+        let others = [
+            Self::MetaUnreachable,
+            Self::BackupOld,
+            Self::DatasetFailing,
+            Self::UploadFailing,
+            Self::UploadBehind,
+        ];
         Self::ALL
             .iter()
             .copied()

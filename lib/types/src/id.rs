@@ -116,6 +116,17 @@ impl RequestId {
     }
 }
 
+impl InodeId {
+    /// The bit that the ids of the files of data sets have, and no others. By it, storage nodes know which chunks are only a cache (protocol
+    /// DS10). These ids are still exact as floating-point numbers, which JSON uses.
+    pub const CACHED: u64 = 1 << 52;
+
+    /// Whether the chunks of this file can be fetched from a bucket again.
+    pub fn is_cached(self) -> bool {
+        self.0 / Self::CACHED == 1
+    }
+}
+
 /// The root directory.
 pub const ROOT_INODE: InodeId = InodeId(1);
 

@@ -221,6 +221,12 @@ pub enum Detail {
     Leader(String),
     /// The client may keep what the error says, for example that a name does not exist, while it has leases.
     Cacheable,
+    /// With `NoSpace`: the disk has chunks of data sets, which a mover is going to evict (protocol DS11).
+    Evicting,
+    /// With `NotFound`: the directory belongs to a data set, so a mover may find the name in the bucket (protocol DS21).
+    InDataSet,
+    /// With `ReadOnly`: this file of a data set can be changed when a mover has replaced it by a copy (protocol DS24).
+    NeedsCopy(crate::id::InodeId),
 }
 
 /// Whether a failed request has changed anything. The third outcome, done, is a reply without a `Status`.

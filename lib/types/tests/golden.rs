@@ -15,8 +15,7 @@ use types::{
     chunk::{ChunkId, ChunkMeta, PendingMeta, Update, UpdateTag},
     codec::{DecodeError, Versioned, decode, decode_body, encode, encode_body},
     data_set::{
-        DataSet, DataSetOptions, DataSetState, DataSetUse, LeftOut, Listing, ObjectFile, Work,
-        WorkKind,
+        DataSet, DataSetOptions, DataSetState, DataSetUse, Eviction, LeftOut, Listing, ObjectFile,
     },
     dentry::Dentry,
     extension::Extensions,

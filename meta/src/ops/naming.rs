@@ -32,7 +32,7 @@ pub(super) enum Naming<'a> {
 /// Gives an inode a name, stores it, and returns it. The caller has checked the permissions of the user, and that the name is free.
 ///
 /// # Errors
-/// OfDataSet; NotPermitted if the inode is protected; LinkLimit; those of quotas and caches.
+/// OfDataSet, NeedsCopy; NotPermitted if the inode is protected; LinkLimit; those of quotas and caches.
 pub(super) async fn give_name(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
@@ -42,7 +42,7 @@ pub(super) async fn give_name(
     naming: Naming<'_>,
 ) -> Result<Inode, MetaError> {
     if !matches!(naming, Naming::Create) {
-        permission::check_mutable(&inode)?;
+        permission::check_copied(&inode)?;
         permission::check_unprotected(&inode)?;
         inode.times.changed(ctx.now_ns);
     }

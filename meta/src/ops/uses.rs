@@ -104,6 +104,7 @@ uses! {
     RemoveXattr(it): it.name == store::xattr::CAPABILITY, [it.inode => Use::Change, it.inode => when(it.name == store::xattr::CAPABILITY, Use::Write)];
     SetLock(it): true, [it.inode => when(matches!(it.change, LockChange::Lock(_)), Use::Lock)];
     GetLock(it): true, [it.inode => Use::Look];
+    CheckUpload(it): false, [it.directory => Use::Search];
     CountUse(it): true, [it.data_set => Use::Look];
     SetCache(it): false, [it.top => Use::Change];
     Recount(it): false, [it.directory => Use::Change, it.directory => Use::Read];
@@ -136,5 +137,5 @@ macro_rules! not_for_grants {
 not_for_grants! {
     AcceptLoss, AddDataSet, BindUpload, ChangeDataSet, CreateTree, ImportObjects, LastBackup, ListDataSets, ListLacking,
     ListObjects, ListUploaded, ListUploads, NoteBackup, NoteUpload, PruneDataSet, RemoveTree, SetLayout,
-    ListLimits, SetQuota, MarkLacking, CorrectCounter
+    ListLimits, SetQuota, MarkLacking, CorrectCounter, PruneObjects, DescribeObjects, PublishCopy, KeepFile
 }

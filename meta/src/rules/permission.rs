@@ -70,6 +70,29 @@ pub fn check_mutable(inode: &Inode) -> Result<(), MetaError> {
     Err(MetaError::OfDataSet)
 }
 
+/// Does the same for a change of the content or the name, for which a file that can be replaced is copied first (protocol DS24).
+///
+/// # Errors
+/// OfDataSet, NeedsCopy.
+pub fn check_copied(inode: &Inode) -> Result<(), MetaError> {
+    check_mutable(inode).map_err(|refusal| match inode.is_replaceable() {
+        true => MetaError::NeedsCopy { inode: inode.id },
+        false => refusal,
+    })
+}
+
+/// The same for a change of the content by this user.
+///
+/// # Errors
+/// As `check_copied`; AccessDenied.
+pub fn check_write(who: &Identity, inode: &Inode) -> Result<(), MetaError> {
+    if !inode.is_replaceable() {
+        check_mutable(inode)?;
+    }
+    check(who, inode, Access::WRITE)?;
+    check_copied(inode)
+}
+
 const PROTECTED: MetaError = MetaError::NotPermitted {
     reason: "a file or directory is immutable or append-only; `lsattr` shows this, and root can change it with `chattr`",
 };
@@ -90,7 +113,8 @@ pub fn check_unprotected(inode: &Inode) -> Result<(), MetaError> {
 /// # Errors
 /// AccessDenied; NotPermitted because of the sticky bit or of flags, or because `victim` is a directory of a data set; OfDataSet.
 pub fn check_remove(who: &Identity, directory: &Inode, victim: &Inode) -> Result<(), MetaError> {
-    if victim.kind() == FileKind::Directory && victim.data_set.is_some() {
+    if victim.kind() == FileKind::Directory && victim.data_set.is_some() && !victim.is_replaceable()
+    {
         return Err(BOUND);
     }
     check_remove_empty(who, directory, victim)
@@ -114,7 +138,9 @@ pub fn check_remove_empty(
     if victim.data_set == Some(victim.id) {
         return Err(BOUND);
     }
-    check_mutable(victim)?;
+    if !victim.is_replaceable() {
+        check_mutable(victim)?;
+    }
     check_unprotected(directory)?;
     check_unprotected(victim)?;
     let owner = who.uid == 0 || who.uid == directory.uid || who.uid == victim.uid;

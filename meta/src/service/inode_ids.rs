@@ -2,7 +2,8 @@
 //!
 //! An id is block * 2^20 + index. A server gets the number of a block from the manager, which never gives out a number
 //! twice, whatever happens to the store of the namespace. The server hands out the indexes in order. The rest of a
-//! block is never used after a restart. Block 0 is never taken, because the root is in it.
+//! block is never used after a restart. Block 0 is never taken, because the root is in it. The ids of the files of data
+//! sets also have the bit `InodeId::CACHED`.
 //!
 //! Each client with leases takes its ids from a group of its own (protocol UN2), so that hosts share no leases on their new files.
 //!
@@ -125,7 +126,7 @@ impl InodeIds {
     async fn take_block(&self, deadline: Instant) -> Result<Block, MetaError> {
         loop {
             let number = self.cluster.take_version(deadline).await?.0;
-            if number.checked_mul(BLOCK_IDS).is_none() {
+            if number >= InodeId::CACHED / BLOCK_IDS {
                 let why = "all inode ids were handed out";
                 return Err(Status::new(StatusCode::NoSpace, why).into());
             }
@@ -194,7 +195,7 @@ impl InodeIds {
 
 /// Returns whether a store with these blocks (`id_block::load_all`) has seen an inode.
 pub fn is_known(blocks: &BTreeMap<u64, u64>, inode: InodeId) -> bool {
-    let count = blocks.get(&(inode.0 / BLOCK_IDS));
+    let count = blocks.get(&((inode.0 & !InodeId::CACHED) / BLOCK_IDS));
     count.is_some_and(|count| inode.0 % BLOCK_IDS < *count)
 }
 

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use net::Router;
 use types::{
     rpc::meta::{
-        AcceptLoss, AddDataSet, Answer, BeginBackup, BindUpload, ChangeDataSet, Close, CloseAll,
-        CorrectCounter, CountUse, Create, CreateTree, CreateUnnamed, EndBackup, GetAttr, GetLock,
-        GetQuota, GetWriters, GetXattr, ImportObjects, LastBackup, Link, ListDataSets, ListLacking,
-        ListLimits, ListObjects, ListUploaded, ListUploads, ListXattrs, Lookup, LookupAll,
-        MakeNode, MarkLacking, Mkdir, NoteBackup, NoteUpload, NoteUses, Open, PruneDataSet,
-        Publish, ReadBackup, ReadDir, Recount, RemoveSmallTree, RemoveTree, RemoveXattr, Rename,
-        Reserve, Rmdir, Run, SetAttr, SetCache, SetLayout, SetQuota, SetXattr, StatFs, Symlink,
-        Sync, Unlink, Unreserve,
+        AcceptLoss, AddDataSet, Answer, BeginBackup, BindUpload, ChangeDataSet, CheckUpload, Close,
+        CloseAll, CorrectCounter, CountUse, Create, CreateTree, CreateUnnamed, DescribeObjects,
+        EndBackup, GetAttr, GetLock, GetQuota, GetWriters, GetXattr, ImportObjects, KeepFile,
+        LastBackup, Link, ListDataSets, ListLacking, ListLimits, ListObjects, ListUploaded,
+        ListUploads, ListXattrs, Lookup, LookupAll, MakeNode, MarkLacking, Mkdir, NoteBackup,
+        NoteUpload, NoteUses, Open, PruneDataSet, PruneObjects, Publish, PublishCopy, ReadBackup,
+        ReadDir, Recount, RemoveSmallTree, RemoveTree, RemoveXattr, Rename, Reserve, Rmdir, Run,
+        SetAttr, SetCache, SetLayout, SetQuota, SetXattr, StatFs, Symlink, Sync, Unlink, Unreserve,
     },
     status::Status,
 };
@@ -60,6 +60,11 @@ pub fn router(namespace: &Arc<Namespace>) -> Router {
     let router = on::<ChangeDataSet>(router, namespace);
     let router = on::<PruneDataSet>(router, namespace);
     let router = on::<CountUse>(router, namespace);
+    let router = on::<PruneObjects>(router, namespace);
+    let router = on::<DescribeObjects>(router, namespace);
+    let router = on::<PublishCopy>(router, namespace);
+    let router = on::<KeepFile>(router, namespace);
+    let router = on::<CheckUpload>(router, namespace);
     let router = on::<ListObjects>(router, namespace);
     let router = on::<BindUpload>(router, namespace);
     let router = on::<ListUploads>(router, namespace);

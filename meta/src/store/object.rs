@@ -1,16 +1,19 @@
-//! `DOBJ` + inode id of a data set + key -> `ObjectFile`: the files of a data set in the order in which a bucket lists their objects.
-//! Keys are relative to the prefix of the data set, and those of directories end with `/`. So a listing is compared with the files
-//! page by page.
+//! `DOBJ` + inode id of a data set + key -> `ObjectFile`: the files of a data set. Keys are relative to the prefix of the data set, and those of
+//! directories end with `/`.
 //!
-//! `DGON` + the same -> nothing: the last listing did not contain this object, so its file will be removed.
+//! `DDIR` + inode id of a data set + inode id of a directory in it -> the URL of that directory. `DLRU` + inode id of a data set + the URL of a
+//! directory -> when a file in it was last used, in seconds since 1970, little-endian, 8 bytes.
 
 use kv::{KeyRange, RangeOptions, ReadMode, Transaction, key::successor};
 use types::{codec, data_set::ObjectFile, id::InodeId};
 
-use super::{bad_key, decode, inode_key, split_inode_key};
+use super::{bad_key, decode, inode_key, server::counters::number, split_inode_key};
 use crate::error::MetaError;
 
 pub(crate) const PREFIX: [u8; 4] = *b"DOBJ";
+pub(crate) const DIRECTORY: [u8; 4] = *b"DDIR";
+pub(crate) const USED: [u8; 4] = *b"DLRU";
+/// Earlier builds have written these keys during a refresh.
 pub(crate) const GONE: [u8; 4] = *b"DGON";
 
 /// A file with its key.
@@ -47,13 +50,13 @@ pub fn store(txn: &mut dyn Transaction, set: InodeId, object: &str, file: &Objec
 /// Forgets the file of an object.
 pub fn clear(txn: &mut dyn Transaction, set: InodeId, object: &str) {
     txn.clear(&keyed(PREFIX, set, object));
-    txn.clear(&keyed(GONE, set, object));
 }
 
 /// Forgets all files of a data set.
 pub fn clear_all(txn: &mut dyn Transaction, set: InodeId) {
-    txn.clear_range(KeyRange::prefix(&inode_key(PREFIX, set)));
-    clear_gone(txn, set);
+    for prefix in [PREFIX, DIRECTORY, USED, GONE] {
+        txn.clear_range(KeyRange::prefix(&inode_key(prefix, set)));
+    }
 }
 
 /// Which files of a data set to list.
@@ -65,8 +68,6 @@ pub struct Which<'a> {
     pub below: &'a str,
     /// Only keys after this one.
     pub after: &'a str,
-    /// Only keys up to this one.
-    pub up_to: Option<&'a str>,
 }
 
 /// The records of the keys that belong to a part of a set (`is_below`) and follow `after`.
@@ -89,10 +90,7 @@ pub async fn list(
     options: RangeOptions,
     mode: ReadMode,
 ) -> Result<(Vec<Keyed>, bool), MetaError> {
-    let mut range = range_below(PREFIX, which.set, which.below, which.after);
-    if let Some(up_to) = which.up_to {
-        range.end = range.end.min(successor(&keyed(PREFIX, which.set, up_to)));
-    }
+    let range = range_below(PREFIX, which.set, which.below, which.after);
     if range.is_empty() {
         return Ok((Vec::new(), false));
     }
@@ -104,31 +102,46 @@ pub async fn list(
     Ok((files.collect::<Result<_, MetaError>>()?, page.more))
 }
 
-/// Notes that the bucket has no such object any more.
-pub fn mark_gone(txn: &mut dyn Transaction, set: InodeId, object: &str) {
-    txn.set(&keyed(GONE, set, object), b"");
+fn directory_key(set: InodeId, directory: InodeId) -> Vec<u8> {
+    [&inode_key(DIRECTORY, set)[..], &directory.0.to_be_bytes()].concat()
 }
 
-/// Forgets which objects are gone.
-pub fn clear_gone(txn: &mut dyn Transaction, set: InodeId) {
-    txn.clear_range(KeyRange::prefix(&inode_key(GONE, set)));
+/// Writes the URL of a directory.
+pub fn store_url(txn: &mut dyn Transaction, set: InodeId, directory: InodeId, url: &str) {
+    txn.set(&directory_key(set, directory), url.as_bytes());
 }
 
-/// Some objects that are gone, the last ones first, and whether there are more.
-pub async fn gone(
+/// The URL of a directory.
+pub async fn load_url(
     txn: &mut dyn Transaction,
     set: InodeId,
-    limit: usize,
-) -> Result<(Vec<String>, bool), MetaError> {
-    let range = KeyRange::prefix(&inode_key(GONE, set));
-    let options = RangeOptions {
-        limit,
-        reverse: true,
-    };
-    let page = txn.get_range(range, options, ReadMode::Serializable);
-    let page = page.await?;
-    let objects = page.items.iter().map(|(key, _)| object_of(GONE, key));
-    Ok((objects.collect::<Result<_, _>>()?, page.more))
+    directory: InodeId,
+) -> Result<Option<String>, MetaError> {
+    let key = directory_key(set, directory);
+    let value = txn.get(&key, ReadMode::Snapshot).await?;
+    Ok(value.map(|value| String::from_utf8_lossy(&value).into_owned()))
+}
+
+/// Forgets the URL and the last use of a directory.
+pub fn clear_directory(txn: &mut dyn Transaction, set: InodeId, directory: InodeId, url: &str) {
+    txn.clear(&directory_key(set, directory));
+    txn.clear(&keyed(USED, set, url));
+}
+
+/// Notes that a file of the directory with this URL was used. Conflicts with nothing.
+pub fn note_use(txn: &mut dyn Transaction, set: InodeId, url: &str, now_s: u64) {
+    txn.atomic_max(&keyed(USED, set, url), now_s);
+}
+
+/// When that was last; 0 if never.
+pub async fn last_use(
+    txn: &mut dyn Transaction,
+    set: InodeId,
+    url: &str,
+) -> Result<u64, MetaError> {
+    let key = keyed(USED, set, url);
+    let value = txn.get(&key, ReadMode::Snapshot).await?;
+    value.map_or(Ok(0), |value| number(&key, &value))
 }
 
 #[cfg(test)]
@@ -154,20 +167,15 @@ mod tests {
             store(&mut *txn, InodeId(71), object, &file);
         }
         let mut inodes = Vec::new();
-        for (below, after, up_to, limit, reverse) in [
-            ("", "", None, 9, false),
-            ("a/", "", None, 9, false),
-            ("a", "", None, 9, false),
-            ("", "a", Some("a/b"), 9, false),
-            ("", "", None, 2, true),
-            ("", "b", Some("a"), 9, false),
+        for (below, after, limit, reverse) in [
+            ("", "", 9, false),
+            ("a/", "", 9, false),
+            ("a", "", 9, false),
+            ("", "a", 2, false),
+            ("", "", 2, true),
+            ("a/", "b", 9, false),
         ] {
-            let which = Which {
-                set,
-                below,
-                after,
-                up_to,
-            };
+            let which = Which { set, below, after };
             let options = RangeOptions { limit, reverse };
             let mode = ReadMode::Snapshot;
             let (files, more) = list(&mut *txn, which, options, mode).await.unwrap();
@@ -178,25 +186,10 @@ mod tests {
             (vec![1, 2, 3, 4], false),
             (vec![2, 3], false),
             (vec![1], false),
-            (vec![2, 3], false),
+            (vec![2, 3], true),
             (vec![4, 3], true),
             (Vec::new(), false),
         ];
         assert_eq!(inodes, expected);
-    }
-
-    #[tokio::test]
-    async fn what_is_gone_is_removed_from_the_end() {
-        let kv = MemKv::new();
-        let mut txn = kv.begin();
-        let set = InodeId(70);
-        for object in ["a", "a/b", "c"] {
-            mark_gone(&mut *txn, set, object);
-        }
-        let (objects, more) = gone(&mut *txn, set, 2).await.unwrap();
-        assert_eq!((objects.join(" "), more), ("c a/b".to_owned(), true));
-        clear(&mut *txn, set, "c");
-        clear_gone(&mut *txn, set);
-        assert_eq!(gone(&mut *txn, set, 2).await, Ok((Vec::new(), false)));
     }
 }

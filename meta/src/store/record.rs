@@ -122,6 +122,8 @@ pub fn read(key: &[u8], value: &[u8]) -> Result<Record, MetaError> {
         | data_set::USE
         | object::PREFIX
         | object::GONE
+        | object::DIRECTORY
+        | object::USED
         | upload::PREFIX
         | upload::FILE
         | protected::PREFIX

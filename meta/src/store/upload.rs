@@ -63,6 +63,17 @@ pub fn store_file(txn: &mut dyn Transaction, directory: InodeId, key: &str, file
     txn.set(&keyed(FILE, directory, key), &codec::encode(file));
 }
 
+/// What is known of the object with this key. Conflicts when it changes.
+pub async fn load_file(
+    txn: &mut dyn Transaction,
+    directory: InodeId,
+    key: &str,
+) -> Result<Option<UploadedFile>, MetaError> {
+    let key = keyed(FILE, directory, key);
+    let value = txn.get(&key, ReadMode::Serializable).await?;
+    value.map(|value| decode(&key, &value)).transpose()
+}
+
 /// Forgets what was uploaded for a file.
 pub fn clear_file(txn: &mut dyn Transaction, directory: InodeId, key: &str) {
     txn.clear(&keyed(FILE, directory, key));

@@ -12,7 +12,7 @@ use http::{
 use reqwest::Response;
 use types::{checksum::Checksum, id::InodeId};
 
-use super::{Bucket, Failure, header, read_text};
+use super::{Bucket, Failure, header, path_of, read_text, text_of};
 use crate::answers::{self, UploadedPart};
 
 /// Says from which directory and which version of a file an object comes. So a mover recognizes an object of its own, also if it has not got the
@@ -23,6 +23,8 @@ const ATTEMPTS: u32 = 4;
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 const CHECKSUM: HeaderName = HeaderName::from_static("x-amz-checksum-crc32c");
+const ENCRYPTION: HeaderName = HeaderName::from_static("x-amz-server-side-encryption");
+const KMS_KEY: HeaderName = HeaderName::from_static("x-amz-server-side-encryption-aws-kms-key-id");
 const ALGORITHM: HeaderName = HeaderName::from_static("x-amz-checksum-algorithm");
 
 /// A new object.
@@ -45,7 +47,7 @@ pub(crate) enum Present {
     /// Another version that was uploaded from the same directory.
     Own(String),
     /// An object that was not uploaded from here.
-    Foreign,
+    Foreign(String),
 }
 
 /// The checksum as the bucket expects it: the bytes of the number, most significant first, in Base64.
@@ -71,6 +73,17 @@ impl Bucket {
         Ok(headers)
     }
 
+    /// The headers of the request that begins an object.
+    fn describe(&self, object: &NewObject<'_>) -> Result<HeaderMap, Failure> {
+        let mut headers = HeaderMap::new();
+        headers.insert(VERSION, header(object.version)?);
+        if !self.config.kms_key.is_empty() {
+            headers.insert(ENCRYPTION, header("aws:kms")?);
+            headers.insert(KMS_KEY, header(&self.config.kms_key)?);
+        }
+        Ok(headers)
+    }
+
     /// Creates an object with one request, or replaces the one with this entity tag. Returns the new entity tag.
     ///
     /// # Errors
@@ -82,9 +95,9 @@ impl Bucket {
         data: Bytes,
     ) -> Result<String, Failure> {
         let mut headers = self.condition(replaces)?;
-        headers.insert(VERSION, header(object.version)?);
+        headers.extend(self.describe(object)?);
         headers.insert(CHECKSUM, header(&checksum_of(&data))?);
-        let url = self.url_of(object.key);
+        let url = path_of(object.key, &[]);
         let response = self.write(object, Method::PUT, &url, headers, data).await?;
         self.etag_of(&response)
     }
@@ -93,10 +106,9 @@ impl Bucket {
     pub(crate) async fn begin(&self, object: &NewObject<'_>) -> Result<String, Failure> {
         // The object is completed with a condition.
         self.condition("")?;
-        let mut headers = HeaderMap::new();
-        headers.insert(VERSION, header(object.version)?);
+        let mut headers = self.describe(object)?;
         headers.insert(ALGORITHM, header("CRC32C")?);
-        let url = format!("{}?uploads=", self.url_of(object.key));
+        let url = path_of(object.key, &[("uploads", "")]);
         let response = self.write(object, Method::POST, &url, headers, Bytes::new());
         let text = read_text(response.await?).await?;
         answers::upload_id(&text).map_err(|error| self.odd(&error))
@@ -113,10 +125,9 @@ impl Bucket {
         let (checksum, size) = (checksum_of(&data), data.len() as u64);
         let mut headers = HeaderMap::new();
         headers.insert(CHECKSUM, header(&checksum)?);
-        let url = format!(
-            "{}?partNumber={number}&uploadId={}",
-            self.url_of(object.key),
-            encoded(id)
+        let url = path_of(
+            object.key,
+            &[("partNumber", &number.to_string()), ("uploadId", id)],
         );
         let response = self.write(object, Method::PUT, &url, headers, data).await?;
         Ok(UploadedPart {
@@ -138,10 +149,9 @@ impl Bucket {
     ) -> Result<Vec<UploadedPart>, Failure> {
         let (mut found, mut after) = (Vec::new(), 0);
         loop {
-            let url = format!(
-                "{}?part-number-marker={after}&uploadId={}",
-                self.url_of(object.key),
-                encoded(id)
+            let url = path_of(
+                object.key,
+                &[("part-number-marker", &after.to_string()), ("uploadId", id)],
             );
             let headers = HeaderMap::new();
             let response = self.write(object, Method::GET, &url, headers, Bytes::new());
@@ -166,7 +176,7 @@ impl Bucket {
         id: &str,
         parts: &[UploadedPart],
     ) -> Result<String, Failure> {
-        let url = format!("{}?uploadId={}", self.url_of(object.key), encoded(id));
+        let url = path_of(object.key, &[("uploadId", id)]);
         let body = Bytes::from(answers::complete(parts));
         let headers = self.condition(replaces)?;
         let response = self.write(object, Method::POST, &url, headers, body);
@@ -176,7 +186,7 @@ impl Bucket {
 
     /// Removes the parts of an object that was not completed.
     pub(crate) async fn abort(&self, object: &NewObject<'_>, id: &str) -> Result<(), Failure> {
-        let url = format!("{}?uploadId={}", self.url_of(object.key), encoded(id));
+        let url = path_of(object.key, &[("uploadId", id)]);
         let headers = HeaderMap::new();
         let aborted = self.write(object, Method::DELETE, &url, headers, Bytes::new());
         match aborted.await {
@@ -185,9 +195,27 @@ impl Bucket {
         }
     }
 
+    /// Removes an object if it has this entity tag.
+    pub(crate) async fn remove(&self, object: &NewObject<'_>, etag: &str) -> Result<(), Failure> {
+        // Not all services check the condition of this request.
+        match self.present(object).await? {
+            Present::Same(present) | Present::Own(present) | Present::Foreign(present)
+                if present == etag => {}
+            _ => return Ok(()),
+        }
+        let (url, headers) = (path_of(object.key, &[]), self.condition(etag)?);
+        match self
+            .write(object, Method::DELETE, &url, headers, Bytes::new())
+            .await
+        {
+            Ok(_) | Err(Failure::Changed) => Ok(()),
+            Err(failure) => Err(failure),
+        }
+    }
+
     /// Looks which object is there now.
     pub(crate) async fn present(&self, object: &NewObject<'_>) -> Result<Present, Failure> {
-        let url = self.url_of(object.key);
+        let url = path_of(object.key, &[]);
         let headers = HeaderMap::new();
         let head = self.write(object, Method::HEAD, &url, headers, Bytes::new());
         let response = match head.await {
@@ -203,7 +231,7 @@ impl Bucket {
             Some(version) if directory(version) == directory(object.version) => {
                 Present::Own(self.etag_of(&response)?)
             }
-            _ => Present::Foreign,
+            _ => Present::Foreign(self.etag_of(&response)?),
         })
     }
 
@@ -233,17 +261,7 @@ impl Bucket {
     }
 
     fn etag_of(&self, response: &Response) -> Result<String, Failure> {
-        let etag = response.headers().get(ETAG);
-        let etag = etag.and_then(|etag| etag.to_str().ok());
-        etag.map(str::to_owned)
-            .ok_or_else(|| self.odd("an answer has no entity tag"))
+        let etag = text_of(response, ETAG).map(str::to_owned);
+        etag.ok_or_else(|| self.odd("an answer has no entity tag"))
     }
-
-    fn odd(&self, what: &str) -> Failure {
-        Failure::Again(format!("{}: {what}", self.url))
-    }
-}
-
-fn encoded(id: &str) -> impl std::fmt::Display + '_ {
-    percent_encoding::utf8_percent_encode(id, super::ENCODED)
 }

@@ -59,6 +59,22 @@ impl LocalBucket {
                 Some(_) => respond(StatusCode::NO_CONTENT, String::new()),
                 None => error(StatusCode::NOT_FOUND, "NoSuchUpload"),
             },
+            ("DELETE", None) if !self.may_replace(change) => {
+                error(StatusCode::PRECONDITION_FAILED, "PreconditionFailed")
+            }
+            ("DELETE", None) => {
+                let file = match self.find(change.key).map(|object| object.content) {
+                    Some(Content::File(path)) if self.directory.is_some() => fs::remove_file(path),
+                    _ => Ok(()),
+                };
+                self.remove(change.key);
+                respond(
+                    file.map_or(StatusCode::INTERNAL_SERVER_ERROR, |()| {
+                        StatusCode::NO_CONTENT
+                    }),
+                    String::new(),
+                )
+            }
             _ => error(StatusCode::METHOD_NOT_ALLOWED, "MethodNotAllowed"),
         }
     }
@@ -125,7 +141,11 @@ impl LocalBucket {
 
     fn begin(&self, change: &Change<'_>) -> Response<Body> {
         let mut uploads = self.uploads.lock();
-        let id = format!("upload-{}", uploads.len() + 1);
+        let id = format!(
+            "upload-{}",
+            self.begun
+                .fetch_add(1, std::sync::atomic::Ordering::Relaxed)
+        );
         let parts = Parts {
             version: change.headers.get(VERSION).cloned(),
             ..Parts::default()

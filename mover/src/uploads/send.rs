@@ -5,7 +5,11 @@ use std::{ops::Range, sync::Arc};
 use bytes::Bytes;
 use client::Found;
 use common::buf::SharedBuf;
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use futures::{
+    StreamExt as _, TryStreamExt as _,
+    future::{BoxFuture, Shared},
+    stream,
+};
 use types::{
     inode::Inode,
     layout::Layout,
@@ -22,6 +26,8 @@ use crate::{
 
 /// Longer files are uploaded in parts of at least this size.
 const PART_BYTES: u64 = 16 << 20;
+/// A longer file that has to wait for others is uploaded in parts too, because then only the last request waits.
+const EARLY_BYTES: u64 = 1 << 20;
 /// The most parts of an object, and its greatest length (Amazon S3 User Guide: Multipart upload limits).
 const PARTS_MAX: u64 = 10_000;
 const OBJECT_MAX: u64 = 5 << 40;
@@ -33,10 +39,30 @@ pub(super) enum Sent {
     Done(UploadedFile),
     /// A program has it open for writing.
     Open,
-    /// It is being changed, or was removed. The next look decides again.
+    /// It is being changed. The next look decides again.
     Changed,
+    /// It was removed.
+    Gone,
+    /// An older file is not in the bucket.
+    Waits,
     /// It cannot be uploaded, and this will not pass by itself.
     Refused(String),
+}
+
+/// A file on its way.
+pub(super) struct Outgoing<'a> {
+    pub(super) key: &'a str,
+    pub(super) inode: &'a Inode,
+    /// Its content, if that was read already. Then the file may change.
+    pub(super) content: Option<Bytes>,
+    /// What is known of its object.
+    pub(super) before: UploadedFile,
+    /// This has failed before, so the bucket is asked before content is sent.
+    pub(super) is_conflict: bool,
+    /// Older files are still being sent.
+    pub(super) waits: bool,
+    /// Waits for them, and returns whether the object may appear.
+    pub(super) turn: Shared<BoxFuture<'a, bool>>,
 }
 
 /// Where the files of a directory go.
@@ -70,21 +96,17 @@ impl Uploads {
         })
     }
 
-    /// Uploads a file if it is finished. `is_conflict`: this has failed before, so the bucket is asked before content is sent.
+    /// Uploads a file that is finished.
     pub(super) async fn send(
         &self,
         target: &Target<'_>,
-        key: &str,
-        inode: &Inode,
-        before: UploadedFile,
-        is_conflict: bool,
+        file: &Outgoing<'_>,
     ) -> Result<Sent, Status> {
-        let (Some(version), Some(layout)) = (FileVersion::of(inode), inode.layout()) else {
+        let (key, before) = (file.key, &file.before);
+        let (Some(version), Some(layout)) = (FileVersion::of(file.inode), file.inode.layout())
+        else {
             return Ok(Sent::Changed);
         };
-        if let Some(other) = self.check(version).await? {
-            return Ok(other);
-        }
         let (object_key, text) = (target.key_of(key), target.text_of(&version));
         let object = NewObject {
             upload: target.upload.directory,
@@ -92,38 +114,39 @@ impl Uploads {
             version: &text,
         };
         let bucket = &*target.bucket;
-        let is_long = version.length > PART_BYTES;
+        let is_long = version.length
+            > if file.waits || before.partial.is_some() {
+                EARLY_BYTES
+            } else {
+                PART_BYTES
+            };
         let mut decision = Decision::Free(before.etag.clone());
-        if is_long || is_conflict {
-            decision = decide(bucket, &object).await?;
+        if is_long || file.is_conflict {
+            decision = decide(bucket, &object, before).await?;
         }
         // The second attempt follows if the object that was expected there has been removed, or was replaced from here.
         for _ in 0..2 {
             let replaces = match decision {
                 Decision::Free(replaces) => replaces,
                 Decision::Done(etag) => {
-                    self.abort(target, key, &before).await?;
+                    self.abort(target, key, before).await?;
                     return Ok(Sent::done(version, etag));
                 }
                 Decision::Foreign => return Ok(Sent::foreign()),
             };
             let sent = match is_long {
                 true => {
-                    self.send_parts(target, &object, version, layout, key, &before, &replaces)
+                    self.send_parts(target, &object, version, layout, file, &replaces)
                         .await?
                 }
                 false => {
-                    let _memory = self.memory.reserve(version.length).await;
-                    let data = self.read(version, layout, 0..version.length).await?;
-                    match self.check(version).await? {
-                        None => Ok(bucket.put(&object, &replaces, data).await),
-                        Some(other) => Err(other),
-                    }
+                    self.send_whole(target, &object, version, layout, file, &replaces)
+                        .await?
                 }
             };
             match sent {
                 Ok(Ok(etag)) => return Ok(Sent::done(version, etag)),
-                Ok(Err(Failure::Changed)) => decision = decide(bucket, &object).await?,
+                Ok(Err(Failure::Changed)) => decision = decide(bucket, &object, before).await?,
                 Ok(Err(failure)) => return Err(failure.into()),
                 Err(other) => return Ok(other),
             }
@@ -142,18 +165,46 @@ impl Uploads {
         })
     }
 
-    /// Uploads a file in parts. The inner result is that of the bucket; the outer error says why nothing was completed.
+    /// Uploads a file with one request. The inner result is that of the bucket; the outer error says why nothing was sent.
+    async fn send_whole(
+        &self,
+        target: &Target<'_>,
+        object: &NewObject<'_>,
+        version: FileVersion,
+        layout: &Layout,
+        file: &Outgoing<'_>,
+        replaces: &str,
+    ) -> Result<Result<Result<String, Failure>, Sent>, Status> {
+        // Before memory is reserved, which the older files may need.
+        if !file.turn.clone().await {
+            return Ok(Err(Sent::Waits));
+        }
+        self.abort(target, file.key, &file.before).await?;
+        let _memory = self.memory.reserve(version.length).await;
+        let data = match &file.content {
+            Some(content) => content.clone(),
+            None => {
+                let data = self.read(version, layout, 0..version.length).await?;
+                if let Err(other) = self.check(version).await? {
+                    return Ok(Err(other));
+                }
+                data
+            }
+        };
+        Ok(Ok(target.bucket.put(object, replaces, data).await))
+    }
+
+    /// The same in parts.
     async fn send_parts(
         &self,
         target: &Target<'_>,
         object: &NewObject<'_>,
         version: FileVersion,
         layout: &Layout,
-        key: &str,
-        before: &UploadedFile,
+        file: &Outgoing<'_>,
         replaces: &str,
     ) -> Result<Result<Result<String, Failure>, Sent>, Status> {
-        let bucket = &*target.bucket;
+        let (bucket, key, before) = (&*target.bucket, file.key, &file.before);
         let partial = before.partial.as_ref();
         let same = partial.filter(|partial| partial.version == version);
         if same.is_none() {
@@ -166,9 +217,12 @@ impl Uploads {
             bucket.abort(object, &id).await?;
             return Ok(Err(Sent::Changed));
         };
-        if let Some(other) = self.check(version).await? {
+        if let Err(other) = self.check(version).await? {
             bucket.abort(object, &id).await?;
             return Ok(Err(other));
+        }
+        if !file.turn.clone().await {
+            return Ok(Err(Sent::Waits));
         }
         let completed = bucket.complete(object, replaces, &id, &parts).await;
         if completed == Err(Failure::Changed) {
@@ -233,8 +287,8 @@ impl Uploads {
                 if let Some(same) = same {
                     return Ok(Some(same));
                 }
-                // Otherwise a very long file would hold up the others after it was removed.
-                if matches!(self.check(version).await?, Some(Sent::Changed)) {
+                // Otherwise a very long file would hold up the others after it was changed.
+                if matches!(self.check(version).await?, Err(Sent::Changed | Sent::Gone)) {
                     return Ok(None);
                 }
                 let _memory = self.memory.reserve(range.end - range.start).await;
@@ -265,27 +319,31 @@ impl Uploads {
         Ok(())
     }
 
-    /// Checks that a file still has this version, and that no program has it open for writing. Returns what is different.
-    async fn check(&self, version: FileVersion) -> Result<Option<Sent>, Status> {
+    /// Checks that a file still has this version, and that no program has it open for writing. Returns the number of its names, or what is different.
+    pub(super) async fn check(&self, version: FileVersion) -> Result<Result<u32, Sent>, Status> {
         if version.length > OBJECT_MAX {
             let reason = "the file is longer than 5 TiB, the limit of objects";
-            return Ok(Some(Sent::Refused(reason.to_owned())));
+            return Ok(Err(Sent::Refused(reason.to_owned())));
         }
         let request = InodeRequest {
             inode: version.inode,
         };
-        match self.duty.ask::<GetWriters>(&request).await {
-            Ok((inode, _)) if FileVersion::of(&inode) != Some(version) => Ok(Some(Sent::Changed)),
-            Ok((_, is_written)) => Ok(is_written.then_some(Sent::Open)),
-            Err(status) if status.code == StatusCode::Stale => Ok(Some(Sent::Changed)),
-            Err(status) if status.code == StatusCode::DataLost => {
-                Ok(Some(Sent::Refused(status.message)))
+        Ok(match self.duty.ask::<GetWriters>(&request).await {
+            Ok((inode, is_written)) if has_content(&inode, version) && !is_written => {
+                Ok(inode.nlink)
             }
-            Err(status) => Err(status),
-        }
+            Ok((inode, _)) if inode.nlink == 0 => Err(Sent::Gone),
+            Ok((inode, _)) if has_content(&inode, version) => Err(Sent::Open),
+            Ok(_) => Err(Sent::Changed),
+            Err(status) if status.code == StatusCode::Stale => Err(Sent::Gone),
+            Err(status) if status.code == StatusCode::DataLost => {
+                Err(Sent::Refused(status.message))
+            }
+            Err(status) => return Err(status),
+        })
     }
 
-    async fn read(
+    pub(super) async fn read(
         &self,
         version: FileVersion,
         layout: &Layout,
@@ -311,7 +369,7 @@ impl Uploads {
         };
         match self.duty.ask::<GetWriters>(&request).await {
             Ok((inode, is_written)) => {
-                Ok(!is_written && inode.is_dense() && FileVersion::of(&inode) == Some(version))
+                Ok(!is_written && inode.is_dense() && has_content(&inode, version))
             }
             Err(status) if status.code == StatusCode::Stale => Ok(false),
             Err(status) => Err(status),
@@ -324,24 +382,43 @@ impl Sent {
         Self::Done(UploadedFile {
             version: Some(version),
             etag,
-            partial: None,
+            ..UploadedFile::default()
         })
     }
 
     fn foreign() -> Self {
         Self::Refused(
-            "there is another object, which was not uploaded from here; remove or rename one of them"
+            "there is another object, which this cluster has not seen; both stay until one of them is removed or renamed"
                 .to_owned(),
         )
     }
 }
 
-async fn decide(bucket: &Bucket, object: &NewObject<'_>) -> Result<Decision, Status> {
+/// Whether a file still has the content of this version.
+fn has_content(inode: &Inode, version: FileVersion) -> bool {
+    // The removal of the last name counts as a write (protocol DU3). A real one changes the modification time.
+    let is_same = |now: FileVersion| {
+        now == version
+            || inode.nlink == 0
+                && FileVersion {
+                    written_by: version.written_by,
+                    ..now
+                } == version
+    };
+    FileVersion::of(inode).is_some_and(is_same)
+}
+
+async fn decide(
+    bucket: &Bucket,
+    object: &NewObject<'_>,
+    before: &UploadedFile,
+) -> Result<Decision, Status> {
     Ok(match bucket.present(object).await? {
         Present::Nothing => Decision::Free(String::new()),
         Present::Own(etag) => Decision::Free(etag),
         Present::Same(etag) => Decision::Done(etag),
-        Present::Foreign => Decision::Foreign,
+        Present::Foreign(etag) if etag == before.etag => Decision::Free(etag),
+        Present::Foreign(_) => Decision::Foreign,
     })
 }
 
@@ -357,6 +434,16 @@ impl AsRef<[u8]> for Owner {
 impl Target<'_> {
     fn key_of(&self, key: &str) -> String {
         format!("{}{key}", self.prefix)
+    }
+
+    /// Removes the object with this key, if it has this entity tag.
+    pub(super) async fn remove(&self, key: &str, etag: &str) -> Result<(), Status> {
+        let object = NewObject {
+            upload: self.upload.directory,
+            key: &self.key_of(key),
+            version: "",
+        };
+        Ok(self.bucket.remove(&object, etag).await?)
     }
 
     /// A version of a file as the bucket keeps it beside the object.

@@ -421,13 +421,18 @@ impl Engine {
         self.inner.watched.times()
     }
 
-    /// Bytes of the slots that a target uses; 0 for a target that is not on this disk.
+    /// The part of the used space that belongs to data sets (protocol DS10).
+    pub fn cached_bytes(&self) -> u64 {
+        self.inner.state.lock().cached_bytes()
+    }
+
+    /// Bytes of the slots that a target uses, without those of data sets; 0 for a target that is not on this disk.
     pub fn used_by(&self, target: TargetId) -> u64 {
         let state = self.inner.state.lock();
         state
             .targets
             .get(&target)
-            .map_or(0, |target| target.used_bytes)
+            .map_or(0, |target| target.used_bytes - target.cached_bytes)
     }
 
     /// Why the disk is out of service; `None` when it is in service.

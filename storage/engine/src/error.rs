@@ -6,7 +6,7 @@ use common::data_dir::DataDirError;
 use types::{
     chunk::ChunkId,
     id::{ChainId, TargetId},
-    status::{Status, StatusCode},
+    status::{Detail, Status, StatusCode},
     version::ChunkVersion,
 };
 
@@ -26,6 +26,8 @@ pub enum EngineError {
         used_bytes: u64,
         /// Bytes that chunks may take.
         capacity_bytes: u64,
+        /// The disk has chunks of data sets, which have to make room for this one (protocol DS11).
+        is_evicting: bool,
     },
     /// Stored bytes do not match their checksum.
     #[error("chunk {chunk} is damaged: block {block} does not match its checksum")]
@@ -125,7 +127,13 @@ impl From<EngineError> for Status {
             EngineError::NotFound { .. } => StatusCode::ChunkNotFound,
             EngineError::Failed { .. } => StatusCode::DiskFailed,
         };
-        Status::new(code, error.to_string())
+        let detail = match error {
+            EngineError::NoSpace {
+                is_evicting: true, ..
+            } => Detail::Evicting,
+            _ => Detail::None,
+        };
+        Status::new(code, error.to_string()).with_detail(detail)
     }
 }
 

@@ -427,6 +427,7 @@ impl SlotPool {
             slot_bytes: u64::from(class.slot_bytes()),
             used_bytes: space.used_bytes,
             capacity_bytes: space.capacity_bytes,
+            is_evicting: false,
         }
     }
 

@@ -24,6 +24,8 @@ pub(crate) struct TargetState {
     pub(crate) chain: ChainId,
     /// Bytes of all slots that its chunks use.
     pub(crate) used_bytes: u64,
+    /// The part of them that belongs to data sets.
+    pub(crate) cached_bytes: u64,
     /// Set while the target is being removed.
     pub(crate) removing: bool,
     pub(crate) chunks: BTreeMap<ChunkId, Record>,
@@ -35,9 +37,18 @@ impl TargetState {
         Self {
             chain,
             used_bytes: 0,
+            cached_bytes: 0,
             removing: false,
             chunks: BTreeMap::new(),
             channels: ChannelTable::default(),
+        }
+    }
+
+    /// Counts the bytes of slots that a chunk has taken and freed.
+    pub(crate) fn count(&mut self, chunk: ChunkId, added: u64, removed: u64) {
+        self.used_bytes = self.used_bytes + added - removed;
+        if chunk.inode.is_cached() {
+            self.cached_bytes = self.cached_bytes + added - removed;
         }
     }
 
@@ -83,6 +94,12 @@ impl State {
         state.ok_or(EngineError::UnknownTarget { target })
     }
 
+    /// The bytes of the slots that belong to data sets, in the targets that stay.
+    pub(crate) fn cached_bytes(&self) -> u64 {
+        let staying = self.targets.values().filter(|target| !target.removing);
+        staying.map(|target| target.cached_bytes).sum()
+    }
+
     pub(crate) fn record(&self, key: ChunkKey) -> Option<&Record> {
         self.targets.get(&key.target)?.chunks.get(&key.chunk)
     }
@@ -97,7 +114,7 @@ impl State {
             None => target.chunks.remove(&key.chunk),
         };
         let removed = before.as_ref().map_or(0, Record::slot_bytes);
-        target.used_bytes = target.used_bytes + added - removed;
+        target.count(key.chunk, added, removed);
         before
     }
 

@@ -318,13 +318,22 @@ fn the_successor_of_a_writer_that_was_silent_appends_nothing_twice() {
 #[test]
 fn a_write_during_the_end_of_the_lease_replaces_nothing() {
     let hosts = Hosts::new();
+    // No program can start later: it would close its copy of a descriptor, and wait for the mount.
+    let (first, mut starter) = (hosts.cluster.serving_pid(), Command::new("sh"));
+    starter.args([
+        "-c",
+        r#"read line && exec "$0" dev start storage-1 --data "$1""#,
+    ]);
+    starter.arg(tests::binary::path()).arg(hosts.cluster.dir());
+    let mut starter = starter.stdin(Stdio::piped()).spawn().expect("sh runs");
     let (path, kept) = (hosts.cluster.mount().join("file"), hosts.create("file"));
     kept.write_all_at(b"first", 0).expect("it can be written");
     // It gives its lease back (protocol LE13).
     wait::pause(IDLE_LIMIT * 3);
     write_synced(hosts.create("second"), OLD);
-    let (leased, meta) = (open(&path, false), Paused(hosts.cluster.pid("meta-1")));
+    let meta = Paused(hosts.cluster.pid("meta-1"));
     hosts.write_unsent([]);
+    let leased = open(&path, false);
     process::signal(meta.0, Signal::STOP);
     drop(leased);
     wait::pause(Duration::from_millis(50));
@@ -332,8 +341,10 @@ fn a_write_during_the_end_of_the_lease_replaces_nothing() {
         .expect("it can be written");
     drop(meta);
     wait::pause(Duration::from_millis(100));
-    let (paused, begun) = (hosts.pause(), wait::now());
-    hosts.cluster.start("storage-1");
+    process::signal(first, Signal::STOP);
+    let (paused, begun) = (Paused(first), wait::now());
+    writeln!(starter.stdin.take().expect("a pipe")).expect("it waits");
+    assert!(starter.wait().expect("it ends").success());
     write_synced(open(&hosts.there("file"), false), NEW);
     wait::pause((CUT_OFF + Duration::from_secs(4)).saturating_sub(wait::now() - begun));
     drop(paused);

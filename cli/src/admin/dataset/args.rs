@@ -1,6 +1,7 @@
 //! The arguments of `penstock admin dataset`.
 
 use clap::{Args as ClapArgs, Subcommand};
+use types::data_set::PREFETCH_USUAL;
 
 use crate::{admin::file::parse_chunk_size, units};
 
@@ -17,7 +18,8 @@ pub(crate) enum DatasetVerb {
     },
     /// Fetch files before programs read them.
     #[command(after_help = "\
-The movers fetch the files in the background. Ctrl-C only stops watching them.
+The movers fetch the files while the command runs. If it is interrupted, the same command fetches the rest. It
+fails if there is no room for everything. Any key that may read the files will do.
 
 Examples:
   penstock admin dataset load /data/imagenet
@@ -31,15 +33,17 @@ Examples:
         /// The data set, or a file or directory in it.
         path: String,
     },
-    /// List the bucket again, and apply what has changed.
+    /// List the bucket or a part of it again, and apply what has changed.
     #[command(after_help = "\
 New objects get files, changed ones replace their files, and files of vanished ones are removed. A program
 that has a file open keeps reading the old version, as long as its data is here.
 
 If more than a tenth of the objects has vanished, no file is removed: the bucket may be damaged or the wrong
-one. Use --force if this is right.")]
+one. Use --force if this is right.
+
+A data set that was added with --upload can be refreshed with the key of a client too.")]
     Refresh {
-        /// The data set.
+        /// The data set, or a file or directory in it.
         path: String,
         /// Only show what has changed.
         #[arg(long)]
@@ -51,8 +55,8 @@ one. Use --force if this is right.")]
     /// Let the finished files of a directory appear in a bucket.
     #[command(after_help = "\
 A file is uploaded when no program has it open for writing and it was not changed for 10 s. Objects appear as
-a whole, and in each directory in the order in which the files were finished. So a checkpoint is complete when
-its last file is there.
+a whole, and each only after all older files below its directory. So a checkpoint is complete when its last
+file is there. The newest checkpoint goes first. Symbolic links are not uploaded, and `wait` names them.
 
 An object that was not uploaded from here is never replaced. Removing a file here leaves its object, and a
 renamed file is uploaded again under its new name.
@@ -63,7 +67,7 @@ Examples:
   penstock admin dataset uploads                          show what is in the bucket
   penstock admin dataset upload /checkpoints --stop")]
     Upload {
-        /// The directory, starting at the root of the file system.
+        /// The directory, starting at the root of the file system. It is created if it is missing.
         path: String,
         /// The bucket, or a prefix in it: s3://BUCKET/PREFIX.
         #[arg(required_unless_present = "stop")]
@@ -74,7 +78,7 @@ Examples:
     },
     /// List the directories that are uploaded.
     Uploads,
-    /// Wait until everything below a path is in the bucket.
+    /// Wait until everything below a path is in the bucket. Any key that may list the files will do.
     Wait {
         /// A path in a directory that is uploaded.
         path: String,
@@ -94,16 +98,20 @@ program on any machine reads it, and then comes from the disks of the cluster.
 The files cannot be changed, not even by root. Programs can create files beside them. Keys that cannot be paths are
 left out; `show` lists them.
 
+With --upload, the directory is also written to the same prefix, and programs can replace its files. So a job can
+stop in one cluster, and continue in another one.
+
 The keys of the bucket belong into the configuration of the movers: see `penstock mover --print-config`. Users
 need none. When the command is repeated, it changes only the options.
 
 Examples:
   penstock admin dataset add s3://lake/imagenet /data/imagenet
-  penstock admin dataset add s3://lake/imagenet /data/imagenet --owner ml:ml --mode 0440 --refresh 1h")]
+  penstock admin dataset add s3://lake/imagenet /data/imagenet --owner ml:ml --mode 0440 --refresh 1h
+  penstock admin dataset add s3://lake/runs/7 /runs/7 --upload --owner ml:ml")]
 pub(crate) struct DatasetAddArgs {
     /// The bucket, or a prefix in it: s3://BUCKET/PREFIX.
     pub(crate) source: String,
-    /// The new directory, starting at the root of the file system.
+    /// The new directory, starting at the root of the file system. Missing directories above it are created.
     pub(crate) path: String,
     /// The owner of all files: USER or USER:GROUP, by name or number.
     #[arg(long, value_name = "USER:GROUP", default_value = "0:0")]
@@ -126,6 +134,15 @@ pub(crate) struct DatasetAddArgs {
     /// Remove the data from the disks only if ordinary files need the space.
     #[arg(long)]
     pub(crate) keep: bool,
+    /// Fetch files in advance, up to this multiple of what programs need. 1 fetches nothing in advance.
+    #[arg(long, value_name = "MULTIPLE", default_value_t = PREFETCH_USUAL, value_parser = clap::value_parser!(u32).range(1..=256))]
+    pub(crate) prefetch: u32,
+    /// Also upload what programs write in the directory, to the same prefix.
+    #[arg(long)]
+    pub(crate) upload: bool,
+    /// Add the data set although the prefix has no objects yet.
+    #[arg(long)]
+    pub(crate) allow_empty: bool,
 }
 
 fn parse_mode(text: &str) -> Result<u32, String> {

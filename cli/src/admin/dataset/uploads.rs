@@ -1,28 +1,26 @@
 //! Uploads: directories whose finished files appear in a bucket.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use client::{Client, FileBelow, files_below};
+use client::Client;
 use serde::Serialize;
 use types::{
-    data_set::is_below,
     id::InodeId,
-    rpc::meta::{BindUpload, BindUploadRequest, ListUploaded, ListUploadedRequest, ListUploads},
-    upload::{FileVersion, Upload},
+    rpc::meta::{BindUpload, BindUploadRequest, ListUploads},
+    upload::Upload,
 };
 
 use super::{
     super::file::{ask, find, names},
-    innermost, require_mover,
+    make_directories, require_mover,
 };
 use crate::out;
 
-/// How often `wait` looks.
+/// How often `--stop` looks.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// What is said about each of `Upload::left_out_keys`.
+pub(super) const LEFT_OUT: &str = "not uploaded, because it is a symbolic link or a special file";
 
 /// An upload. The JSON form is a stable interface.
 #[derive(Debug, Serialize)]
@@ -38,14 +36,21 @@ struct View<'a> {
     waiting: u64,
     /// Keys that cannot be uploaded, with the reasons.
     problems: &'a [(String, String)],
+    /// The number of symbolic links and special files, and some of them.
+    left_out: u64,
+    left_out_keys: &'a [String],
+    /// The newest checkpoint that has arrived as a whole, and the seconds since it was written.
+    complete: Option<&'a str>,
+    complete_age_s: Option<u64>,
 }
 
 impl<'a> View<'a> {
-    fn new(upload: &'a Upload) -> Self {
+    fn new(upload: &'a Upload, now_s: u64) -> Self {
         let state = match upload.waiting {
             _ if upload.ends => "ending",
             _ if upload.failure.is_some() => "failing",
             _ if !upload.problems.is_empty() => "conflict",
+            _ if upload.is_behind(now_s) => "behind",
             0 => "in bucket",
             _ => "uploading",
         };
@@ -58,6 +63,13 @@ impl<'a> View<'a> {
             bytes: upload.bytes,
             waiting: upload.waiting,
             problems: &upload.problems,
+            left_out: upload.left_out,
+            left_out_keys: &upload.left_out_keys,
+            complete: upload.complete.as_ref().map(|(key, _)| &**key),
+            complete_age_s: upload
+                .complete
+                .as_ref()
+                .map(|(_, at_s)| now_s.saturating_sub(*at_s)),
         }
     }
 }
@@ -80,9 +92,12 @@ pub(super) async fn bind(
     json: bool,
 ) -> anyhow::Result<()> {
     require_mover(client)?;
-    let directory = find(client, path).await?;
+    let directory = match target {
+        Some(_) => make_directories(client, &names(path)?).await?,
+        None => find(client, path).await?.id,
+    };
     let request = BindUploadRequest {
-        directory: directory.id,
+        directory,
         path: format!("/{}", names(path)?.join("/")),
         target: target.map(|target| format!("{}/", target.trim_end_matches('/'))),
     };
@@ -91,7 +106,7 @@ pub(super) async fn bind(
     if target.is_none() {
         // A mover removes the parts of unfinished objects first.
         out::progress("waiting until the movers have ended it");
-        while let Some(upload) = of(client, directory.id).await? {
+        while let Some(upload) = of(client, directory).await? {
             if let Some(failure) = upload.failure {
                 bail!(
                     "{failure}\nThe movers keep trying. The same command ends the upload at once, and leaves the parts of unfinished objects in the bucket"
@@ -115,7 +130,10 @@ pub(super) async fn bind(
 /// Lists all uploads.
 pub(super) async fn list(client: &Client, json: bool) -> anyhow::Result<()> {
     let uploads = uploads(client).await?;
-    let views: Vec<View<'_>> = uploads.iter().map(View::new).collect();
+    let views: Vec<View<'_>> = uploads
+        .iter()
+        .map(|it| View::new(it, client.env.wall().0 / 1_000_000_000))
+        .collect();
     if json {
         return out::json(&views);
     }
@@ -127,101 +145,42 @@ pub(super) async fn list(client: &Client, json: bool) -> anyhow::Result<()> {
             view.files.to_string(),
             out::bytes(view.bytes),
             view.waiting.to_string(),
+            view.complete.zip(view.complete_age_s).map_or_else(
+                || "-".to_owned(),
+                |(key, age_s)| format!("{}, {} old", key.escape_debug(), out::duration(age_s)),
+            ),
         ]
     });
-    let header = ["PATH", "TARGET", "STATE", "FILES", "SIZE", "WAITING"];
+    let header = [
+        "PATH",
+        "TARGET",
+        "STATE",
+        "FILES",
+        "SIZE",
+        "WAITING",
+        "LAST CHECKPOINT",
+    ];
     out::table(&header, rows.collect());
     for view in &views {
         for (key, reason) in view.problems {
             // Users choose these names, and could send commands to the terminal.
             out::say(&format!("{}/{}: {reason}", view.path, key.escape_debug()));
         }
+        for key in view.left_out_keys {
+            out::say(&format!("{}/{}: {LEFT_OUT}", view.path, key.escape_debug()));
+        }
+        if let more @ 1.. = view
+            .left_out
+            .saturating_sub(view.left_out_keys.len() as u64)
+        {
+            out::say(&format!(
+                "{}: {more} more such files; `wait` names them",
+                view.path
+            ));
+        }
         if let Some(failure) = view.failure {
             out::say(&format!("{}: {failure}", view.path));
         }
     }
     Ok(())
-}
-
-/// Waits until everything below a path is in the bucket.
-pub(super) async fn wait(client: &Client, path: &str, json: bool) -> anyhow::Result<()> {
-    require_mover(client)?;
-    let mut last = String::new();
-    loop {
-        let (upload, below) = locate(client, path).await?;
-        let uploaded = uploaded(client, upload.directory, &below).await?;
-        let files = files_below(&client.meta, upload.directory).await?;
-        let files = files.into_iter().filter_map(|FileBelow { path, inode }| {
-            let key = String::from_utf8(path).ok()?;
-            is_below(&key, &below).then_some((key, inode))
-        });
-        let (mut done, mut left) = (0, BTreeSet::new());
-        for (key, inode) in files {
-            match uploaded.get(&key).copied() == FileVersion::of(&inode) {
-                true => done += 1,
-                false => drop(left.insert(key)),
-            }
-        }
-        if left.is_empty() {
-            if json {
-                return out::json(&serde_json::json!({"path": path, "files": done}));
-            }
-            out::say(&format!("all {done} files are in {}{below}", upload.target));
-            return Ok(());
-        }
-        let problem = upload.problems.iter().find(|(key, _)| {
-            left.iter()
-                .any(|waiting| types::upload::shortened(waiting) == key)
-        });
-        if let Some((key, reason)) = problem {
-            bail!("{}/{}: {reason}", upload.path, key.escape_debug());
-        }
-        let left = left.len();
-        let line = match &upload.failure {
-            Some(failure) => format!("{left} files wait: {failure}"),
-            None => format!(
-                "{left} files are being uploaded, or wait until they were not changed for a while"
-            ),
-        };
-        if line != last {
-            out::progress(&line);
-            last = line;
-        }
-        client.env.sleep(LOOK_EVERY).await;
-    }
-}
-
-/// The upload that contains a path, and the rest of the path as the beginning of keys.
-async fn locate(client: &Client, path: &str) -> anyhow::Result<(Upload, String)> {
-    let uploads = uploads(client).await?;
-    let of = |inode| uploads.iter().find(|upload| upload.directory == inode);
-    let found = innermost(client, path, of).await?;
-    let (upload, below) = found.with_context(|| {
-        format!("{path} is not uploaded; see `penstock admin dataset upload --help`")
-    })?;
-    Ok((upload.clone(), below))
-}
-
-/// The versions of files that are in the bucket.
-async fn uploaded(
-    client: &Client,
-    directory: InodeId,
-    below: &str,
-) -> anyhow::Result<BTreeMap<String, FileVersion>> {
-    let (mut versions, mut after) = (BTreeMap::new(), String::new());
-    loop {
-        let request = ListUploadedRequest {
-            directory,
-            below: below.to_owned(),
-            after,
-        };
-        let page = ask::<ListUploaded>(client, &request).await?;
-        let last = page.files.last().map(|(key, _)| key.clone());
-        let files = page.files.into_iter();
-        versions.extend(files.filter_map(|(key, file)| Some((key, file.version?))));
-        match last {
-            Some(last) if page.more => after = last,
-            _ => return Ok(versions),
-        }
-    }
 }

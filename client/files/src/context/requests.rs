@@ -9,8 +9,9 @@ use types::{
     rpc::{
         Rpc,
         meta::{GetAttr, GetWriters, InodeRequest, Lookup, NameRequest},
+        mover::{Task, TaskRequest},
     },
-    status::{Status, StatusCode},
+    status::{Detail, Status, StatusCode},
     user::Identity,
 };
 
@@ -109,14 +110,40 @@ impl Context {
         let meta = meta.on_behalf_of(operation::origin());
         match self.deadline() {
             Ok(deadline) => {
-                meta.call_leased::<M>(self.leases(), identity, request, deadline)
-                    .await
+                let mut reply = meta
+                    .call_leased::<M>(self.leases(), identity, request, deadline)
+                    .await;
+                if let Err(Status {
+                    detail: Detail::NeedsCopy(inode),
+                    ..
+                }) = reply.value
+                {
+                    reply.value = Err(Box::pin(self.copy_object(inode)).await);
+                }
+                reply
             }
             Err(status) => Reply {
                 value: Err(status),
                 since: self.leases().asks(),
             },
         }
+    }
+
+    /// Lets a mover replace a file of a data set by a copy that can be changed (protocol DS24). Returns `Stale` then, after which the kernel and
+    /// the libraries look the name up again.
+    async fn copy_object(&self, inode: InodeId) -> Status {
+        let request = TaskRequest {
+            inode,
+            task: Task::Copy,
+        };
+        match self.client.storage.run_task(&request, |_| ()).await {
+            Ok(_) => Status::new(
+                StatusCode::Stale,
+                "the file was replaced by a copy that can be changed",
+            ),
+            Err(status) => status,
+        }
+        .refused()
     }
 
     /// Sends a request that returns attributes, and stores them.

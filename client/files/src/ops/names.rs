@@ -16,7 +16,7 @@ use types::{
             SymlinkRequest, Unlink, UnlinkRequest,
         },
     },
-    status::{Retry, Status, StatusCode},
+    status::{Detail, Retry, Status, StatusCode},
     user::Identity,
 };
 
@@ -106,6 +106,10 @@ impl FileSystem {
     pub fn cached_name(&self, parent: InodeId, name: &[u8]) -> Option<Option<Reply<Inode>>> {
         match self.ctx.cache.names.find(parent, name)? {
             Some(inode) => self.cached(inode).map(Some),
+            // The bucket may have it.
+            None if self.ctx.cache.valid(parent, |it, _| it.data_set.is_some()) == Some(true) => {
+                None
+            }
             None => Some(None),
         }
     }
@@ -125,7 +129,7 @@ impl FileSystem {
                 parent,
                 name: name.to_vec(),
             };
-            let (cache, mut removed) = (&self.ctx.cache, None);
+            let (cache, mut removed, mut has_looked) = (&self.ctx.cache, None, false);
             loop {
                 let (asked, begun) = (self.ctx.recently_closed.count(), self.leases().asks());
                 let Reply { value, since } = self.ctx.send::<Lookup>(identity, &request).await;
@@ -133,6 +137,13 @@ impl FileSystem {
                     Ok(inode) => {
                         cache.learn(inode, since);
                         Some(inode.id)
+                    }
+                    Err(status) if status.detail == Detail::InDataSet => {
+                        let looking = Box::pin(self.ctx.client.look_in_bucket(parent, name));
+                        if std::mem::replace(&mut has_looked, true) || !looking.await {
+                            return Err(status.clone());
+                        }
+                        continue;
                     }
                     Err(status) if status.code == StatusCode::NotFound => None,
                     Err(status) => return Err(status.clone()),

@@ -40,8 +40,24 @@ impl Usage {
 
     /// Reports what programs have read of data sets.
     pub(crate) async fn report_uses(&self) {
-        let uses = std::mem::take(&mut *self.ctx.uses.0.lock());
-        for (data_set, added) in uses {
+        let read = std::mem::take(&mut *self.ctx.uses.read.lock());
+        if !read.files.is_empty() {
+            let files = read
+                .files
+                .into_iter()
+                .map(|file| (file, CacheUse::default()));
+            let (own, files) = (Identity::of_client(), Vec::from_iter(files));
+            let deadline = self.ctx.env().now() + REPORT_LIMIT;
+            let noted = self
+                .ctx
+                .client
+                .meta
+                .call_until::<NoteUses>(&own, &files, deadline);
+            if let Err(status) = noted.await {
+                tracing::debug!(%status, "cannot report which files of data sets were read");
+            }
+        }
+        for (data_set, added) in read.sets {
             let request = CountUseRequest { data_set, added };
             let deadline = self.ctx.env().now() + REPORT_LIMIT;
             let meta = &self.ctx.client.meta;

@@ -1,19 +1,57 @@
 //! Reads files of data sets, and counts what programs read of them (protocol DS5 and DS19). These files are like others, but their
 //! chunks may still be in a bucket.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use client::{Found, StorageClient};
-use common::{buf::RegisteredBuf, sync::Mutex};
-use types::{data_set::DataSetUse, id::InodeId, status::Status};
+use common::{
+    buf::RegisteredBuf,
+    env::{Env, Instant},
+    sync::Mutex,
+};
+use types::{
+    data_set::DataSetUse,
+    id::InodeId,
+    status::{Retry, Status},
+};
 
 use super::open_file::OpenFile;
 
-/// What programs have read of each data set since the last report.
+/// So many files are named in a report. The metadata server concludes from them which directories are in use (protocol DS11).
+const SAMPLE: usize = 64;
+/// After a read has waited for the bucket in vain, reads of the same file do not wait for this long. The kernel repeats a failed read at once,
+/// so the program would wait twice.
+const REPEATED_WITHIN: Duration = Duration::from_secs(2);
+
+/// What programs have read of data sets since the last report.
 #[derive(Debug, Default)]
-pub(crate) struct Uses(pub(crate) Mutex<BTreeMap<InodeId, DataSetUse>>);
+pub(crate) struct Read {
+    pub(crate) sets: BTreeMap<InodeId, DataSetUse>,
+    /// Some of the files.
+    pub(crate) files: BTreeSet<InodeId>,
+}
+
+/// See the module documentation.
+#[derive(Debug)]
+pub(crate) struct Uses {
+    env: Env,
+    pub(crate) read: Mutex<Read>,
+    /// The files for which a read has just run out of time, until when that counts, and its error.
+    given_up: Mutex<BTreeMap<InodeId, (Instant, Status)>>,
+}
 
 impl Uses {
+    pub(crate) fn new(env: &Env) -> Self {
+        Self {
+            env: env.clone(),
+            read: Mutex::default(),
+            given_up: Mutex::default(),
+        }
+    }
+
     /// Fills `buf` with the bytes of a file from `offset` on, as `StorageClient::read` does.
     pub(crate) async fn read(
         &self,
@@ -25,17 +63,52 @@ impl Uses {
         let Some(set) = file.data_set else {
             return storage.read(file.inode, &file.layout, offset, buf).await;
         };
-        let length = buf.len() as u64;
-        let read = storage.read_or_fetch(file.inode, &file.layout, offset, buf);
         // In a box, because ordinary reads should not carry its memory.
-        let (missed, buf) = Box::pin(read).await;
-        let found = missed.map(|missed| {
-            let mut uses = self.0.lock();
-            let read = uses.entry(set).or_default();
-            read.read_bytes += length;
-            read.missed_bytes += missed as u64;
-            Found::All
-        });
-        (found, buf)
+        Box::pin(self.read_object(storage, file, set, offset, buf)).await
+    }
+
+    async fn read_object(
+        &self,
+        storage: &StorageClient,
+        file: &OpenFile,
+        set: InodeId,
+        offset: u64,
+        buf: RegisteredBuf,
+    ) -> (Result<Found, Status>, RegisteredBuf) {
+        let (length, now) = (buf.len() as u64, self.env.now());
+        let earlier = self.given_up.lock().get(&file.inode).cloned();
+        let earlier = earlier.filter(|(until, _)| now < *until);
+        // What is on the chains can still be read.
+        let hurried = earlier
+            .as_ref()
+            .map(|_| storage.until(now + REPEATED_WITHIN / 4));
+        let read = hurried.as_ref().unwrap_or(storage).read_or_fetch(
+            file.inode,
+            &file.layout,
+            offset,
+            buf,
+        );
+        let (missed, buf) = read.await;
+        match &missed {
+            Ok(missed) => {
+                let mut read = self.read.lock();
+                let sum = read.sets.entry(set).or_default();
+                sum.read_bytes += length;
+                sum.missed_bytes += *missed as u64;
+                if read.files.len() < SAMPLE {
+                    read.files.insert(file.inode);
+                }
+            }
+            Err(status) => match earlier {
+                Some((_, earlier)) => return (Err(earlier), buf),
+                None if status.retry() != Retry::Never || discovery::is_silence(status.code) => {
+                    let (mut given_up, now) = (self.given_up.lock(), self.env.now());
+                    given_up.retain(|_, (until, _)| now < *until);
+                    given_up.insert(file.inode, (now + REPEATED_WITHIN, status.clone()));
+                }
+                None => {}
+            },
+        }
+        (missed.map(|_| Found::All), buf)
     }
 }

@@ -5,6 +5,7 @@ import io
 import math
 import os
 import socket
+import warnings
 from collections.abc import Iterable, Sequence
 from types import TracebackType
 from typing import IO, TYPE_CHECKING, Any, NamedTuple, TypeVar
@@ -33,6 +34,27 @@ class Entry(NamedTuple):
 
     name: str
     stat: os.stat_result
+
+
+class Loaded(NamedTuple):
+    """The result of `Client.load`."""
+
+    files: int
+    bytes: int
+    # The parts of `bytes` that are on the disks of the cluster, that have found no room, and whose objects have changed.
+    loaded_bytes: int
+    no_room_bytes: int
+    changed_bytes: int
+
+
+class Refreshed(NamedTuple):
+    """The result of `Client.refresh`, in objects."""
+
+    new: int
+    changed: int
+    vanished: int
+    # Objects without a file, for example because a program has changed the file with their name.
+    left_out: int
 
 
 class Client:
@@ -151,6 +173,33 @@ class Client:
                     "call Client.set_cache with include_existing=True once"
                 )
             raise
+
+    def load(self, path: "StrOrBytesPath") -> Loaded:
+        """Fetches the files of a data set, or of a part of it, from their bucket, and waits for that.
+
+        Warns if there is no room for all of them. Programs can read the rest anyway, from the bucket.
+        """
+        loaded = Loaded(*self._core.load(os.fsdecode(path)))
+        if missing := loaded.no_room_bytes + loaded.changed_bytes:
+            warnings.warn(f"{missing} bytes of {os.fsdecode(path)} were not loaded: {loaded}", stacklevel=2)
+        return loaded
+
+    def refresh(self, path: "StrOrBytesPath") -> Refreshed:
+        """Applies what has changed in the bucket to a data set, or to a part of it.
+
+        This needs the key of an admin, unless the data set was added with `--upload`.
+        """
+        return Refreshed(*self._core.refresh(os.fsdecode(path)))
+
+    def wait_for_upload(self, path: "StrOrBytesPath") -> int:
+        """Waits until all files at a path are in the bucket, and returns their number.
+
+        Raises `OSError` if one cannot be uploaded. Warns of symbolic links and special files, which are not uploaded.
+        """
+        files, left_out = self._core.wait_for_upload(os.fsdecode(path))
+        if left_out:
+            warnings.warn(f"symbolic links and special files are not uploaded: {left_out}", stacklevel=2)
+        return files
 
     def rmdir(self, path: "StrOrBytesPath") -> None:
         """Removes an empty directory."""

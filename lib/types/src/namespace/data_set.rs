@@ -1,11 +1,12 @@
-//! Data sets: directories whose files are the objects of a bucket (protocol DS1 to DS19). Only the processes of the role
+//! Data sets: directories whose files are the objects of a bucket (protocol DS1 to DS25). Only the processes of the role
 //! `mover` know buckets. All others see files whose chunks may not be here yet.
+
+mod older;
 
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    chunk::ChunkId,
-    codec::Versioned,
+    codec::{DecodeError, Versioned},
     id::{ChainTableId, InodeId},
 };
 
@@ -17,6 +18,9 @@ pub const EXAMPLES_MAX: usize = 20;
 
 /// The widest stripe of a file. More chains do not make a file faster that comes from far away.
 pub const STRIPE_SIZE: u32 = 16;
+
+/// See `DataSetOptions::prefetch`.
+pub const PREFETCH_USUAL: u32 = 16;
 
 /// One version of an object: what the extended attribute `SOURCE_ATTRIBUTE` contains, as `URL ETAG`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,6 +67,10 @@ pub struct DataSetOptions {
     pub refresh_s: Option<u64>,
     /// Its chunks are removed only if ordinary files need the space.
     pub keep: bool,
+    /// With what they fetch in advance, movers fetch at most this many times the chunks that programs need. 1: nothing in advance.
+    pub prefetch: u32,
+    /// Files that programs write in the directory are uploaded to the same prefix, and can replace its objects.
+    pub uploads: bool,
 }
 
 /// What happens to a data set.
@@ -73,15 +81,6 @@ pub enum DataSetState {
     Listing,
     /// All files are there.
     Ready,
-    /// The bucket is listed again.
-    Refreshing {
-        /// Apply the changes, and do not only count them.
-        applies: bool,
-        /// Also remove files if many objects have vanished.
-        force: bool,
-    },
-    /// Files whose objects have vanished are being removed.
-    Pruning,
     /// The files are being removed, and then the directory.
     Removing,
 }
@@ -104,11 +103,9 @@ pub enum LeftOut {
     TooLong,
 }
 
-/// The last listing of the bucket, or the one that is under way.
+/// What a listing of the bucket has found.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listing {
-    /// The last key that was processed, without the prefix of the data set. Empty at the beginning.
-    pub up_to: String,
     /// When it ended, in nanoseconds since 1970; 0 while it is under way.
     pub ended_ns: u64,
     /// The objects that were found.
@@ -133,49 +130,35 @@ impl Listing {
             self.examples.push((key.to_owned(), reason));
         }
     }
+
+    /// Adds what a part of the listing has found.
+    pub fn add(&mut self, part: Self) {
+        self.found += part.found;
+        self.added += part.added;
+        self.changed += part.changed;
+        self.vanished += part.vanished;
+        self.left_out += part.left_out;
+        self.examples.extend(part.examples);
+        self.examples.truncate(EXAMPLES_MAX);
+    }
 }
 
-/// What is done with the chunks of a data set.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum WorkKind {
-    /// They are fetched before a program reads them.
-    Load,
-    /// They are removed. The next read fetches them again.
-    Evict,
-    /// The same, until the disks have enough space again.
-    FreeSpace,
-}
-
-/// Work on the chunks of a data set, file by file.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Work {
-    /// What is done.
-    pub kind: WorkKind,
+/// The removal of the chunks of some files, which an operator has asked for.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Eviction {
     /// Which files, by their keys without the prefix of the data set. `is_below` describes it.
     pub below: String,
     /// The last key whose file is done.
     pub up_to: String,
-    /// Where to continue in the file after that, if a part of it is done.
-    pub next: Option<ChunkId>,
     /// The files that are done.
     pub files: u64,
     /// Their bytes.
     pub bytes: u64,
 }
 
-impl Work {
-    /// Work that has not begun.
-    pub fn new(kind: WorkKind, below: String) -> Self {
-        Self {
-            kind,
-            below,
-            up_to: String::new(),
-            next: None,
-            files: 0,
-            bytes: 0,
-        }
-    }
+/// The beginning of a key or URL up to its last `/`: the directory of its file.
+pub fn directory_of(key: &str) -> &str {
+    key.rfind('/').map_or("", |slash| &key[..=slash])
 }
 
 /// Whether a key belongs to a part of a data set or an upload: all keys if `part` is empty, the keys in a directory if it ends with `/`, else
@@ -208,19 +191,37 @@ pub struct DataSet {
     pub files: u64,
     /// The sum of their lengths.
     pub bytes: u64,
-    /// What the last listing has found.
+    /// What the last listing of the whole prefix has found.
     pub listing: Listing,
-    /// The work on its chunks that is under way.
-    pub work: Option<Work>,
+    /// The eviction that is under way.
+    pub eviction: Option<Eviction>,
     /// Why the present work does not continue: the message of the bucket, and a remedy.
     pub failure: Option<String>,
+    /// Why fetches for programs have failed last, and when, in seconds since 1970. `None` if they have succeeded since.
+    pub fetch_failure: Option<(String, u64)>,
+    /// The sum of the hashes of the keys, lengths and entity tags of all files. `None` if an earlier build has added the data set.
+    pub fingerprint: Option<u64>,
 }
 
 impl Versioned for DataSet {
-    const VERSION: u16 = 1;
+    const VERSION: u16 = 2;
+
+    fn from_older(version: u16, body: &[u8]) -> Option<Result<Self, DecodeError>> {
+        (version == 1).then(|| older::decode(body))
+    }
 }
 
+/// A failure of fetches is shown for this many seconds, unless they fail again.
+const FETCH_FAILURE_S: u64 = 300;
+
 impl DataSet {
+    /// What is wrong with the data set now.
+    pub fn problem(&self, now_s: u64) -> Option<&str> {
+        let recent = self.fetch_failure.as_ref();
+        let recent = recent.filter(|(_, at_s)| now_s.saturating_sub(*at_s) < FETCH_FAILURE_S);
+        self.failure.as_deref().or(recent.map(|(text, _)| &**text))
+    }
+
     /// The name of its directory.
     pub fn name(&self) -> &str {
         self.path.rsplit('/').next().unwrap_or_default()
@@ -230,7 +231,8 @@ impl DataSet {
 /// A file of a data set, as the metadata servers find it by its key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObjectFile {
-    /// The file or directory.
+    /// The file or directory. In a data set that is uploaded too, programs may have removed it, and it is 0 for an object that was
+    /// uploaded from here.
     pub inode: InodeId,
     /// The directory that contains it.
     pub parent: InodeId,
@@ -263,7 +265,7 @@ pub struct DataSetUse {
     pub failures: u64,
     /// About how many bytes are stored here. What is reported are differences, which wrap around if they are below zero.
     pub stored_bytes: u64,
-    /// When a program last read from it, or it was last loaded, in seconds since 1970.
+    /// When a program last read from it, in seconds since 1970.
     pub used_s: u64,
 }
 

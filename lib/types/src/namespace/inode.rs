@@ -229,6 +229,8 @@ impl InodeFlags {
     pub const HAS_LOCKS: Self = Self(16);
     /// The same for extended attributes, the mark of lost chunks, and the upload of a directory.
     pub const HAS_EXTRAS: Self = Self(32);
+    /// The inode belongs to a data set that is uploaded too, so programs can remove or replace it (protocol DS22).
+    pub const REPLACEABLE: Self = Self(64);
 
     /// Whether all of `flags` are set.
     pub fn contains(self, flags: Self) -> bool {
@@ -352,6 +354,11 @@ impl Inode {
             InodeData::File { written_by, .. } => written_by.others_since(client, since_ns),
             _ => false,
         }
+    }
+
+    /// See `InodeFlags::REPLACEABLE`.
+    pub fn is_replaceable(&self) -> bool {
+        self.flags.contains(InodeFlags::REPLACEABLE)
     }
 
     /// Whether the inode counts for a quota or a cache directory.

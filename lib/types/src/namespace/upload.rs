@@ -3,7 +3,11 @@
 use serde::{Deserialize, Serialize};
 
 use super::inode::{Inode, InodeData, WrittenBy};
-use crate::{codec::Versioned, id::InodeId, version::TruncateVersion};
+use crate::{
+    codec::{self, DecodeError, Versioned},
+    id::InodeId,
+    version::TruncateVersion,
+};
 
 /// The most problems that are described.
 pub const PROBLEMS_MAX: usize = 20;
@@ -61,23 +65,30 @@ pub struct PartialUpload {
     pub version: FileVersion,
 }
 
-/// What a mover has uploaded for a file.
+/// What the cluster knows of the object of a file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UploadedFile {
-    /// The content that the object has; `None` if there is no object yet.
+    /// The content that the object has; `None` if there is none yet, or if it was not uploaded from here.
     pub version: Option<FileVersion>,
     /// The entity tag of the object. Only an object with this tag may be replaced.
     pub etag: String,
     /// The next version, while it is uploaded in parts.
     pub partial: Option<PartialUpload>,
+    /// When the metadata server has stored this, in nanoseconds since 1970. A listing that began earlier may have an older object.
+    pub noted_ns: u64,
 }
 
 impl Versioned for UploadedFile {
-    const VERSION: u16 = 1;
+    const VERSION: u16 = 2;
+
+    fn from_older(version: u16, body: &[u8]) -> Option<Result<Self, DecodeError>> {
+        // Default values are encoded as zeros.
+        (version == 1).then(|| codec::decode_body(&[body, &[0]].concat()))
+    }
 }
 
 /// A directory whose finished files appear in a bucket.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Upload {
     /// The directory, which identifies the upload.
     pub directory: InodeId,
@@ -97,10 +108,38 @@ pub struct Upload {
     pub failure: Option<String>,
     /// The upload ends: a mover removes unfinished objects from the bucket, and then this record.
     pub ends: bool,
+    /// The directory is a data set of the same prefix (protocol DS22).
+    pub is_data_set: bool,
+    /// The number of symbolic links and special files, which are not uploaded.
+    pub left_out: u64,
+    /// The keys of some of them.
+    pub left_out_keys: Vec<String>,
+    /// The newest checkpoint that has arrived as a whole, and when its last file was written, in seconds since 1970.
+    pub complete: Option<(String, u64)>,
+    /// Since when finished files have been waiting without a break, in seconds since 1970.
+    pub busy_since_s: Option<u64>,
+    /// In that time, programs have removed or changed files before they had arrived.
+    pub is_overtaken: bool,
 }
 
 impl Versioned for Upload {
-    const VERSION: u16 = 1;
+    const VERSION: u16 = 2;
+
+    fn from_older(version: u16, body: &[u8]) -> Option<Result<Self, DecodeError>> {
+        // Default values are encoded as zeros.
+        (version == 1).then(|| codec::decode_body(&[body, &[0; 6]].concat()))
+    }
+}
+
+/// An upload is behind when finished files have been waiting without a break for this many seconds.
+const BUSY_S_MAX: u64 = 1800;
+
+impl Upload {
+    /// Whether programs write faster than their files are uploaded.
+    pub fn is_behind(&self, now_s: u64) -> bool {
+        let is_long = |since_s| now_s.saturating_sub(since_s) >= BUSY_S_MAX;
+        self.is_overtaken || self.busy_since_s.is_some_and(is_long)
+    }
 }
 
 #[cfg(test)]

@@ -14,9 +14,11 @@ use serde::{Deserialize, Serialize};
 pub use self::{
     checks::{Correction, FileState, MarkLackingRequest, UsageReply, UsageRequest},
     data_sets::{
-        AddDataSetRequest, BindUploadRequest, ChangeDataSetRequest, CountUseRequest, DataSetChange,
-        IMPORTED_MAX, ImportRequest, LISTED_MAX, ListObjectsReply, ListObjectsRequest,
-        ListUploadedReply, ListUploadedRequest, ListedObject, NoteUploadRequest, inodes_needed,
+        AddDataSetRequest, BindUploadRequest, ChangeDataSetRequest, CheckUploadReply,
+        CheckUploadRequest, CountUseRequest, DataSetChange, Described, IMPORTED_MAX, ImportReply,
+        ImportRequest, LISTED_MAX, ListObjectsReply, ListObjectsRequest, ListUploadedReply,
+        ListUploadedRequest, ListedObject, NoteUploadRequest, PruneRequest, PublishCopyRequest,
+        inodes_needed,
     },
     deferred::{DeferredAttributes, Ownership},
     leases::{Away, FollowReply, FollowRequest, GiveBackRequest, ReclaimRequest, StillOpen},
@@ -154,23 +156,34 @@ methods! { Meta:
     /// All data sets, and how much they were used.
     ListDataSets = 51, "meta.list_data_sets", () => Vec<(DataSet, DataSetUse)>, by MOVERS.and(VIEWERS);
     /// Processes a page of a listing of the bucket: adds, replaces and counts files.
-    ImportObjects = 52, "meta.import_objects", ImportRequest => DataSet, by MOVERS;
+    ImportObjects = 52, "meta.import_objects", ImportRequest => ImportReply, by MOVERS;
     /// Begins or ends work on a data set.
     ChangeDataSet = 53, "meta.change_data_set", ChangeDataSetRequest => DataSet, by MOVERS.and(ADMINS);
-    /// Removes some of the files that have to be removed. `None` if the data set does not exist any more.
+    /// Removes some files of a data set that is being removed. `None` if it does not exist any more.
     PruneDataSet = 54, "meta.prune_data_set", InodeRequest => Option<DataSet>, by MOVERS;
     /// Adds to what is known about the use of a data set. For all users.
     CountUse = 55, "meta.count_use", CountUseRequest => (), by CLIENTS;
     /// A page of the files of a data set in the order of their keys.
     ListObjects = 56, "meta.list_objects", ListObjectsRequest => ListObjectsReply, by MOVERS.and(ADMINS);
+    /// Removes files whose objects have vanished. Returns how many of the keys it has looked at, from the first one on.
+    PruneObjects = 57, "meta.prune_objects", PruneRequest => u32, by MOVERS;
+    /// Says what up to `LISTED_MAX` inodes stand for. `None` for one that does not exist or belongs to no data set. The last ones can be missing.
+    DescribeObjects = 58, "meta.describe_objects", Vec<InodeId> => Vec<Option<Described>>, by MOVERS;
+    /// Replaces a file of a data set by a copy that programs can change (protocol DS24).
+    PublishCopy = 59, "meta.publish_copy", PublishCopyRequest => (), by MOVERS;
+    /// Begins a session that keeps a file if it is removed, and that hinders no program (protocol DS14). `Close` ends it. Returns false for a file
+    /// that can be executed, which gets none.
+    KeepFile = 65, "meta.keep_file", RunRequest => bool, by MOVERS;
+    /// Whether files are in the bucket. `None` if the directory is not uploaded. For all users.
+    CheckUpload = 66, "meta.check_upload", CheckUploadRequest => Option<CheckUploadReply>, by CLIENTS;
     /// Lets the finished files of a directory appear in a bucket (protocol DS14), or ends that if there is no target.
     BindUpload = 60, "meta.bind_upload", BindUploadRequest => (), by ADMINS;
     /// All uploads.
-    ListUploads = 61, "meta.list_uploads", () => Vec<Upload>, by MOVERS.and(ADMINS);
+    ListUploads = 61, "meta.list_uploads", () => Vec<Upload>, by MOVERS.and(VIEWERS);
     /// Notes the state of an upload, and what was uploaded.
     NoteUpload = 62, "meta.note_upload", NoteUploadRequest => (), by MOVERS;
     /// A page of what was uploaded.
-    ListUploaded = 63, "meta.list_uploaded", ListUploadedRequest => ListUploadedReply, by MOVERS.and(ADMINS);
+    ListUploaded = 63, "meta.list_uploaded", ListUploadedRequest => ListUploadedReply, by MOVERS;
     /// Does the same as `RemoveTree` if the user could remove each name in the tree (protocol TR4). Returns false and changes nothing if
     /// the tree has too many names to check them.
     RemoveSmallTree = 70, "meta.remove_small_tree", NameRequest => bool, by CLIENTS;

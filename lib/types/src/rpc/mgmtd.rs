@@ -200,7 +200,7 @@ pub struct DiskReport {
     pub id: Option<DiskId>,
     /// The space that chunks use, and what can still be written, in bytes. It shrinks when other programs fill the file system.
     pub capacity_bytes: u64,
-    /// The space that chunks use, in bytes.
+    /// The space that chunks use, in bytes. Those of data sets do not count, because they are evicted when it is needed (protocol DS10).
     pub used_bytes: u64,
     /// Why the disk is out of service, if it is.
     pub failure: Option<String>,
@@ -226,7 +226,7 @@ pub struct TargetReport {
     pub chain_version: ChainVersion,
     /// The state.
     pub state: LocalState,
-    /// The space that its chunks use, in bytes.
+    /// The space that its chunks use, in bytes, without those of data sets.
     pub used_bytes: u64,
     /// The sum of the newest versions of all its chunks when it was opened (protocol DU4).
     pub version_sum: u64,

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     capability::Capability,
     checksum::Checksum,
+    data_set::Listing,
     id::InodeId,
     rpc::{
         BulkIndex,
@@ -16,6 +17,44 @@ use crate::{
 methods! { Mover:
     /// Fetches a part of a chunk that does not exist on its chain. The mover also stores the whole chunk if there is space.
     Fetch = 1, "mover.fetch", FetchRequest => FetchReply, by META.and(CLIENTS);
+    /// Begins a task, unless the same request has begun it, and waits a moment for its end. The client repeats this until it is done.
+    RunTask = 2, "mover.run_task", TaskRequest => TaskState, by CLIENTS;
+}
+
+/// Asks for work on a file or directory of a data set.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct TaskRequest {
+    /// The file or directory.
+    pub inode: InodeId,
+    /// What to do.
+    pub task: Task,
+}
+
+/// See `TaskRequest`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Task {
+    /// List its part of the bucket again (protocol DS13).
+    Refresh {
+        /// A random number, which distinguishes this refresh from others.
+        id: u128,
+        /// Apply the changes, and do not only count them.
+        applies: bool,
+        /// Also remove files if many objects have vanished.
+        force: bool,
+    },
+    /// Look for a name that is missing in the directory (protocol DS21).
+    LookUp(String),
+    /// Replace the file by a copy that programs can change (protocol DS24).
+    Copy,
+}
+
+/// How far a task is.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskState {
+    /// What it has found in the bucket.
+    pub listing: Listing,
+    /// It has ended.
+    pub is_done: bool,
 }
 
 /// Asks for bytes of one chunk of a file.

@@ -11,7 +11,7 @@ use crate::{
     id::{ChainId, DiskIndex, InodeId, TargetId},
     rpc::{
         BulkIndex,
-        callers::{ADMINS, CLIENTS, META, STORAGE},
+        callers::{ADMINS, CLIENTS, META, MOVERS, STORAGE},
         methods,
     },
     status::Status,
@@ -40,7 +40,7 @@ methods! { Storage:
     /// Client to head: a page of the files that have chunks on a chain.
     ListFiles = 11, "storage.list_files", ListFilesRequest => ListFilesReply, by META.and(ADMINS);
     /// Client to head: a page of how much a chain holds of each file.
-    MeasureFiles = 12, "storage.measure_files", ListFilesRequest => MeasureFilesReply, by META.and(ADMINS);
+    MeasureFiles = 12, "storage.measure_files", ListFilesRequest => MeasureFilesReply, by META.and(ADMINS).and(MOVERS);
     /// Asks a node to send a heartbeat now, because the manager waits for one before it changes a chain (OP16).
     ReportNow = 13, "storage.report_now", () => (), by STORAGE;
     /// Replica to successor: several small changes, each as with `ForwardUpdate` (BA7).
@@ -51,6 +51,21 @@ methods! { Storage:
     CheckChunks = 16, "storage.check_chunks", (ListChunksRequest, bool) => CheckChunksReply, by ADMINS;
     /// Operator to a node: the targets on its disks (CK3).
     ListTargets = 17, "storage.list_targets", () => Vec<(DiskIndex, TargetId)>, by ADMINS;
+    /// Mover to a node: how full its working disks are (DS10).
+    GetDiskUse = 18, "storage.get_disk_use", () => Vec<DiskUse>, by MOVERS;
+}
+
+/// The space of a disk. Unlike what the managers know, it includes the chunks of data sets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiskUse {
+    /// The disk.
+    pub disk: DiskIndex,
+    /// The bytes that chunks may take.
+    pub capacity_bytes: u64,
+    /// The bytes that all chunks take.
+    pub used_bytes: u64,
+    /// The part of them that belongs to data sets.
+    pub cached_bytes: u64,
 }
 
 /// Ranges, updates or pages in one request at most.

@@ -2,6 +2,11 @@
 
 use super::*;
 
+#[track_caller]
+fn still_read<T: Versioned + PartialEq + std::fmt::Debug>(value: &T, golden: &str) {
+    assert_eq!(&decode::<T>(&unhex(golden)).unwrap(), value);
+}
+
 fn options() -> DataSetOptions {
     DataSetOptions {
         uid: 5,
@@ -12,53 +17,62 @@ fn options() -> DataSetOptions {
         limit_bytes: Some(300),
         refresh_s: None,
         keep: true,
+        prefetch: 16,
+        uploads: false,
     }
 }
 
-fn work() -> Work {
-    Work {
-        kind: WorkKind::Evict,
+fn eviction() -> Eviction {
+    Eviction {
         below: "a/".to_owned(),
         up_to: "a/b".to_owned(),
-        next: Some(ChunkId {
-            inode: InodeId(300),
-            index: 4,
-        }),
         files: 3,
         bytes: 300,
     }
 }
 
+fn listing() -> Listing {
+    Listing {
+        ended_ns: 9,
+        found: 10,
+        added: 11,
+        changed: 12,
+        vanished: 13,
+        left_out: 1,
+        examples: vec![("/".to_owned(), LeftOut::NoPath)],
+    }
+}
+
 #[test]
 fn data_sets() {
+    let old = DataSet {
+        directory: InodeId(300),
+        parent: InodeId(1),
+        path: "/d".to_owned(),
+        source: "s3://l/".to_owned(),
+        options: options(),
+        state: DataSetState::Ready,
+        is_named: true,
+        files: 7,
+        bytes: 8,
+        listing: listing(),
+        eviction: None,
+        failure: Some("no".to_owned()),
+        fetch_failure: None,
+        fingerprint: None,
+    };
+    still_read(
+        &old,
+        "0100ac0201022f640773333a2f2f6c2f0506a40380808002010201ac020001020100010708016b090a0b0c0d0101012f00010102612f03612f6201ac020403ac0201026e6f",
+    );
     persisted(
         &DataSet {
-            directory: InodeId(300),
-            parent: InodeId(1),
-            path: "/d".to_owned(),
-            source: "s3://l/".to_owned(),
-            options: options(),
-            state: DataSetState::Refreshing {
-                applies: true,
-                force: false,
-            },
-            is_named: true,
-            files: 7,
-            bytes: 8,
-            listing: Listing {
-                up_to: "k".to_owned(),
-                ended_ns: 9,
-                found: 10,
-                added: 11,
-                changed: 12,
-                vanished: 13,
-                left_out: 1,
-                examples: vec![("/".to_owned(), LeftOut::NoPath)],
-            },
-            work: Some(work()),
-            failure: Some("no".to_owned()),
+            eviction: Some(eviction()),
+            fetch_failure: Some(("f".to_owned(), 4)),
+            fingerprint: Some(5),
+            ..old
         },
-        "0100ac0201022f640773333a2f2f6c2f0506a40380808002010201ac020001020100010708016b090a0b0c0d0101012f00010102612f03612f6201ac020403ac0201026e6f",
+        "0200ac0201022f640773333a2f2f6c2f0506a40380808002010201ac020001100001010708090a0b0c0d0101012f000102612f03612f6203ac0201026e6f010166040105",
     );
     persisted(
         &ObjectFile {
@@ -81,43 +95,38 @@ fn messages_about_data_sets() {
             source: "s3://l/".to_owned(),
             options: options(),
         },
-        "01022f640773333a2f2f6c2f0506a40380808002010201ac020001",
+        "01022f640773333a2f2f6c2f0506a40380808002010201ac0200011000",
     );
     on_the_wire(
         &meta::ImportRequest {
             data_set: InodeId(300),
-            after: "a".to_owned(),
             objects: vec![meta::ListedObject {
                 key: "b".to_owned(),
                 length: 5,
                 etag: "e".to_owned(),
                 modified_ns: -1,
             }],
-            is_last: true,
+            applies: true,
+            listed_ns: 2,
         },
-        "ac0201610101620501650101",
+        "ac02010162050165010102",
     );
     for (change, golden) in [
         (
-            meta::DataSetChange::Refresh {
-                applies: true,
-                force: false,
-            },
-            "ac02000100",
+            meta::DataSetChange::Listed(listing(), true),
+            "ac0200090a0b0c0d0101012f0001",
         ),
         (meta::DataSetChange::Remove, "ac0201"),
         (meta::DataSetChange::Failed(None), "ac020200"),
-        (
-            meta::DataSetChange::Begin(WorkKind::Load, "a/".to_owned()),
-            "ac02030002612f",
-        ),
+        (meta::DataSetChange::Evict("a/".to_owned()), "ac020302612f"),
         (
             meta::DataSetChange::Progress {
-                from: work(),
+                from: eviction(),
                 to: None,
             },
-            "ac02040102612f03612f6201ac020403ac0200",
+            "ac020402612f03612f6203ac0200",
         ),
+        (meta::DataSetChange::FetchFailed(None), "ac020500"),
     ] {
         let data_set = InodeId(300);
         on_the_wire(&meta::ChangeDataSetRequest { data_set, change }, golden);
@@ -150,6 +159,19 @@ fn messages_of_movers() {
         },
         "0701",
     );
+    let refresh = mover::Task::Refresh {
+        id: 5,
+        applies: true,
+        force: false,
+    };
+    for (task, golden) in [
+        (refresh, "0700050100"),
+        (mover::Task::LookUp("a".to_owned()), "07010161"),
+        (mover::Task::Copy, "0702"),
+    ] {
+        let inode = InodeId(7);
+        on_the_wire(&mover::TaskRequest { inode, task }, golden);
+    }
 }
 
 fn uploaded() -> UploadedFile {
@@ -167,6 +189,7 @@ fn uploaded() -> UploadedFile {
             id: "i".to_owned(),
             version,
         }),
+        noted_ns: 0,
     }
 }
 
@@ -182,14 +205,32 @@ fn uploads() {
         problems: vec![("k".to_owned(), "r".to_owned())],
         failure: None,
         ends: true,
+        ..Upload::default()
     };
-    persisted(
+    still_read(
         &upload,
         "0100ac02022f640773333a2f2f6c2f01020301016b01720001",
     );
+    let upload = Upload {
+        is_data_set: true,
+        left_out: 4,
+        left_out_keys: vec!["l".to_owned()],
+        complete: Some(("c".to_owned(), 5)),
+        busy_since_s: Some(6),
+        is_overtaken: true,
+        ..upload
+    };
     persisted(
+        &upload,
+        "0200ac02022f640773333a2f2f6c2f01020301016b01720001010401016c01016305010601",
+    );
+    still_read(
         &uploaded(),
         "010001ac020105010000000165010169ac02010501000000",
+    );
+    persisted(
+        &uploaded(),
+        "020001ac020105010000000165010169ac0201050100000000",
     );
     on_the_wire(
         &meta::BindUploadRequest {
@@ -206,7 +247,7 @@ fn uploads() {
             files: vec![("k".to_owned(), uploaded())],
             removed: vec!["r".to_owned()],
         },
-        "ac020001016b01ac020105010000000165010169ac02010501000000010172",
+        "ac020001016b01ac020105010000000165010169ac0201050100000000010172",
     );
     on_the_wire(
         &meta::ListUploadedRequest {

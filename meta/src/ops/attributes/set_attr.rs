@@ -48,6 +48,9 @@ impl Operation for SetAttr {
         let change = &request.change;
         let mut inode = store::inode::require(txn, request.inode, ReadMode::Serializable).await?;
         if *change != AttrChange::default() {
+            if change.length.is_some() && inode.data_set.is_some() {
+                permission::check_write(ctx.identity(), &inode)?;
+            }
             permission::check_mutable(&inode)?;
             check_flags(&inode, change)?;
             // First, because the entry of a truncate in the garbage queue has this time.

@@ -1,14 +1,15 @@
 //! add_data_set: binds a new directory to a bucket (protocol DS1). The directory gets its name when the bucket has been listed
-//! (`import_objects`).
+//! (`change_data_set`).
 
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
     data_set::{DataSet, DataSetOptions, DataSetState, Listing},
     id::InodeId,
-    inode::{Inode, InodeData},
+    inode::{Inode, InodeData, InodeFlags},
     layout::{CHUNK_SIZE_MAX, CHUNK_SIZE_MIN},
     rpc::meta::{AddDataSet, AddDataSetRequest},
+    upload::Upload,
 };
 
 use super::import_objects::directory_mode;
@@ -46,8 +47,10 @@ impl Operation for AddDataSet {
             files: 0,
             bytes: 0,
             listing: Listing::default(),
-            work: None,
+            eviction: None,
             failure: None,
+            fetch_failure: None,
+            fingerprint: Some(0),
         };
         resolve::check_name(set.name().as_bytes())?;
         let above = resolve::directory(txn, ctx.identity(), parent, ReadMode::Serializable).await?;
@@ -65,11 +68,24 @@ impl Operation for AddDataSet {
             acls: types::acl::Acls::default(),
             tree: above.tree,
         };
-        let directory = Inode {
+        let mut directory = Inode {
             nlink: 0,
             data_set: Some(ctx.fresh),
             ..new_inode(ctx, owner, data)
         };
+        if set.options.uploads {
+            directory.flags.set(InodeFlags::REPLACEABLE, true);
+            directory.note_extras();
+            let upload = Upload {
+                directory: set.directory,
+                path: set.path.clone(),
+                target: set.source.clone(),
+                is_data_set: true,
+                ..Upload::default()
+            };
+            store::upload::store(txn, &upload);
+        }
+        store::object::store_url(txn, set.directory, set.directory, &set.source);
         store::inode::store(txn, &directory);
         store::server::counters::count(txn, ctx.node, 1);
         store::data_set::store(txn, &set);
@@ -88,6 +104,9 @@ fn check_request(ctx: &Context<'_>, request: &AddDataSetRequest) -> Result<(), M
         return refused(
             "the mode of a data set has only the bits for reading, writing and executing",
         );
+    }
+    if options.prefetch == 0 {
+        return refused("the multiple for prefetching must be at least 1");
     }
     if request.path.len() > TEXT_MAX {
         return refused("the path of the data set is too long");
@@ -144,10 +163,11 @@ fn change_options(
             reason: "a data set with this path is being removed; wait until this has ended",
         });
     }
-    let fixed = |options: &DataSetOptions| (options.uid, options.gid, options.mode);
+    let fixed =
+        |options: &DataSetOptions| (options.uid, options.gid, options.mode, options.uploads);
     if fixed(&set.options) != fixed(&request.options) {
         return Err(MetaError::InvalidArgument {
-            reason: "the owner and the mode of a data set cannot be changed; remove it and add it again",
+            reason: "the owner, the mode and --upload of a data set cannot be changed; remove it and add it again",
         });
     }
     set.options.clone_from(&request.options);

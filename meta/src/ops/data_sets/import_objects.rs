@@ -1,140 +1,115 @@
 //! import_objects: compares a page of a listing of the bucket with the files of the data set, and makes the files as they should be
-//! (protocol DS1 to DS4 and DS13).
+//! (protocol DS1 to DS4, DS13 and DS23).
 //!
-//! The data set says up to which key the listing was processed. So a page takes effect once, even if two movers send it, and another mover
-//! can continue after the death of the first one.
+//! Each object is looked at alone, so pages can come in any order, and several times. `directories` makes the directories above a file.
 
-mod compare;
-mod finish;
+mod directories;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use async_trait::async_trait;
-use kv::{RangeOptions, ReadMode, Transaction};
+use kv::{ReadMode, Transaction};
 use types::{
     acl::Acls,
-    data_set::{DataSet, DataSetState, LeftOut, ObjectFile, SOURCE_ATTRIBUTE, STRIPE_SIZE, Source},
-    dentry::Name,
+    codec,
+    data_set::{
+        DataSet, DataSetState, LeftOut, Listing, ObjectFile, SOURCE_ATTRIBUTE, STRIPE_SIZE, Source,
+        directory_of,
+    },
+    dentry::{NAME_LENGTH_MAX, Name},
     extension::Extensions,
     id::InodeId,
     inode::{FileKind, Inode, InodeData, InodeFlags, Times, WrittenBy},
     layout::{FILE_LENGTH_MAX, Layout},
     rpc::meta::{
-        IMPORTED_MAX, ImportObjects, ImportRequest, LISTED_MAX, LayoutWish, ListedObject,
-        inodes_needed,
+        IMPORTED_MAX, ImportObjects, ImportReply, ImportRequest, LISTED_MAX, LayoutWish,
+        ListedObject, inodes_needed,
     },
+    upload::{FileVersion, UploadedFile},
     version::TruncateVersion,
 };
 
-use self::{
-    compare::{Step, check_key},
-    finish::finish,
-};
 use crate::{
     error::{MetaError, Need},
     ops::{Context, Operation, check_superuser, names::unlink, naming},
     store,
-    store::object::Which,
 };
-
-/// The most files that are compared with one page. If many objects have vanished, the mover sends the rest of the page again.
-const KNOWN_MAX: usize = 2 * LISTED_MAX;
 
 #[async_trait]
 impl Operation for ImportObjects {
-    const RECORDED: bool = false;
+    /// Otherwise a retry would count nothing.
+    const RECORDED: bool = true;
 
     async fn run(
         txn: &mut dyn Transaction,
         ctx: &Context<'_>,
         request: &ImportRequest,
-    ) -> Result<DataSet, MetaError> {
+    ) -> Result<ImportReply, MetaError> {
         check_superuser(ctx)?;
         check_page(request)?;
-        let set = store::data_set::require(txn, request.data_set).await?;
-        let applies = match set.state {
-            DataSetState::Listing => true,
-            DataSetState::Refreshing { applies, .. } => applies,
-            DataSetState::Ready | DataSetState::Pruning | DataSetState::Removing => {
-                return Ok(set);
-            }
-        };
-        if set.listing.up_to != request.after {
-            return Ok(set);
-        }
-        let directory = store::inode::require(txn, set.directory, ReadMode::Serializable).await?;
-        if directory.nlink == 0 && set.is_named {
-            // A directory above was removed with everything in it.
-            return Err(MetaError::Stale {
-                inode: set.directory,
-            });
-        }
+        let (set, directory) = require_present(txn, request.data_set).await?;
         // The mover sends the rest of the page again.
-        let count = txn.batch_size(LISTED_MAX).min(request.objects.len());
-        let mut objects = &request.objects[..count];
-        let is_last = request.is_last && count == request.objects.len();
-        let which = Which {
-            set: set.directory,
-            below: "",
-            after: &request.after,
-            up_to: objects.last().map(|object| &*object.key),
-        };
-        let which = match is_last {
-            true => Which {
-                up_to: None,
-                ..which
-            },
-            false => which,
-        };
-        let options = RangeOptions {
-            limit: txn.batch_size(KNOWN_MAX),
-            reverse: false,
-        };
-        let known = store::object::list(txn, which, options, ReadMode::Serializable);
-        let (known, more) = known.await?;
-        if more && let Some((last, _)) = known.last() {
-            objects = &objects[..objects.partition_point(|object| object.key <= *last)];
+        let objects = &request.objects[..txn.batch_size(LISTED_MAX).min(request.objects.len())];
+        kv::rehearse(txn, objects, |txn, object| {
+            Box::pin(compare(txn, &set, object, request.listed_ns))
+        })
+        .await;
+        let mut steps = Vec::new();
+        for object in objects {
+            steps.extend(compare(txn, &set, object, request.listed_ns).await?);
         }
-        let last_known = known.last().map(|(key, _)| key.clone());
-        let last = objects.last().map(|object| object.key.clone());
-        let steps = compare::steps(objects, known);
-        let mut import = Import::new(ctx, set, directory.tree, applies, &steps)?;
+        let mut import = Import::new(ctx, set.clone(), directory.tree, request.applies, &steps)?;
         let (fork, before) = (&ctx.fork(), &import);
         kv::rehearse(txn, &steps, |txn, step| {
             let mut import = Import {
                 ctx: fork,
                 ..before.clone()
             };
-            Box::pin(async move { import.take(txn, step.clone()).await })
+            Box::pin(async move { import.take(txn, step).await })
         })
         .await;
-        for step in steps {
+        for step in &steps {
             import.take(txn, step).await?;
         }
-        let (mut set, removed_bytes) = (import.set, import.removed_bytes);
-        store::data_set::count_removed(txn, &set, removed_bytes).await?;
-        set.failure = None;
-        set.listing.up_to = last.max(last_known).unwrap_or(set.listing.up_to);
-        if is_last && !more {
-            finish(txn, ctx, &mut set).await?;
+        if import.set != set {
+            store::data_set::count_removed(txn, &import.set, import.removed_bytes).await?;
+            store::data_set::store(txn, &import.set);
         }
-        store::data_set::store(txn, &set);
-        Ok(set)
+        import.listing.found = objects.len() as u64;
+        Ok(ImportReply {
+            listing: import.listing,
+            now_ns: ctx.now_ns,
+        })
+    }
+}
+
+/// A data set and its directory.
+///
+/// # Errors
+/// Stale if it is being removed, alone or with a directory above it.
+pub(super) async fn require_present(
+    txn: &mut dyn Transaction,
+    id: InodeId,
+) -> Result<(DataSet, Inode), MetaError> {
+    let set = store::data_set::require(txn, id).await?;
+    let directory = store::inode::require(txn, id, ReadMode::Serializable).await?;
+    match set.state == DataSetState::Removing || directory.nlink == 0 && set.is_named {
+        true => Err(MetaError::Stale { inode: id }),
+        false => Ok((set, directory)),
     }
 }
 
 fn check_page(request: &ImportRequest) -> Result<(), MetaError> {
-    let keys = request.objects.iter().map(|object| &object.key);
-    let keys = std::iter::once(&request.after).chain(keys);
+    let keys = request.objects.iter().map(|object| &*object.key);
     let refused = |reason| Err(MetaError::InvalidArgument { reason });
     if request.objects.len() > LISTED_MAX {
         return refused("a page of a listing has too many objects");
     }
-    if !keys.is_sorted_by(|one, next| one < next) {
-        return refused("the keys of a listing are not in order");
-    }
-    if request.objects.is_empty() && !request.is_last {
-        return refused("a page of a listing is empty, but not the last one");
+    if !std::iter::once("")
+        .chain(keys)
+        .is_sorted_by(|one, next| one < next)
+    {
+        return refused("the keys of a page are not in order");
     }
     if inodes_needed(&request.objects) > IMPORTED_MAX {
         return refused("a page of a listing needs too many directories");
@@ -142,11 +117,61 @@ fn check_page(request: &ImportRequest) -> Result<(), MetaError> {
     Ok(())
 }
 
+/// Whether a key can be a path.
+fn check_key(key: &str) -> Result<(), LeftOut> {
+    for name in key.strip_suffix('/').unwrap_or(key).split('/') {
+        match name {
+            "" | "." | ".." => return Err(LeftOut::NoPath),
+            _ if name.contains('\0') => return Err(LeftOut::NoPath),
+            _ if name.len() > NAME_LENGTH_MAX => return Err(LeftOut::LongName),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// An object that differs from what the data set has.
+struct Step<'a> {
+    object: &'a ListedObject,
+    old: Option<ObjectFile>,
+    /// In a data set that is uploaded too: the last object with this key that the cluster has seen.
+    seen: Option<UploadedFile>,
+}
+
+impl Step<'_> {
+    /// Whether the object was uploaded from here. It gets no file, also if a program has removed its own.
+    fn is_own(&self) -> bool {
+        self.seen
+            .as_ref()
+            .is_some_and(|seen| seen.version.is_some() && seen.etag == self.object.etag)
+    }
+}
+
+/// `None` if nothing has to be done for an object.
+async fn compare<'a>(
+    txn: &mut dyn Transaction,
+    set: &DataSet,
+    object: &'a ListedObject,
+    listed_ns: u64,
+) -> Result<Option<Step<'a>>, MetaError> {
+    let old = store::object::load(txn, set.directory, &object.key).await?;
+    let seen = match set.options.uploads {
+        true => store::upload::load_file(txn, set.directory, &object.key).await?,
+        false => None,
+    };
+    let is_same = |old: &ObjectFile| old.etag == object.etag && old.length == object.length;
+    let is_known =
+        old.as_ref().is_some_and(is_same) && seen.as_ref().is_none_or(|it| it.etag == object.etag);
+    let is_outdated = seen.as_ref().is_some_and(|seen| seen.noted_ns > listed_ns);
+    Ok((!is_known && !is_outdated).then_some(Step { object, old, seen }))
+}
+
 /// The changes of one page.
 #[derive(Clone)]
 struct Import<'a> {
     ctx: &'a Context<'a>,
     set: DataSet,
+    listing: Listing,
     /// The tree of its directory.
     tree: Option<InodeId>,
     /// The changes are made, and not only counted.
@@ -155,8 +180,8 @@ struct Import<'a> {
     layout: Layout,
     /// The inode ids that were not used yet.
     ids: std::slice::Iter<'a, InodeId>,
-    /// Directories that were needed before, by their keys. `None`: a user has created something else with this name.
-    directories: BTreeMap<String, Option<InodeId>>,
+    /// Directories that were needed before, by their keys.
+    directories: BTreeMap<String, directories::Found>,
     /// The names in the directories that this page has created. The store need not be asked for others.
     new_names: BTreeMap<InodeId, BTreeSet<String>>,
     /// The number of files with a layout so far.
@@ -174,7 +199,7 @@ impl<'a> Import<'a> {
         steps: &[Step<'_>],
     ) -> Result<Self, MetaError> {
         let needed = match applies {
-            true => inodes_needed(steps.iter().filter_map(Step::created)),
+            true => inodes_needed(steps.iter().map(|step| step.object)),
             false => 0,
         };
         if ctx.more_inodes.len() < needed {
@@ -189,6 +214,7 @@ impl<'a> Import<'a> {
         Ok(Self {
             ctx,
             set,
+            listing: Listing::default(),
             tree,
             applies,
             layout: layout.ok_or(MetaError::NoChains)?,
@@ -200,215 +226,92 @@ impl<'a> Import<'a> {
         })
     }
 
-    async fn take(&mut self, txn: &mut dyn Transaction, step: Step<'_>) -> Result<(), MetaError> {
-        let set = self.set.directory;
-        match step {
-            Step::Keep => self.set.listing.found += 1,
-            Step::Vanished(key) => {
-                self.set.listing.vanished += 1;
+    async fn take(&mut self, txn: &mut dyn Transaction, step: &Step<'_>) -> Result<(), MetaError> {
+        let object = step.object;
+        let taken = match check_key(&object.key) {
+            Err(reason) => Err(reason),
+            Ok(()) if object.key.ends_with('/') => self.add_directory(txn, object).await?,
+            // A file keeps the old version, as if the object was not listed.
+            Ok(()) if object.length > FILE_LENGTH_MAX => Err(LeftOut::TooLong),
+            Ok(()) if step.is_own() => {
                 if self.applies {
-                    store::object::mark_gone(txn, set, &key);
+                    self.record(txn, step, InodeId(0), InodeId(0));
                 }
+                Ok(())
             }
-            Step::Replace(object, _) if object.length > FILE_LENGTH_MAX => {
-                // The file keeps the old version, as if the object was not listed.
-                self.set.listing.found += 1;
-                self.set.listing.leave_out(&object.key, LeftOut::TooLong);
-            }
-            Step::Replace(object, old) => {
-                self.set.listing.found += 1;
-                self.set.listing.changed += 1;
-                if self.applies {
-                    self.remove(txn, &object.key, &old).await?;
-                    self.create(txn, object, old.parent, last_name(&object.key))?;
-                }
-            }
-            Step::Add(object) => {
-                self.set.listing.found += 1;
-                if let Err(reason) = self.add(txn, object).await? {
-                    self.set.listing.leave_out(&object.key, reason);
-                }
-            }
+            Ok(()) => self.add_file(txn, step).await?,
+        };
+        if let Err(reason) = taken {
+            self.listing.leave_out(&object.key, reason);
         }
         Ok(())
     }
 
-    /// Adds a file or a directory, or says why there can be none.
-    async fn add(
+    /// Adds or replaces a file, or says why there can be none.
+    async fn add_file(
         &mut self,
         txn: &mut dyn Transaction,
-        object: &ListedObject,
+        step: &Step<'_>,
     ) -> Result<Result<(), LeftOut>, MetaError> {
-        if let Err(reason) = check_key(&object.key) {
-            return Ok(Err(reason));
-        }
-        if object.key.ends_with('/') {
-            return self.add_directory(txn, object).await;
-        }
-        if object.length > FILE_LENGTH_MAX {
-            return Ok(Err(LeftOut::TooLong));
-        }
-        let name = last_name(&object.key);
-        let above = &object.key[..object.key.len() - name.len()];
-        let Ok(parent) = self.directory(txn, above).await? else {
-            return Ok(Err(LeftOut::NameTaken));
+        let (key, mut is_new) = (&*step.object.key, step.old.is_none());
+        let parent = match self.directory(txn, directory_of(key)).await? {
+            Ok(parent) => parent,
+            Err(reason) => return Ok(Err(reason)),
         };
         if let Some(parent) = parent {
-            if let Some(taken) = self.taken(txn, parent, name).await? {
-                return Ok(Err(taken.reason()));
+            let name = last_name(key);
+            if let Some(present) = self.named(txn, parent, name).await? {
+                let is_ours = present.data_set == Some(self.set.directory);
+                if is_ours && present.kind() == FileKind::Directory {
+                    return Ok(Err(LeftOut::IsDirectory));
+                }
+                if !is_ours && !is_uploaded(txn, step, &present).await? {
+                    return Ok(Err(LeftOut::NameTaken));
+                }
+                is_new = false;
+                if self.applies {
+                    self.removed_bytes += present.length() * u64::from(is_ours);
+                    let name = Name::new(parent, name.as_bytes());
+                    let _held = unlink::drop_link(txn, self.ctx, present, name, None).await?;
+                }
             }
             if self.applies {
-                self.create(txn, object, parent, name)?;
+                self.create(txn, step, parent)?;
             }
         }
-        self.set.listing.added += 1;
+        self.listing.added += u64::from(is_new);
+        self.listing.changed += u64::from(!is_new);
         Ok(Ok(()))
     }
 
-    async fn add_directory(
-        &mut self,
-        txn: &mut dyn Transaction,
-        object: &ListedObject,
-    ) -> Result<Result<(), LeftOut>, MetaError> {
-        if object.length > 0 {
-            return Ok(Err(LeftOut::NoDirectory));
-        }
-        let Ok(directory) = self.directory(txn, &object.key).await? else {
-            return Ok(Err(LeftOut::NameTaken));
-        };
-        if directory.is_some() && self.applies {
-            // It stays when there are no other objects below it.
-            let set = self.set.directory;
-            let known = store::object::load(txn, set, &object.key).await?;
-            if let Some(mut known) = known {
-                known.etag.clone_from(&object.etag);
-                store::object::store(txn, set, &object.key, &known);
-            }
-        }
-        Ok(Ok(()))
-    }
-
-    /// The directory with this key, which ends with `/` or is empty. It is created if changes are applied, else it can be `None`.
-    ///
-    /// The inner error says that a user has created something else with this name.
-    async fn directory(
-        &mut self,
-        txn: &mut dyn Transaction,
-        key: &str,
-    ) -> Result<Result<Option<InodeId>, Taken>, MetaError> {
-        let mut parent = self.set.directory;
-        for (slash, _) in key.match_indices('/') {
-            let key = &key[..=slash];
-            let known = match self.directories.get(key) {
-                Some(known) => *known,
-                None => match self.open_directory(txn, parent, key).await? {
-                    // Only counted.
-                    Ok(None) => return Ok(Ok(None)),
-                    Ok(found) => {
-                        self.directories.insert(key.to_owned(), found);
-                        found
-                    }
-                    Err(_taken) => {
-                        self.directories.insert(key.to_owned(), None);
-                        None
-                    }
-                },
-            };
-            match known {
-                Some(known) => parent = known,
-                None => return Ok(Err(Taken::User)),
-            }
-        }
-        Ok(Ok(Some(parent)))
-    }
-
-    async fn open_directory(
-        &mut self,
-        txn: &mut dyn Transaction,
-        parent: InodeId,
-        key: &str,
-    ) -> Result<Result<Option<InodeId>, Taken>, MetaError> {
-        let set = self.set.directory;
-        if let Some(known) = store::object::load(txn, set, key).await? {
-            // Users can remove it while it is empty.
-            let mode = ReadMode::Serializable;
-            if store::inode::load(txn, known.inode, mode).await?.is_some() {
-                return Ok(Ok(Some(known.inode)));
-            }
-        }
-        let file = &key[..key.len() - 1];
-        let name = last_name(file);
-        match self.taken(txn, parent, name).await? {
-            None => {}
-            Some(Taken::Object) => {
-                // There are objects below this one, so its name belongs to a directory.
-                if self.applies
-                    && let Some(old) = store::object::load(txn, set, file).await?
-                {
-                    self.remove(txn, file, &old).await?;
-                }
-                self.set.listing.leave_out(file, LeftOut::IsDirectory);
-            }
-            Some(taken) => return Ok(Err(taken)),
-        }
-        if !self.applies {
-            return Ok(Ok(None));
-        }
-        let data = InodeData::Directory {
-            parent,
-            layout: None,
-        };
-        let mode = directory_mode(self.set.options.mode);
-        let inode = self.new_inode(data, mode)?;
-        self.write_name(txn, parent, name, &inode);
-        self.new_names.insert(inode.id, BTreeSet::new());
-        store::subdirectories::count(txn, parent, 1);
-        let known = ObjectFile {
-            inode: inode.id,
-            parent,
-            length: 0,
-            chunk_size: 0,
-            etag: String::new(),
-        };
-        store::object::store(txn, set, key, &known);
-        Ok(Ok(Some(inode.id)))
-    }
-
-    /// Who uses this name already.
-    async fn taken(
+    /// What has this name already.
+    async fn named(
         &self,
         txn: &mut dyn Transaction,
         parent: InodeId,
         name: &str,
-    ) -> Result<Option<Taken>, MetaError> {
-        if self
-            .new_names
-            .get(&parent)
-            .is_some_and(|names| !names.contains(name))
-        {
+    ) -> Result<Option<Inode>, MetaError> {
+        let known = self.new_names.get(&parent);
+        if known.is_some_and(|names| !names.contains(name)) {
             return Ok(None);
         }
         let mode = ReadMode::Serializable;
-        let Some(dentry) = store::dentry::load(txn, parent, name.as_bytes(), mode).await? else {
-            return Ok(None);
-        };
-        let inode = store::inode::require(txn, dentry.inode, mode).await?;
-        let is_ours = inode.data_set == Some(self.set.directory);
-        Ok(Some(match inode.kind() {
-            _ if !is_ours => Taken::User,
-            FileKind::Directory => Taken::Directory,
-            _ => Taken::Object,
-        }))
+        match store::dentry::load(txn, parent, name.as_bytes(), mode).await? {
+            Some(dentry) => store::inode::require(txn, dentry.inode, mode)
+                .await
+                .map(Some),
+            None => Ok(None),
+        }
     }
 
     /// Creates the file of an object.
     fn create(
         &mut self,
         txn: &mut dyn Transaction,
-        object: &ListedObject,
+        step: &Step<'_>,
         parent: InodeId,
-        name: &str,
     ) -> Result<(), MetaError> {
+        let object = step.object;
         let data = InodeData::File {
             length: object.length,
             truncate_version: TruncateVersion(0),
@@ -418,6 +321,7 @@ impl<'a> Import<'a> {
             written_by: WrittenBy::default(),
         };
         let mut inode = self.new_inode(data, self.set.options.mode)?;
+        inode.id.0 |= InodeId::CACHED;
         inode.times.mtime_ns = object.modified_ns;
         inode.times.atime_ns = object.modified_ns;
         inode.note_extras();
@@ -427,28 +331,48 @@ impl<'a> Import<'a> {
         };
         let source = source.to_attribute();
         store::xattr::store(txn, inode.id, SOURCE_ATTRIBUTE, &source);
-        self.write_name(txn, parent, name, &inode);
-        let file = ObjectFile {
-            inode: inode.id,
-            parent,
-            length: object.length,
-            chunk_size: self.layout.chunk_size,
-            etag: object.etag.clone(),
-        };
-        store::object::store(txn, self.set.directory, &object.key, &file);
-        self.set.files += 1;
-        self.set.bytes = self.set.bytes.saturating_add(object.length);
+        self.write_name(txn, parent, last_name(&object.key), &inode);
+        self.record(txn, step, inode.id, parent);
+        if self.set.options.uploads {
+            let seen = UploadedFile {
+                version: None,
+                etag: object.etag.clone(),
+                noted_ns: self.ctx.now_ns,
+                partial: step.seen.as_ref().and_then(|seen| seen.partial.clone()),
+            };
+            store::upload::store_file(txn, self.set.directory, &object.key, &seen);
+        }
         Ok(())
     }
 
-    async fn remove(
+    /// Writes the record of an object, and counts it instead of the old one.
+    fn record(
         &mut self,
         txn: &mut dyn Transaction,
-        key: &str,
-        file: &ObjectFile,
-    ) -> Result<(), MetaError> {
-        self.removed_bytes = self.removed_bytes.saturating_add(file.length);
-        remove_file(txn, self.ctx, &mut self.set, key, file).await
+        step: &Step<'_>,
+        inode: InodeId,
+        parent: InodeId,
+    ) {
+        let ListedObject {
+            key, length, etag, ..
+        } = step.object;
+        if let Some(old) = &step.old {
+            uncount(&mut self.set, key, old);
+        }
+        let file = ObjectFile {
+            inode,
+            parent,
+            length: *length,
+            chunk_size: self.layout.chunk_size,
+            etag: etag.clone(),
+        };
+        store::object::store(txn, self.set.directory, key, &file);
+        let set = &mut self.set;
+        set.files += 1;
+        set.bytes = set.bytes.saturating_add(*length);
+        set.fingerprint = set
+            .fingerprint
+            .map(|sum| sum.wrapping_add(hash(key, &file)));
     }
 
     fn new_inode(&mut self, data: InodeData, mode: u32) -> Result<Inode, MetaError> {
@@ -464,7 +388,10 @@ impl<'a> Import<'a> {
             nlink: 1,
             times: Times::new(self.ctx.now_ns),
             acls: Acls::default(),
-            flags: InodeFlags::NONE,
+            flags: match self.set.options.uploads {
+                true => InodeFlags::REPLACEABLE,
+                false => InodeFlags::NONE,
+            },
             data_set: Some(self.set.directory),
             data,
             tree: self.tree,
@@ -501,24 +428,30 @@ impl<'a> Import<'a> {
     }
 }
 
-/// Who uses a name.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Taken {
-    /// Something that does not belong to the data set.
-    User,
-    /// A directory of the data set.
-    Directory,
-    /// A file of the data set.
-    Object,
+/// Whether a file of a user is in the bucket as it is here, or was until the object was replaced. Only then can nothing be lost with it.
+async fn is_uploaded(
+    txn: &mut dyn Transaction,
+    step: &Step<'_>,
+    file: &Inode,
+) -> Result<bool, MetaError> {
+    let uploaded = step.seen.as_ref().and_then(|seen| seen.version);
+    if uploaded.is_none() || uploaded != FileVersion::of(file) || file.is_protected() {
+        return Ok(false);
+    }
+    let sessions = store::session::list(txn, file.id, ReadMode::Serializable).await?;
+    Ok(sessions.iter().all(|session| session.runs))
 }
 
-impl Taken {
-    fn reason(self) -> LeftOut {
-        match self {
-            Self::Directory => LeftOut::IsDirectory,
-            Self::User | Self::Object => LeftOut::NameTaken,
-        }
-    }
+/// The part of a file in `DataSet::fingerprint`.
+fn hash(key: &str, file: &ObjectFile) -> u64 {
+    let hash = blake3::hash(&codec::encode_body(&(key, file.length, &file.etag)));
+    u64::from_le_bytes(std::array::from_fn(|at| hash.as_bytes()[at]))
+}
+
+fn uncount(set: &mut DataSet, key: &str, file: &ObjectFile) {
+    set.files = set.files.saturating_sub(1);
+    set.bytes = set.bytes.saturating_sub(file.length);
+    set.fingerprint = set.fingerprint.map(|sum| sum.wrapping_sub(hash(key, file)));
 }
 
 /// The last name in a key.
@@ -540,14 +473,31 @@ pub(crate) async fn remove_file(
     file: &ObjectFile,
 ) -> Result<(), MetaError> {
     store::object::clear(txn, set.directory, key);
-    store::dentry::clear(txn, file.parent, last_name(key).as_bytes());
-    store::directory_times::raise(txn, file.parent, ctx.now_ns);
+    uncount(set, key, file);
     let inode = store::inode::load(txn, file.inode, ReadMode::Serializable).await?;
-    if let Some(inode) = inode {
-        let name = Name::new(file.parent, last_name(key).as_bytes());
-        let _held = unlink::drop_link(txn, ctx, inode, name, None).await?;
+    // It never gets another name. But a program may have removed it, and may have given this name to a file of its own.
+    if let Some(inode) = inode.filter(|inode| inode.nlink > 0) {
+        let name = last_name(key).as_bytes();
+        store::dentry::clear(txn, file.parent, name);
+        store::directory_times::raise(txn, file.parent, ctx.now_ns);
+        let _held = unlink::drop_link(txn, ctx, inode, Name::new(file.parent, name), None).await?;
     }
-    set.files = set.files.saturating_sub(1);
-    set.bytes = set.bytes.saturating_sub(file.length);
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_that_cannot_be_paths_are_left_out() {
+        for key in ["a", "a/b", "a/", "a b\n", "\u{fc}", "..a"] {
+            assert_eq!(check_key(key), Ok(()), "{key:?}");
+        }
+        for key in ["/", "/a", "a//b", "a//", "./a", "a/..", "a\0"] {
+            assert_eq!(check_key(key), Err(LeftOut::NoPath), "{key:?}");
+        }
+        let long = format!("a/{}", "x".repeat(256));
+        assert_eq!(check_key(&long), Err(LeftOut::LongName));
+    }
 }

@@ -25,16 +25,15 @@ impl Operation for ListObjects {
             set: request.data_set,
             below: &request.below,
             after: &request.after,
-            up_to: None,
         };
         let options = RangeOptions {
-            limit: LISTED_MAX,
+            limit: (request.limit as usize).clamp(1, LISTED_MAX),
             reverse: false,
         };
         let listed = store::object::list(txn, which, options, ReadMode::Snapshot);
         let (mut files, more) = listed.await?;
         let last = files.last().map(|(key, _)| key.clone());
-        files.retain(|(key, _)| !key.ends_with('/'));
+        files.retain(|(_, file)| !file.etag.is_empty());
         Ok(ListObjectsReply {
             files,
             next: last.filter(|_| more),

@@ -1,5 +1,5 @@
-//! prune_data_set: removes some files of a data set: those whose objects have vanished, or all of them if the data set is removed.
-//! What users have created in its directories stays, and these directories become ordinary ones.
+//! prune_objects and prune_data_set remove files of a data set: those whose objects have vanished, or all of them. What users have created in its
+//! directories stays, and these directories become ordinary ones.
 
 use async_trait::async_trait;
 use kv::{RangeOptions, ReadMode, Transaction};
@@ -7,10 +7,11 @@ use types::{
     data_set::{DataSet, DataSetState, ObjectFile},
     dentry::Name,
     id::InodeId,
-    rpc::meta::{InodeRequest, PruneDataSet},
+    inode::InodeFlags,
+    rpc::meta::{InodeRequest, PruneDataSet, PruneObjects, PruneRequest},
 };
 
-use super::import_objects::{last_name, remove_file};
+use super::import_objects::{last_name, remove_file, require_present};
 use crate::{
     error::MetaError,
     ops::{Context, Operation, check_superuser, names::rmdir},
@@ -39,86 +40,103 @@ impl Operation for PruneDataSet {
             // A directory above was removed. The garbage collector removes everything in it, and then this record.
             return Ok(None);
         }
+        if set.state != DataSetState::Removing {
+            return Ok(Some(set));
+        }
         set.failure = None;
-        let is_done = match set.state {
-            DataSetState::Pruning => prune(txn, ctx, &mut set).await?,
-            DataSetState::Removing => {
-                if remove(txn, ctx, &mut set).await? {
-                    remove_directory(txn, ctx, &set).await?;
-                    store::data_set::clear(txn, set.directory);
-                    return Ok(None);
-                }
-                false
-            }
-            DataSetState::Listing | DataSetState::Ready | DataSetState::Refreshing { .. } => {
-                return Ok(Some(set));
-            }
-        };
-        if is_done {
-            set.state = DataSetState::Ready;
+        if remove(txn, ctx, &mut set).await? {
+            remove_directory(txn, ctx, &set).await?;
+            store::data_set::clear(txn, set.directory);
+            store::object::clear_all(txn, set.directory);
+            return Ok(None);
         }
         store::data_set::store(txn, &set);
         Ok(Some(set))
     }
 }
 
-/// Removes files whose objects have vanished. Returns whether these were all.
-async fn prune(
-    txn: &mut dyn Transaction,
-    ctx: &Context<'_>,
-    set: &mut DataSet,
-) -> Result<bool, MetaError> {
-    let count = txn.batch_size(REMOVED);
-    let (keys, more) = store::object::gone(txn, set.directory, count).await?;
-    let (fork, before) = (&ctx.fork(), &*set);
-    kv::rehearse(txn, &keys, |txn, key| {
-        Box::pin(async move { prune_key(txn, fork, &mut before.clone(), key).await })
-    })
-    .await;
-    let mut removed_bytes = 0_u64;
-    for key in &keys {
-        removed_bytes = removed_bytes.saturating_add(prune_key(txn, ctx, set, key).await?);
+#[async_trait]
+impl Operation for PruneObjects {
+    const RECORDED: bool = false;
+
+    async fn run(
+        txn: &mut dyn Transaction,
+        ctx: &Context<'_>,
+        request: &PruneRequest,
+    ) -> Result<u32, MetaError> {
+        check_superuser(ctx)?;
+        let (mut set, _) = require_present(txn, request.data_set).await?;
+        let keys = &request.keys[..txn.batch_size(REMOVED).min(request.keys.len())];
+        let (fork, before, listed_ns) = (&ctx.fork(), &set, request.listed_ns);
+        kv::rehearse(txn, keys, |txn, key| {
+            Box::pin(async move { prune_key(txn, fork, &mut before.clone(), key, listed_ns).await })
+        })
+        .await;
+        let bytes = set.bytes;
+        for key in keys {
+            prune_key(txn, ctx, &mut set, key, listed_ns).await?;
+        }
+        store::data_set::count_removed(txn, &set, bytes.saturating_sub(set.bytes)).await?;
+        store::data_set::store(txn, &set);
+        Ok(u32::try_from(keys.len()).unwrap_or(u32::MAX))
     }
-    store::data_set::count_removed(txn, set, removed_bytes).await?;
-    Ok(!more)
 }
 
-/// Removes the file of an object that has vanished. Returns its length.
+/// Removes the file of an object that has vanished.
 async fn prune_key(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
     set: &mut DataSet,
     key: &str,
-) -> Result<u64, MetaError> {
-    let mut length = 0;
-    match store::object::load(txn, set.directory, key).await? {
-        Some(mut file) if key.ends_with('/') => {
-            file.etag.clear();
-            store::object::clear(txn, set.directory, key);
-            store::object::store(txn, set.directory, key, &file);
-        }
-        Some(file) => {
-            length = file.length;
-            remove_file(txn, ctx, set, key, &file).await?;
-        }
-        None => store::object::clear(txn, set.directory, key),
+    listed_ns: u64,
+) -> Result<(), MetaError> {
+    let Some(mut file) = store::object::load(txn, set.directory, key).await? else {
+        return Ok(());
+    };
+    let mode = ReadMode::Serializable;
+    let inode = store::inode::load(txn, file.inode, mode).await?;
+    let seen = store::upload::load_file(txn, set.directory, key).await?;
+    let seen = seen.filter(|_| set.options.uploads);
+    let known_ns = [
+        inode.map(|it| it.times.birth_ns),
+        seen.as_ref().map(|it| it.noted_ns),
+    ];
+    if known_ns
+        .into_iter()
+        .flatten()
+        .any(|known_ns| known_ns > listed_ns)
+    {
+        // The listing may have passed its key before the object was made.
+        return Ok(());
     }
-    remove_empty_above(txn, ctx, set.directory, key).await?;
-    Ok(length)
+    if let Some(seen) = seen {
+        let own = seen.version.map_or(InodeId(0), |version| version.inode);
+        // Otherwise the file would be uploaded again.
+        if seen.partial.is_none() && store::inode::load(txn, own, mode).await?.is_none() {
+            store::upload::clear_file(txn, set.directory, key);
+        }
+    }
+    if key.ends_with('/') {
+        file.etag.clear();
+        store::object::store(txn, set.directory, key, &file);
+    } else {
+        remove_file(txn, ctx, set, key, &file).await?;
+    }
+    remove_empty_above(txn, ctx, set, key).await
 }
 
 /// Removes directories that have lost their last file, unless they have an object of their own.
 async fn remove_empty_above(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
-    set: InodeId,
+    set: &DataSet,
     key: &str,
 ) -> Result<(), MetaError> {
     let mut above = key;
     while let Some(slash) = above.rfind('/') {
         let directory = &key[..=slash];
         above = &key[..slash];
-        let Some(known) = store::object::load(txn, set, directory).await? else {
+        let Some(known) = store::object::load(txn, set.directory, directory).await? else {
             return Ok(());
         };
         if !known.etag.is_empty() || !store::dentry::is_empty(txn, known.inode).await? {
@@ -139,7 +157,6 @@ async fn remove(
         set: set.directory,
         below: "",
         after: "",
-        up_to: None,
     };
     // A directory comes after everything in it.
     let options = RangeOptions {
@@ -166,7 +183,7 @@ async fn remove_key(
     (key, file): &Keyed,
 ) -> Result<(), MetaError> {
     match key.ends_with('/') {
-        true => end_directory(txn, ctx, set.directory, key, file).await,
+        true => end_directory(txn, ctx, set, key, file).await,
         false => remove_file(txn, ctx, set, key, file).await,
     }
 }
@@ -175,11 +192,17 @@ async fn remove_key(
 async fn end_directory(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
-    set: InodeId,
+    set: &DataSet,
     key: &str,
     known: &ObjectFile,
 ) -> Result<(), MetaError> {
-    store::object::clear(txn, set, key);
+    store::object::clear(txn, set.directory, key);
+    store::object::clear_directory(
+        txn,
+        set.directory,
+        known.inode,
+        &format!("{}{key}", set.source),
+    );
     let name = last_name(key.trim_end_matches('/')).as_bytes();
     end(txn, ctx, known.inode, Name::new(known.parent, name)).await
 }
@@ -206,8 +229,13 @@ async fn end(
     let Some(mut inode) = found else {
         return Ok(());
     };
+    if inode.nlink == 0 && inode.data_set != Some(directory) {
+        // A user has removed it with its content, which is left to the garbage collector.
+        return Ok(());
+    }
     if !store::dentry::is_empty(txn, directory).await? {
         inode.data_set = None;
+        inode.flags.set(InodeFlags::REPLACEABLE, false);
         inode.times.changed(ctx.now_ns);
         store::inode::store(txn, &inode);
         return Ok(());

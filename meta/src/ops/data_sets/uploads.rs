@@ -1,20 +1,22 @@
-//! The operations on uploads, which are short: bind_upload, list_uploads, note_upload and list_uploaded.
+//! The operations on uploads, which are short: bind_upload, list_uploads, note_upload, list_uploaded, check_upload and keep_file.
 
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
     inode::FileKind,
     rpc::meta::{
-        BindUpload, BindUploadRequest, LISTED_MAX, ListUploaded, ListUploadedReply,
-        ListUploadedRequest, ListUploads, NoteUpload, NoteUploadRequest,
+        BindUpload, BindUploadRequest, CheckUpload, CheckUploadReply, CheckUploadRequest, KeepFile,
+        LISTED_MAX, ListUploaded, ListUploadedReply, ListUploadedRequest, ListUploads, NoteUpload,
+        NoteUploadRequest, RunRequest,
     },
-    upload::Upload,
+    session::FileSession,
+    upload::{Upload, UploadedFile, shortened},
 };
 
 use super::add_data_set::check_url;
 use crate::{
     error::MetaError,
-    ops::{Context, Operation, check_superuser},
+    ops::{Context, Operation, check_superuser, resolve},
     store,
 };
 
@@ -35,6 +37,11 @@ impl Operation for BindUpload {
             return Err(MetaError::NotDirectory { inode: directory });
         }
         let known = store::upload::load(txn, directory).await?;
+        if inode.is_replaceable() {
+            return Err(MetaError::InvalidArgument {
+                reason: "the directory is uploaded as a part of a data set; see `penstock admin dataset remove --help`",
+            });
+        }
         let Some(target) = &request.target else {
             match known {
                 Some(upload) if !upload.ends => store::upload::store(
@@ -72,12 +79,7 @@ impl Operation for BindUpload {
                 directory,
                 path: request.path.clone(),
                 target: target.clone(),
-                files: 0,
-                bytes: 0,
-                waiting: 0,
-                problems: Vec::new(),
-                failure: None,
-                ends: false,
+                ..Upload::default()
             },
         );
         Ok(())
@@ -134,7 +136,11 @@ impl Operation for NoteUpload {
             store::upload::clear_file(txn, directory, key);
         }
         for (key, file) in &request.files {
-            store::upload::store_file(txn, directory, key, file);
+            let file = UploadedFile {
+                noted_ns: ctx.now_ns,
+                ..file.clone()
+            };
+            store::upload::store_file(txn, directory, key, &file);
         }
         Ok(())
     }
@@ -159,5 +165,82 @@ impl Operation for ListUploaded {
         );
         let (files, more) = listed.await?;
         Ok(ListUploadedReply { files, more })
+    }
+}
+
+#[async_trait]
+impl Operation for CheckUpload {
+    const RECORDED: bool = false;
+
+    async fn run(
+        txn: &mut dyn Transaction,
+        ctx: &Context<'_>,
+        CheckUploadRequest { directory, files }: &CheckUploadRequest,
+    ) -> Result<Option<CheckUploadReply>, MetaError> {
+        if files.len() > LISTED_MAX {
+            return Err(MetaError::InvalidArgument {
+                reason: "the request has too many files",
+            });
+        }
+        resolve::directory(txn, ctx.identity(), *directory, ReadMode::Snapshot).await?;
+        let Some(upload) = store::upload::load(txn, *directory).await? else {
+            return Ok(None);
+        };
+        kv::rehearse(txn, files, |txn, (key, _)| {
+            Box::pin(store::upload::load_file(txn, *directory, key))
+        })
+        .await;
+        let (mut arrived, mut problem) = (Vec::new(), None);
+        for (key, version) in files {
+            // A path can be longer than any key.
+            let known = match shortened(key) == key {
+                true => store::upload::load_file(txn, *directory, key).await?,
+                false => None,
+            };
+            let has_arrived = known.is_some_and(|known| known.version == Some(*version));
+            arrived.push(has_arrived);
+            if !has_arrived && problem.is_none() {
+                problem = upload.problems.iter().find(|(it, _)| it == shortened(key));
+            }
+        }
+        // The user may have no right to see the names of other files.
+        let others = "other files cannot be uploaded, and newer ones may wait for them; `penstock admin dataset uploads` names them";
+        let others = (!upload.problems.is_empty()).then(|| others.to_owned());
+        Ok(Some(CheckUploadReply {
+            arrived,
+            problem: problem.cloned(),
+            failure: upload.failure.or(others),
+            target: upload.target,
+        }))
+    }
+}
+
+#[async_trait]
+impl Operation for KeepFile {
+    const RECORDED: bool = true;
+
+    async fn run(
+        txn: &mut dyn Transaction,
+        ctx: &Context<'_>,
+        request: &RunRequest,
+    ) -> Result<bool, MetaError> {
+        check_superuser(ctx)?;
+        let inode = store::inode::require(txn, request.inode, ReadMode::Serializable).await?;
+        if inode.nlink == 0 {
+            return Err(MetaError::Stale { inode: inode.id });
+        }
+        // The session is that of a program that runs. So nobody could write such a file.
+        if inode.kind() != FileKind::File || inode.mode & 0o111 != 0 {
+            return Ok(false);
+        }
+        let session = FileSession {
+            id: request.session,
+            inode: inode.id,
+            client: ctx.caller.client,
+            opened_ns: ctx.now_ns,
+            runs: true,
+        };
+        store::session::store(txn, &session);
+        Ok(true)
     }
 }

@@ -86,8 +86,7 @@ pub(crate) async fn begin_writing(
     inode: &Inode,
     session: SessionId,
 ) -> Result<(), MetaError> {
-    permission::check_mutable(inode)?;
-    permission::check(ctx.identity(), inode, Access::WRITE)?;
+    permission::check_write(ctx.identity(), inode)?;
     check_not_running(txn, ctx, inode).await?;
     begin_session(txn, ctx, inode, session).await
 }

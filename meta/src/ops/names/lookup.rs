@@ -46,9 +46,14 @@ impl Operation for Lookup {
     ) -> Result<Inode, MetaError> {
         let NameRequest { parent, name } = request;
         resolve::check_name(name)?;
-        resolve::directory(txn, ctx.identity(), *parent, ReadMode::Snapshot).await?;
+        let directory =
+            resolve::directory(txn, ctx.identity(), *parent, ReadMode::Snapshot).await?;
+        let missing = match directory.data_set {
+            Some(_) => MetaError::NotImported,
+            None => MetaError::NotFound { parent: *parent },
+        };
         let dentry = store::dentry::load(txn, *parent, name, ReadMode::Snapshot).await?;
-        let dentry = dentry.ok_or(MetaError::NotFound { parent: *parent })?;
+        let dentry = dentry.ok_or(missing)?;
         let inode = store::inode::require(txn, dentry.inode, ReadMode::Snapshot).await?;
         shown(txn, inode).await
     }

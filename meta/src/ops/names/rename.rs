@@ -255,6 +255,9 @@ async fn exchange(
 /// changes.
 fn check_move(who: &Identity, request: &RenameRequest, found: &Found) -> Result<(), MetaError> {
     permission::check_remove(who, &found.directory, &found.inode)?;
+    if found.inode.kind() == FileKind::Directory && found.inode.is_replaceable() {
+        return Err(MetaError::HasObjects);
+    }
     if found.inode.kind() == FileKind::Directory && request.parent != request.new_parent {
         permission::check(who, &found.inode, Access::WRITE)?;
     }

@@ -57,6 +57,9 @@ async fn note(
     inode: InodeId,
     used: &CacheUse,
 ) -> Result<(), MetaError> {
+    if inode.is_cached() {
+        return crate::ops::data_sets::describe_objects::note_use(txn, ctx, inode).await;
+    }
     let old = limit::load_member(txn, inode).await?;
     let Some(id) = old.tops.get(LimitKind::Cache) else {
         return Ok(());

@@ -220,7 +220,14 @@ impl Inner {
             self.committer.flush().wait(&self.health).await?;
             written = self.write(request, base.as_ref(), &shape).await;
         }
-        if let Err(EngineError::NoSpace { slot_bytes, .. }) = &written {
+        if let Err(EngineError::NoSpace {
+            slot_bytes,
+            is_evicting,
+            ..
+        }) = &mut written
+        {
+            *is_evicting =
+                !request.key.chunk.inode.is_cached() && self.state.lock().cached_bytes() > 0;
             self.slots.note_refusal(self.env.now(), *slot_bytes);
         }
         let Some(written) = written? else {

@@ -271,8 +271,8 @@ impl Rebuild<'_> {
         for (target, chunks) in std::mem::take(&mut self.chunks) {
             let state = self.state.targets.get_mut(&target);
             let state = state.expect("chunks were kept only for existing targets");
-            for (_, record) in &chunks {
-                state.used_bytes += record.slot_bytes();
+            for (chunk, record) in &chunks {
+                state.count(*chunk, record.slot_bytes(), 0);
                 taken += record.slots().count() as u64;
             }
             state.chunks = chunks.into_iter().collect();

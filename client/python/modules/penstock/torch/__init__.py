@@ -6,9 +6,12 @@
 
 A path is in a cluster if it starts with `penstock://`, or if `cluster` names a cluster file. No mount is needed then.
 Every other path is a path of this host, usually in a mount.
+
+`Announcing` wraps a `Dataset`, so that the files of a batch are fetched at the same time.
 """
 
+from penstock.torch._announcing import Announcing
 from penstock.torch._reader import CheckpointReader, load_file
 from penstock.torch._writer import CheckpointWriter
 
-__all__ = ["CheckpointReader", "CheckpointWriter", "load_file"]
+__all__ = ["Announcing", "CheckpointReader", "CheckpointWriter", "load_file"]

@@ -69,11 +69,30 @@ def publish(files: Files, staging: Path, path: Path) -> None:
     except OSError as error:
         if error.errno not in (errno.ENOTEMPTY, errno.EEXIST):
             raise
-        files.exchange(staging, path)
+        _exchange(files, staging, path)
     # The new name must be durable before the old files go.
     files.sync_directory(path.parent)
     with _removing(staging):
         _remove(files, staging, path)
+
+
+def _exchange(files: Files, staging: Path, path: Path) -> None:
+    try:
+        files.exchange(staging, path)
+    except OSError as error:
+        if error.errno != errno.EXDEV:
+            raise
+        # A directory of a data set cannot be moved. The shards of each save have other names, so the rename of
+        # `.metadata` replaces the checkpoint in one step too.
+        old, new = files.names(path), files.names(staging)
+        for name in sorted(new, key=lambda name: name.endswith(".metadata")):
+            if name.endswith(".metadata"):
+                files.sync_directory(path)
+            files.rename(staging / name, path / name)
+        files.sync_directory(path)
+        for name in set(old) - set(new):
+            with _removing(path / name):
+                files.rm_file(path / name)
 
 
 def superseded(path: Path) -> RuntimeError:

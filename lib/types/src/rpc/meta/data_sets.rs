@@ -1,12 +1,13 @@
-//! The messages about data sets and uploads (protocol DS1 to DS19).
+//! The messages about data sets and uploads (protocol DS1 to DS25).
 
 use serde::{Deserialize, Serialize};
 
+use super::PublishRequest;
 use crate::{
     id::InodeId,
     namespace::{
-        data_set::{DataSetOptions, DataSetUse, ObjectFile, Work, WorkKind},
-        upload::{Upload, UploadedFile},
+        data_set::{DataSetOptions, DataSetUse, Eviction, Listing, ObjectFile},
+        upload::{FileVersion, Upload, UploadedFile},
     },
 };
 
@@ -56,42 +57,101 @@ pub fn inodes_needed<'a>(objects: impl IntoIterator<Item = &'a ListedObject>) ->
     needed
 }
 
-/// A page of a listing, in byte order of the keys.
+/// Some objects of a listing. The pages of a listing can come in any order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImportRequest {
     /// The data set.
     pub data_set: InodeId,
-    /// The page begins after this key. If this is not where the listing stands, another mover was faster, and nothing happens.
-    pub after: String,
-    /// At most `LISTED_MAX` objects, which need at most `IMPORTED_MAX` inodes.
+    /// At most `LISTED_MAX` objects in byte order of their keys, which need at most `IMPORTED_MAX` inodes.
     pub objects: Vec<ListedObject>,
-    /// There are no more objects.
-    pub is_last: bool,
+    /// Apply the changes, and do not only count them.
+    pub applies: bool,
+    /// `ImportReply::now_ns` from before the bucket was asked.
+    pub listed_ns: u64,
+}
+
+/// What a page of a listing has changed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImportReply {
+    /// The counts of this page. `found` is less than the number of objects if the last ones have to be sent again.
+    pub listing: Listing,
+    /// The time of the server, in nanoseconds since 1970.
+    pub now_ns: u64,
+}
+
+/// Removes the files of objects that a listing did not contain.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PruneRequest {
+    /// The data set.
+    pub data_set: InodeId,
+    /// Their keys.
+    pub keys: Vec<String>,
+    /// As in `ImportRequest`. Files that are newer stay.
+    pub listed_ns: u64,
 }
 
 /// Begins or ends work on a data set.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DataSetChange {
-    /// List the bucket again.
-    Refresh {
-        /// Apply the changes, and do not only count them.
-        applies: bool,
-        /// Also remove files if many objects have vanished.
-        force: bool,
-    },
+    /// The whole prefix is being listed, and this was found so far. With `true`, it is the end, at which a new directory appears.
+    Listed(Listing, bool),
     /// Remove all files that users have not created, and then the directory.
     Remove,
     /// The work cannot continue now, or can again.
     Failed(Option<String>),
-    /// Work on the chunks of some files (`is_below`). This replaces other work, except that `FreeSpace` replaces nothing.
-    Begin(WorkKind, String),
-    /// Some of the work is done. This has no effect if other work has begun meanwhile.
+    /// Remove the chunks of some files (`is_below`). This replaces another eviction.
+    Evict(String),
+    /// A part of the eviction is done. This has no effect if another one has begun meanwhile.
     Progress {
-        /// The work as it was.
-        from: Work,
+        /// The eviction as it was.
+        from: Eviction,
         /// What is left; `None`: nothing.
-        to: Option<Work>,
+        to: Option<Eviction>,
     },
+    /// Fetches for programs fail, or succeed again.
+    FetchFailed(Option<String>),
+}
+
+/// A file or directory of a data set.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Described {
+    /// The data set.
+    pub data_set: InodeId,
+    /// The URL of its object. That of a directory ends with `/`.
+    pub url: String,
+    /// When a file of its directory was last read or fetched, in seconds since 1970; 0 if never.
+    pub used_s: u64,
+}
+
+/// Replaces a file of a data set by an ordinary one with the same content.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PublishCopyRequest {
+    /// The file of the data set.
+    pub original: InodeId,
+    /// The copy, and the name of the original.
+    pub copy: PublishRequest,
+}
+
+/// Asks whether files are in the bucket.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckUploadRequest {
+    /// The directory that is uploaded.
+    pub directory: InodeId,
+    /// At most `LISTED_MAX` keys, each with the content of its file.
+    pub files: Vec<(String, FileVersion)>,
+}
+
+/// The state of an upload as far as any user may see it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckUploadReply {
+    /// The bucket, and the prefix of all keys.
+    pub target: String,
+    /// For each file, whether it is in the bucket.
+    pub arrived: Vec<bool>,
+    /// One of the others that cannot be uploaded, and why.
+    pub problem: Option<(String, String)>,
+    /// Why the upload does not continue, or may not.
+    pub failure: Option<String>,
 }
 
 /// Changes what happens to a data set.
@@ -121,12 +181,14 @@ pub struct ListObjectsRequest {
     pub below: String,
     /// Only files after this key.
     pub after: String,
+    /// The most keys, up to `LISTED_MAX`.
+    pub limit: u32,
 }
 
 /// A page of the files of a data set.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListObjectsReply {
-    /// The files with their keys. Directories are left out.
+    /// The files with their keys, and the directories that have an object of their own, whose length is 0.
     pub files: Vec<(String, ObjectFile)>,
     /// The key after which the next page begins; `None` at the end.
     pub next: Option<String>,

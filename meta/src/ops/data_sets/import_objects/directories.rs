@@ -1,0 +1,150 @@
+//! Finds or creates the directories of a data set.
+
+use std::collections::BTreeSet;
+
+use kv::Transaction;
+use types::{
+    data_set::{LeftOut, ObjectFile},
+    id::InodeId,
+    inode::{FileKind, Inode, InodeData, InodeFlags},
+    rpc::meta::ListedObject,
+};
+
+use super::{Import, directory_mode, last_name, remove_file};
+use crate::{error::MetaError, store};
+
+/// A directory, or why there can be none. `None` if it is missing and changes are only counted.
+pub(super) type Found = Result<Option<InodeId>, LeftOut>;
+
+impl Import<'_> {
+    /// Takes an object whose key ends with `/`.
+    pub(super) async fn add_directory(
+        &mut self,
+        txn: &mut dyn Transaction,
+        object: &ListedObject,
+    ) -> Result<Result<(), LeftOut>, MetaError> {
+        if object.length > 0 {
+            return Ok(Err(LeftOut::NoDirectory));
+        }
+        let directory = self.directory(txn, &object.key).await?;
+        let set = self.set.directory;
+        // It stays when there are no other objects below it.
+        if directory.is_ok()
+            && self.applies
+            && let Some(mut known) = store::object::load(txn, set, &object.key).await?
+        {
+            known.etag.clone_from(&object.etag);
+            store::object::store(txn, set, &object.key, &known);
+        }
+        Ok(directory.map(drop))
+    }
+
+    /// The directory with this key, which ends with `/` or is empty.
+    pub(super) async fn directory(
+        &mut self,
+        txn: &mut dyn Transaction,
+        key: &str,
+    ) -> Result<Found, MetaError> {
+        let mut parent = self.set.directory;
+        for (slash, _) in key.match_indices('/') {
+            let key = &key[..=slash];
+            let found = match self.directories.get(key) {
+                Some(known) => *known,
+                None => self.open_directory(txn, parent, key).await?,
+            };
+            self.directories.insert(key.to_owned(), found);
+            match found {
+                Ok(Some(known)) => parent = known,
+                missing => return Ok(missing),
+            }
+        }
+        Ok(Ok(Some(parent)))
+    }
+
+    async fn open_directory(
+        &mut self,
+        txn: &mut dyn Transaction,
+        parent: InodeId,
+        key: &str,
+    ) -> Result<Found, MetaError> {
+        let (set, file) = (self.set.directory, &key[..key.len() - 1]);
+        let name = last_name(file);
+        match self.named(txn, parent, name).await? {
+            None => {}
+            Some(present) if present.data_set != Some(set) => {
+                return Ok(self.adopt(txn, present, parent, key));
+            }
+            Some(present) if present.kind() == FileKind::Directory => {
+                return Ok(Ok(Some(present.id)));
+            }
+            Some(_) => {
+                // There are objects below this one, so its name belongs to a directory.
+                if self.applies
+                    && let Some(old) = store::object::load(txn, set, file).await?
+                {
+                    self.removed_bytes = self.removed_bytes.saturating_add(old.length);
+                    remove_file(txn, self.ctx, &mut self.set, file, &old).await?;
+                }
+                self.listing.leave_out(file, LeftOut::IsDirectory);
+            }
+        }
+        if !self.applies {
+            return Ok(Ok(None));
+        }
+        let data = InodeData::Directory {
+            parent,
+            layout: None,
+        };
+        let inode = self.new_inode(data, directory_mode(self.set.options.mode))?;
+        self.write_name(txn, parent, name, &inode);
+        self.new_names.insert(inode.id, BTreeSet::new());
+        store::subdirectories::count(txn, parent, 1);
+        self.record_directory(txn, inode.id, parent, key);
+        Ok(Ok(Some(inode.id)))
+    }
+
+    /// In a data set that is uploaded too, a directory that a program has made takes the objects of other clusters (protocol DS23).
+    fn adopt(
+        &mut self,
+        txn: &mut dyn Transaction,
+        mut directory: Inode,
+        parent: InodeId,
+        key: &str,
+    ) -> Found {
+        let is_plain = directory.kind() == FileKind::Directory
+            && directory.data_set.is_none()
+            && directory.tree == self.tree
+            && !directory.is_counted()
+            && !directory.is_protected();
+        if !self.set.options.uploads || !is_plain {
+            return Err(LeftOut::NameTaken);
+        }
+        if self.applies {
+            directory.data_set = Some(self.set.directory);
+            directory.flags.set(InodeFlags::REPLACEABLE, true);
+            directory.times.changed(self.ctx.now_ns);
+            store::inode::store(txn, &directory);
+            self.record_directory(txn, directory.id, parent, key);
+        }
+        Ok(Some(directory.id))
+    }
+
+    fn record_directory(
+        &self,
+        txn: &mut dyn Transaction,
+        inode: InodeId,
+        parent: InodeId,
+        key: &str,
+    ) {
+        let known = ObjectFile {
+            inode,
+            parent,
+            length: 0,
+            chunk_size: 0,
+            etag: String::new(),
+        };
+        let set = self.set.directory;
+        store::object::store(txn, set, key, &known);
+        store::object::store_url(txn, set, inode, &format!("{}{key}", self.set.source));
+    }
+}

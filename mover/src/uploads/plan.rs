@@ -1,0 +1,297 @@
+//! The order in which the files of a directory are uploaded (protocol DS15). Pure.
+//!
+//! Two rules pull in different directions. A file waits for all older ones below its directory, so that `latest` never names a checkpoint that is
+//! missing. And the newest checkpoint goes first, because a job may save faster than the line. So the files are sent in waves. All files of a wave
+//! are kept from its beginning on, also if the job removes them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use types::data_set::directory_of;
+
+/// The most files and bytes of a wave, unless it is a single checkpoint or file.
+const WAVE: (usize, u64) = (4096, 1 << 30);
+/// Checkpoints that are not the newest ones share a wave only up to these bytes, so that a newer one need not wait long.
+const OLDER_BYTES: u64 = 1 << 20;
+/// A directory with more files is no checkpoint.
+const CHECKPOINT_FILES_MAX: usize = 65_536;
+/// With a number, these words make the name of a checkpoint.
+const WORDS: [&str; 5] = ["step", "iter", "epoch", "checkpoint", "ckpt"];
+
+/// A file that is not in the bucket.
+#[derive(Clone, Debug)]
+pub(super) struct Pending<'a> {
+    pub(super) key: &'a str,
+    pub(super) length: u64,
+    /// When it was finished.
+    pub(super) time: (i64, u64),
+    /// It was not changed for a while, and has not just failed.
+    pub(super) is_ready: bool,
+}
+
+/// A file of a plan.
+#[derive(Debug)]
+pub(super) struct Planned<'a> {
+    pub(super) file: Pending<'a>,
+    /// The files that it waits for, oldest first. They wait for the other older ones.
+    pub(super) after: Vec<usize>,
+    /// The directory of its checkpoint.
+    pub(super) checkpoint: Option<&'a str>,
+}
+
+/// Positions in `Plan::files`. Each comes after those that it waits for.
+pub(super) type Wave = Vec<usize>;
+
+/// See the module documentation.
+#[derive(Debug, Default)]
+pub(super) struct Plan<'a> {
+    /// Oldest first. Those that are not ready are in no wave.
+    pub(super) files: Vec<Planned<'a>>,
+    /// The newest checkpoint of each directory, the oldest other files, and all that `pointers` wait for.
+    pub(super) required: Vec<Wave>,
+    /// Files outside of checkpoints that wait for one. They come next, with the content that they had at the beginning.
+    pub(super) pointers: Wave,
+    /// These follow as long as there is time.
+    pub(super) optional: Vec<Wave>,
+    /// The files of the checkpoints in which all files are ready.
+    pub(super) finished: BTreeMap<&'a str, Wave>,
+}
+
+/// The directories above a key, from the top on.
+fn directories(key: &str) -> impl Iterator<Item = &str> {
+    std::iter::once("").chain(key.match_indices('/').map(|(slash, _)| &key[..=slash]))
+}
+
+/// Whether a directory has a name like `step-900`, `global_step900` or `900`.
+fn is_numbered(directory: &str) -> bool {
+    let name = directory
+        .trim_end_matches('/')
+        .rsplit('/')
+        .next()
+        .unwrap_or_default()
+        .to_ascii_lowercase();
+    let digits = name.bytes().filter(u8::is_ascii_digit).count();
+    digits > 0 && (digits == name.len() || WORDS.iter().any(|word| name.contains(word)))
+}
+
+impl<'a> Plan<'a> {
+    pub(super) fn new(mut pending: Vec<Pending<'a>>) -> Self {
+        pending.sort_by_key(|file| file.time);
+        let mut plan = Self {
+            files: link(pending),
+            ..Self::default()
+        };
+        let (mut checkpoints, mut others) = (BTreeMap::<&str, Wave>::new(), Vec::new());
+        let (mut unfinished, mut follows) = (BTreeSet::new(), vec![false; plan.files.len()]);
+        for (at, planned) in plan.files.iter().enumerate() {
+            follows[at] =
+                planned.checkpoint.is_some() || planned.after.iter().any(|before| follows[*before]);
+            match planned.checkpoint {
+                checkpoint if !planned.file.is_ready => unfinished.extend(checkpoint),
+                Some(checkpoint) => checkpoints.entry(checkpoint).or_default().push(at),
+                None if follows[at] => plan.pointers.push(at),
+                None => others.push(vec![at]),
+            }
+        }
+        plan.pointers.truncate(WAVE.0);
+        let needed = plan.needed();
+        let mut checkpoints = Vec::from_iter(checkpoints);
+        checkpoints.sort_by_key(|(name, files)| {
+            (
+                unfinished.contains(name),
+                std::cmp::Reverse(files.last().copied()),
+            )
+        });
+        let (mut newest, mut waited, mut older, mut series) =
+            (Vec::new(), Vec::new(), Vec::new(), BTreeSet::new());
+        for (name, files) in checkpoints {
+            let is_finished = !unfinished.contains(name);
+            plan.finished
+                .extend(is_finished.then(|| (name, files.clone())));
+            match is_finished && series.insert(directory_of(name.trim_end_matches('/'))) {
+                true => newest.push(files),
+                false if files.iter().any(|at| needed[*at]) => waited.push(files),
+                false => older.push(files),
+            }
+        }
+        let mut others = plan.pack(others, WAVE.1);
+        let last_needed = others
+            .iter()
+            .rposition(|wave| wave.iter().any(|at| needed[*at]));
+        plan.optional = others.split_off(others.len().min(last_needed.unwrap_or(0) + 1));
+        plan.optional.extend(plan.pack(older, OLDER_BYTES));
+        plan.required = [
+            plan.pack(newest, u64::MAX),
+            others,
+            plan.pack(waited, OLDER_BYTES),
+        ]
+        .concat();
+        plan
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.required.is_empty() && self.optional.is_empty()
+    }
+
+    /// Which files the pointers wait for.
+    fn needed(&self) -> Vec<bool> {
+        let mut needed = vec![false; self.files.len()];
+        self.pointers.iter().for_each(|at| needed[*at] = true);
+        for (at, planned) in self.files.iter().enumerate().rev() {
+            if needed[at] {
+                planned
+                    .after
+                    .iter()
+                    .for_each(|before| needed[*before] = true);
+            }
+        }
+        needed
+    }
+
+    /// Joins groups of files to waves.
+    fn pack(&self, groups: Vec<Wave>, bytes_max: u64) -> Vec<Wave> {
+        let (mut waves, mut sum) = (Vec::<Wave>::new(), 0_u64);
+        for group in groups {
+            let bytes = group.iter().fold(0_u64, |sum, at| {
+                sum.saturating_add(self.files[*at].file.length)
+            });
+            sum = sum.saturating_add(bytes);
+            match waves
+                .last_mut()
+                .filter(|wave| wave.len() + group.len() <= WAVE.0 && sum <= bytes_max)
+            {
+                Some(wave) => wave.extend(group),
+                None => {
+                    waves.push(group);
+                    sum = bytes;
+                }
+            }
+        }
+        // Then files of different directories are sent at the same time.
+        waves.iter_mut().for_each(|wave| wave.sort_unstable());
+        waves
+    }
+}
+
+/// Finds what each file waits for, and its checkpoint. A file is not ready if one of those is not.
+fn link(pending: Vec<Pending<'_>>) -> Vec<Planned<'_>> {
+    // PyTorch writes this file into each checkpoint.
+    let marked = pending
+        .iter()
+        .filter(|file| file.key.ends_with("/.metadata"));
+    let marked: BTreeSet<&str> = marked.map(|file| directory_of(file.key)).collect();
+    let mut counts = BTreeMap::<&str, usize>::new();
+    for directory in pending.iter().flat_map(|file| directories(file.key)) {
+        *counts.entry(directory).or_default() += 1;
+    }
+    // For each directory, the last file in it, and the later ones below it.
+    let (mut below, mut files) = (
+        BTreeMap::<&str, Vec<usize>>::new(),
+        Vec::<Planned<'_>>::new(),
+    );
+    for (at, mut file) in pending.into_iter().enumerate() {
+        let after = below.remove(directory_of(file.key)).unwrap_or_default();
+        directories(file.key).for_each(|directory| below.entry(directory).or_default().push(at));
+        file.is_ready &= after.iter().all(|before| files[*before].file.is_ready);
+        let checkpoint = directories(file.key).find(|it| {
+            (is_numbered(it) || marked.contains(it)) && counts[it] <= CHECKPOINT_FILES_MAX
+        });
+        files.push(Planned {
+            file,
+            after,
+            checkpoint,
+        });
+    }
+    files
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The waves of files that were finished in this order. Those that end with `*` are not ready.
+    fn waves(keys: &[&str]) -> String {
+        let pending = (0..).zip(keys).map(|(time, key)| Pending {
+            key: key.trim_end_matches('*'),
+            length: 2 << 20,
+            time: (time, 0),
+            is_ready: !key.ends_with('*'),
+        });
+        let plan = Plan::new(pending.collect());
+        let shown = |waves: &[Wave]| {
+            let keys = |wave: &Wave| {
+                Vec::from_iter(wave.iter().map(|at| plan.files[*at].file.key)).join(" ")
+            };
+            Vec::from_iter(waves.iter().map(keys)).join(", ")
+        };
+        [
+            &plan.required[..],
+            std::slice::from_ref(&plan.pointers),
+            &plan.optional,
+        ]
+        .map(shown)
+        .join(" | ")
+    }
+
+    #[test]
+    fn the_newest_finished_checkpoint_of_each_job_goes_first() {
+        let keys = [
+            "b/5/x",
+            "a/step1/x",
+            "notes/n",
+            "a/step2/x",
+            "a/step2/y",
+            "a/step3/x",
+            "a/step3/y*",
+        ];
+        assert_eq!(
+            waves(&keys),
+            "b/5/x a/step2/x a/step2/y, notes/n |  | a/step1/x, a/step3/x"
+        );
+    }
+
+    #[test]
+    fn a_file_waits_for_all_older_ones_below_its_directory() {
+        assert_eq!(
+            waves(&["1/x", "2/x", "latest", "other/y"]),
+            "2/x, other/y, 1/x | latest | "
+        );
+        assert_eq!(waves(&["a/b/x*", "a/y", "z", "c/z"]), "c/z |  | ");
+        assert_eq!(
+            waves(&["old", "last/__0_0.distcp", "last/.metadata"]),
+            "last/__0_0.distcp last/.metadata, old |  | "
+        );
+    }
+
+    /// All trees of four files in five directories, with any of them not ready.
+    #[test]
+    fn no_wave_waits_for_a_later_one() {
+        const DIRECTORIES: [&str; 5] = ["", "1/", "1/a/", "2/", "a/"];
+        for case in 0..5_usize.pow(4) * 5 {
+            let keys = Vec::from_iter(
+                (0..4).map(|at| format!("{}f{at}", DIRECTORIES[case / 5_usize.pow(at) % 5])),
+            );
+            let pending = (0..).zip(&keys).map(|(at, key)| Pending {
+                key,
+                length: 1 << 30,
+                time: (at, 0),
+                is_ready: i64::try_from(case / 625) != Ok(at),
+            });
+            let plan = Plan::new(pending.collect());
+            let order = [
+                plan.required.concat(),
+                plan.pointers.clone(),
+                plan.optional.concat(),
+            ]
+            .concat();
+            for (place, at) in order.iter().enumerate() {
+                let mut older =
+                    (0..*at).filter(|older| keys[*older].starts_with(directory_of(&keys[*at])));
+                assert!(
+                    older.all(|older| order[..place].contains(&older)),
+                    "{keys:?} {order:?}"
+                );
+            }
+            assert!(case / 625 < 4 || order.len() == 4);
+        }
+    }
+}

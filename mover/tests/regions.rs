@@ -1,0 +1,220 @@
+//! Two clusters and one bucket: a directory that is read from a prefix and written to it (protocol DS22 to DS25).
+
+use std::{
+    ffi::OsStr,
+    fs,
+    io::{BufRead as _, BufReader, Write as _},
+    os::unix::fs::MetadataExt as _,
+    process::{Command, Stdio},
+    sync::atomic::Ordering,
+};
+
+use tests::run;
+
+use crate::support::{World, content};
+
+const SMALL: [&str; 4] = ["--storage", "1", "--replicas", "1"];
+
+fn regions(options: &[&str]) -> [World; 2] {
+    let first = World::new(&SMALL);
+    let second = first.beside(&SMALL);
+    for world in [&first, &second] {
+        let add = [&["add", "s3://lake/run", "/data", "--upload"], options].concat();
+        world.dataset(&add).expect_ok("add");
+    }
+    [first, second]
+}
+
+/// Runs `moving_job.py` in the first cluster, in the second, and in the first again. It is killed each time, some steps after a checkpoint.
+pub(crate) fn move_a_job(python: &OsStr, library: &str) {
+    let worlds = regions(&[]);
+    for sample in 0..64 {
+        worlds[0]
+            .bucket
+            .put(&format!("samples/{sample:02}"), content(sample, 10_000), 1);
+    }
+    // The lines of the job up to a step.
+    let train = |world: &World, run: &std::path::Path, last: usize| {
+        let mut job = Command::new(python);
+        job.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/moving_job.py"));
+        job.arg(library)
+            .arg(world.cluster.mount().join("samples"))
+            .arg(run)
+            .arg(last.to_string());
+        let mut job = job
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let lines = BufReader::new(job.stdout.take().unwrap())
+            .lines()
+            .map(Result::unwrap);
+        let lines: Vec<String> = lines.take_while(|line| line != "waiting").collect();
+        job.kill().unwrap();
+        job.wait().unwrap();
+        lines
+    };
+    for world in &worlds {
+        world
+            .dataset(&["add", "s3://lake/samples", "/samples"])
+            .expect_ok("add");
+    }
+    let mut moved = Vec::new();
+    for (world, last) in [(&worlds[0], 24), (&worlds[1], 44), (&worlds[0], 60)] {
+        world.dataset(&["refresh", "/data"]).expect_ok("refresh");
+        moved.push(train(world, &world.path(""), last));
+        world.dataset(&["wait", "/data"]).expect_ok("wait");
+    }
+    let [gets, lists, others, bytes] = worlds[0].counts.now();
+    let uploaded = worlds[0].counts.uploaded.load(Ordering::Relaxed);
+    run::note(&format!(
+        "the bucket has counted {gets} GET with {bytes} bytes, {lists} LIST, and {others} other requests with {uploaded} bytes"
+    ));
+    let steady = train(&worlds[0], &worlds[0].cluster.local("steady"), 60);
+    assert_eq!(steady.len(), 60);
+    assert_eq!(moved, [&steady[..24], &steady[20..44], &steady[40..]]);
+    assert_eq!(
+        worlds[0].text("run/log").as_deref(),
+        Some("10\n20\n30\n40\n50\n60\n")
+    );
+    for world in &worlds {
+        world.dataset(&["refresh", "/data"]).expect_ok("refresh");
+        world.until_healthy();
+    }
+    assert_eq!(
+        worlds[0].show()["fingerprint"],
+        worlds[1].show()["fingerprint"]
+    );
+}
+
+#[test]
+fn a_job_moves_to_another_cluster_and_back() {
+    move_a_job(OsStr::new("python3"), "plain");
+}
+
+#[test]
+fn a_conflict_is_shown_and_loses_neither_side() {
+    let [first, second] = regions(&[]);
+    fs::write(first.path("latest"), "1").unwrap();
+    first.dataset(&["wait", "/data"]).expect_ok("wait");
+    assert_eq!(fs::read(second.path("latest")).unwrap(), b"1");
+    fs::write(second.path("latest"), "second").unwrap();
+    second.dataset(&["wait", "/data"]).expect_ok("wait");
+    fs::write(first.path("latest"), "first").unwrap();
+    first
+        .dataset(&["wait", "/data"])
+        .expect_error(1, &["latest: there is another object"]);
+    first.until_status("upload of /data: latest: there is another object");
+    let refreshed = first
+        .dataset(&["refresh", "/data"])
+        .expect_ok("refresh")
+        .stdout;
+    assert!(refreshed.contains("\"latest\" has no file"), "{refreshed}");
+    fs::rename(first.path("latest"), first.path("mine")).unwrap();
+    first.dataset(&["refresh", "/data"]).expect_ok("refresh");
+    assert_eq!(fs::read(first.path("latest")).unwrap(), b"second");
+    first.dataset(&["wait", "/data"]).expect_ok("wait");
+    assert_eq!(
+        [first.text("run/latest"), first.text("run/mine")].map(Option::unwrap),
+        ["second", "first"]
+    );
+    first.until_healthy();
+}
+
+#[test]
+fn objects_can_be_changed_renamed_and_removed_like_files() {
+    let world = World::new(&SMALL);
+    for (seed, key) in (0..).zip(["appended", "renamed", "removed", "opened", "d/e"]) {
+        world.bucket.put(key, content(seed, 9 << 20), 1);
+    }
+    world.add(&["--upload", "--owner", "7:8", "--mode", "0664"]);
+    std::thread::scope(|scope| {
+        for _ in 0..4 {
+            scope.spawn(|| {
+                fs::File::options()
+                    .append(true)
+                    .open(world.path("appended"))
+                    .unwrap()
+                    .write_all(b"x")
+                    .unwrap()
+            });
+        }
+    });
+    fs::rename(world.path("renamed"), world.path("other")).unwrap();
+    fs::write(world.path("renamed"), "new").unwrap();
+    fs::remove_file(world.path("removed")).unwrap();
+    let opened = fs::File::options()
+        .write(true)
+        .open(world.path("opened"))
+        .unwrap()
+        .metadata()
+        .unwrap();
+    assert_eq!(
+        (opened.uid(), opened.gid(), opened.mode() & 0o777),
+        (7, 8, 0o664)
+    );
+    let moved = fs::rename(world.path("d"), world.path("f"));
+    assert_eq!(
+        moved.unwrap_err().kind(),
+        std::io::ErrorKind::CrossesDevices
+    );
+    fs::remove_dir_all(world.path("d")).unwrap();
+    world.dataset(&["wait", "/data"]).expect_ok("wait");
+    assert!(
+        world.bucket.get("appended").unwrap() == [content(0, 9 << 20), b"xxxx".to_vec()].concat()
+    );
+    assert!(world.bucket.get("other").unwrap() == content(1, 9 << 20));
+    assert_eq!(world.text("renamed").as_deref(), Some("new"));
+    assert!(world.counts.uploaded.load(Ordering::Relaxed) < 20 << 20);
+    // Their objects stay, but they do not come back.
+    world.dataset(&["refresh", "/data"]).expect_ok("refresh");
+    assert!(
+        world.bucket.get("removed").is_some()
+            && !world.path("removed").exists()
+            && !world.path("d").exists()
+    );
+    world
+        .cluster
+        .command(&["admin", "check"])
+        .expect_ok("check");
+    world.dataset(&["remove", "/data"]).expect_ok("remove");
+    assert_eq!(fs::read_dir(world.path("")).unwrap().count(), 4);
+}
+
+/// Protocol DS25.
+#[test]
+fn the_key_of_a_team_loads_refreshes_and_waits_only_in_its_tree() {
+    let world = World::new(&SMALL);
+    world.bucket.put("lake/a", "1", 1);
+    world
+        .cluster
+        .command(&["admin", "tree", "create", "/team"])
+        .expect_ok("tree create");
+    world
+        .dataset(&["add", "s3://lake/lake", "/team/lake"])
+        .expect_ok("add");
+    world
+        .dataset(&["add", "s3://lake/lake", "/team/secret", "--mode", "0600"])
+        .expect_ok("add");
+    world
+        .dataset(&["add", "s3://lake/lake", "/outside"])
+        .expect_ok("add");
+    world
+        .dataset(&["add", "s3://lake/run", "/team/run", "--upload"])
+        .expect_ok("add");
+    let key = world.cluster.dir().join("team.toml").display().to_string();
+    world
+        .cluster
+        .command(&["admin", "access", "create", "team", &key, "--tree", "/team"])
+        .expect_ok("create");
+    let team = |verb, path| run::penstock(["admin", "dataset", verb, path, "--cluster", &key]);
+    team("load", "/lake").expect_ok("load");
+    assert_eq!(world.counts.now()[0], 1);
+    team("load", "/outside").expect_error(1, &["there is no `outside`"]);
+    team("load", "/secret").expect_error(1, &["cannot load"]);
+    team("refresh", "/lake").expect_error(1, &["only an admin"]);
+    team("refresh", "/run").expect_ok("refresh");
+    fs::write(world.cluster.mount().join("team/run/a"), "2").unwrap();
+    team("wait", "/run/a").expect_ok("wait");
+    assert_eq!(world.text("run/a").as_deref(), Some("2"));
+}
