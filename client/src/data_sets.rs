@@ -36,6 +36,17 @@ const LOOK_UP_LIMIT: Duration = Duration::from_secs(20);
 /// The right to read, for `Identity::may`.
 const READ: u32 = 4;
 
+/// What a refresh does with the differences that it finds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RefreshMode {
+    /// Counts them.
+    DryRun,
+    /// Applies them, but removes no files if many objects have vanished.
+    Apply,
+    /// Applies all.
+    Force,
+}
+
 /// How far a load is. The JSON form is a stable interface.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Loaded {
@@ -46,7 +57,7 @@ pub struct Loaded {
     /// The part of them that was found on the disks of the cluster, or was stored there.
     pub loaded_bytes: u64,
     /// The part for which there was no room.
-    pub no_room_bytes: u64,
+    pub no_space_bytes: u64,
     /// The part whose objects have changed or are gone.
     pub changed_bytes: u64,
 }
@@ -132,12 +143,12 @@ impl Client {
     ///
     /// # Errors
     /// When the bucket fails; `NotPermitted` for a user, unless the data set is uploaded too; `Conflict` if many objects have vanished and
-    /// `force` is not set.
+    /// the mode is not `Force`.
     pub async fn refresh(
         &self,
         who: &Identity,
         path: &str,
-        (applies, force): (bool, bool),
+        mode: RefreshMode,
         mut progress: impl FnMut(&Listing) + Send,
     ) -> Result<Listing, Status> {
         let found = self.in_data_set(who, path).await?;
@@ -146,6 +157,7 @@ impl Client {
             return Err(Status::new(StatusCode::InvalidArgument, message));
         }
         let id = self.env.random_u128();
+        let (applies, force) = (mode != RefreshMode::DryRun, mode == RefreshMode::Force);
         let request = TaskRequest {
             inode: found.id,
             task: Task::Refresh { id, applies, force },
@@ -192,7 +204,7 @@ impl Client {
         while let Some((length, stored)) = loads.try_next().await? {
             match stored {
                 Ok(true) => loaded.loaded_bytes += length,
-                Ok(false) => loaded.no_room_bytes += length,
+                Ok(false) => loaded.no_space_bytes += length,
                 Err(status) if status.code == StatusCode::Stale => loaded.changed_bytes += length,
                 Err(status) => return Err(status),
             }

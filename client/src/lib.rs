@@ -23,7 +23,7 @@ mod usage;
 
 pub use crate::{
     client::{Client, ClientOptions, user_of_process},
-    data_sets::{Arrived, Loaded},
+    data_sets::{Arrived, Loaded, RefreshMode},
     granted::Granted,
     leases::{Listener, MaySend, MetaLeases, Reply, Since},
     limits::set_limits,

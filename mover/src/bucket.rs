@@ -4,6 +4,9 @@
 //! Each method sends one request, and counts it for the data set. The callers decide what is repeated. `write` has the requests that create
 //! objects, which are repeated there. `send` signs requests, and says what their failures mean.
 
+mod http_client;
+mod keys;
+mod pace;
 mod send;
 mod write;
 
@@ -26,12 +29,14 @@ use types::{
 };
 
 pub(crate) use self::write::{NewObject, Present};
+use self::{
+    http_client::Connector,
+    keys::KeysFile,
+    pace::{Limits, Pace},
+};
 use crate::{
     answers::{self, Listed},
     config::BucketConfig,
-    http_client::{self, Connector},
-    keys::KeysFile,
-    pace::{Limits, Pace},
     uses::Uses,
 };
 

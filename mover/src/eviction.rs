@@ -75,7 +75,7 @@ impl Worker for Evictor {
             self.hurries_until = env.now() + HURRY.1;
         }
         if self.duty.has(ROOT_INODE) && (shortage.is_urgent() || env.now() >= self.paused_until) {
-            match self.make_room(shortage).await {
+            match self.make_space(shortage).await {
                 Ok(true) => return Next::Again,
                 Ok(false) => {
                     self.paused_until =
@@ -157,7 +157,7 @@ impl Evictor {
     }
 
     /// Evicts a part of a sample. Returns whether there was anything to evict.
-    async fn make_room(&mut self, shortage: Shortage) -> Result<bool, Status> {
+    async fn make_space(&mut self, shortage: Shortage) -> Result<bool, Status> {
         let mut files = self.sample(&shortage).await;
         let mut rest = &mut files[..];
         while !rest.is_empty() {

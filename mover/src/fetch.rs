@@ -186,7 +186,7 @@ impl Fetches {
         chain.head().map(|_| chain.id)
     }
 
-    fn has_room(&self, file: &SourceFile, index: u32) -> bool {
+    fn has_space(&self, file: &SourceFile, index: u32) -> bool {
         self.chain_of(file, index)
             .is_some_and(|chain| self.lists.space.has(chain, file.set))
     }
@@ -201,7 +201,7 @@ impl Fetches {
         let under_way = under_way.clone();
         metrics::under_way(chunks.len());
         drop(chunks);
-        if is_first && self.has_room(file, chunk.index) {
+        if is_first && self.has_space(file, chunk.index) {
             self.prefetch_after(file, chunk.index);
         }
         under_way
@@ -239,7 +239,7 @@ impl Fetches {
         reason: Reason,
         fetched: &watch::Sender<Option<Fetched>>,
     ) -> Result<bool, Status> {
-        self.uses.note_use(file);
+        self.uses.note_use(file.set, &file.key, file.inode);
         let range = file.range_of(chunk.index);
         let _memory = self.memory.reserve(range.end - range.start).await;
         // Another client may have caused this since the first one looked.
@@ -249,12 +249,18 @@ impl Fetches {
             fetched.send_replace(Some(Ok(data)));
             return Ok(true);
         }
-        if reason != Reason::Read && !self.has_room(file, chunk.index) {
+        let chain = self.chain_of(file, chunk.index);
+        let reservation = chain.and_then(|chain| {
+            self.lists
+                .space
+                .take(chain, file.set, range.end - range.start)
+        });
+        if reason != Reason::Read && reservation.is_none() {
             return Ok(false);
         }
         let data = self.load(file, range, reason).await?.freeze();
         fetched.send_replace(Some(Ok(data.clone())));
-        let is_stored = self.store(file, chunk, data.clone()).await;
+        let is_stored = reservation.is_some() && self.store(file, chunk, data.clone()).await;
         if !is_stored {
             self.keep(chunk, data);
         }
@@ -312,17 +318,13 @@ impl Fetches {
         None
     }
 
-    /// Stores a complete chunk if there is room. Returns whether it exists then.
+    /// Stores a complete chunk. Returns whether it exists then.
     async fn store(&self, file: &SourceFile, chunk: ChunkId, data: SharedBuf) -> bool {
         let storage = self
             .client
             .storage
             .until(self.client.env.now() + STORE_LIMIT);
         let length = data.len() as u64;
-        let chain = self.chain_of(file, chunk.index);
-        if !chain.is_some_and(|chain| self.lists.space.take(chain, file.set, length)) {
-            return false;
-        }
         if let Err(status) = storage.store_chunk(&file.layout, chunk, data).await {
             tracing::info!(%chunk, %status, "a chunk that was fetched cannot be stored");
             return false;

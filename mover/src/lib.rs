@@ -13,14 +13,11 @@ mod duty;
 mod eviction;
 mod fetch;
 mod files;
-mod http_client;
 mod jobs;
-mod keys;
 
 pub mod local_bucket;
 mod memory;
 mod metrics;
-mod pace;
 mod refresh;
 mod server;
 mod space;

@@ -29,6 +29,22 @@ struct State {
     disks: BTreeMap<DiskKey, DiskUse>,
     chains: BTreeMap<ChainId, Vec<DiskKey>>,
     sets: BTreeMap<InodeId, (DataSet, DataSetUse)>,
+    /// The bytes that are on their way to each chain.
+    reserved: BTreeMap<ChainId, u64>,
+}
+
+/// Space for a chunk that is being fetched and stored.
+#[derive(Debug)]
+pub(crate) struct Reservation<'a> {
+    space: &'a Space,
+    chain: ChainId,
+    bytes: u64,
+}
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        *self.space.0.lock().reserved.entry(self.chain).or_default() -= self.bytes;
+    }
 }
 
 /// The bytes that a disk has above this percentage.
@@ -47,6 +63,14 @@ fn above_limit((set, used): &(DataSet, DataSetUse)) -> u64 {
 }
 
 impl State {
+    fn count(&mut self, chain: ChainId, bytes: u64) {
+        for key in self.chains.get(&chain).into_iter().flatten() {
+            if let Some(disk) = self.disks.get_mut(key) {
+                disk.used_bytes = disk.used_bytes.saturating_add(bytes);
+            }
+        }
+    }
+
     fn has(&self, chain: ChainId, set: InodeId) -> bool {
         let disks = self.chains.get(&chain).into_iter().flatten();
         let fullest = disks
@@ -64,20 +88,21 @@ impl Space {
     }
 
     /// The same, and counts these bytes if it may.
-    pub(crate) fn take(&self, chain: ChainId, set: InodeId, bytes: u64) -> bool {
+    pub(crate) fn take(&self, chain: ChainId, set: InodeId, bytes: u64) -> Option<Reservation<'_>> {
         let state = &mut *self.0.lock();
         if !state.has(chain, set) {
-            return false;
+            return None;
         }
-        for key in &state.chains[&chain] {
-            if let Some(disk) = state.disks.get_mut(key) {
-                disk.used_bytes = disk.used_bytes.saturating_add(bytes);
-            }
-        }
+        state.count(chain, bytes);
+        *state.reserved.entry(chain).or_default() += bytes;
         if let Some((_, used)) = state.sets.get_mut(&set) {
             used.stored_bytes = used.stored_bytes.saturating_add(bytes);
         }
-        true
+        Some(Reservation {
+            space: self,
+            chain,
+            bytes,
+        })
     }
 
     /// Takes what the storage nodes have said.
@@ -112,6 +137,9 @@ impl Space {
         });
         let mut state = self.0.lock();
         (state.disks, state.chains) = (disks, chains.collect());
+        for (chain, bytes) in state.reserved.clone() {
+            state.count(chain, bytes);
+        }
     }
 
     pub(crate) fn note_sets(&self, sets: Vec<(DataSet, DataSetUse)>) {
@@ -269,18 +297,18 @@ mod tests {
     }
 
     #[test]
-    fn chunks_are_stored_where_disks_have_room() {
+    fn chunks_are_stored_where_disks_have_space() {
         let (space, set) = (space(&[50, 86]), InodeId(7));
         // Nothing is known of the third one.
         assert_eq!(
             [1, 2, 3].map(|chain| space.has(ChainId(chain), set)),
             [true, false, false]
         );
-        assert!(space.take(ChainId(1), set, 360) && !space.take(ChainId(1), set, 1));
+        assert!(space.take(ChainId(1), set, 360).is_some() && !space.has(ChainId(1), set));
     }
 
     #[test]
-    fn the_directories_that_were_not_used_for_the_longest_time_make_room() {
+    fn the_directories_that_were_not_used_for_the_longest_time_make_space() {
         // Data set 1 has `--keep`. All that was used after second 100 is in use.
         let files = [(1, 1), (2, 200), (2, 9), (3, 5), (2, 150)];
         let files = Vec::from_iter((0..).zip(files).map(|(inode, (set, used_s))| Cached {

@@ -1,6 +1,6 @@
 //! What clients ask for besides bytes: refreshes, names that are missing, and copies (protocol DS13, DS21 and DS24).
 //!
-//! A task runs on whether or not anybody waits. Equal requests share it, and get its result for a while after its end.
+//! A task runs on whether or not a client waits. Equal requests share it, and get its result for a while after its end.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -167,7 +167,7 @@ impl Tasks {
             };
             let ended = match &request.task {
                 Task::Refresh { applies, force, .. } => {
-                    let _turn = this.refreshes.acquire().await;
+                    let _permit = this.refreshes.acquire().await;
                     let mode = match (applies, force) {
                         (false, _) => Mode::DryRun,
                         (true, false) => Mode::Apply,

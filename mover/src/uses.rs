@@ -10,7 +10,7 @@ use types::{
     rpc::meta::{CacheUse, CountUse, CountUseRequest, DataSetChange, NoteUses, USES_MAX},
 };
 
-use crate::{duty::Duty, files::SourceFile, metrics};
+use crate::{duty::Duty, metrics};
 
 /// See the module documentation.
 #[derive(Debug, Default)]
@@ -42,9 +42,9 @@ impl Uses {
     }
 
     /// A chunk of the file is wanted.
-    pub(crate) fn note_use(&self, file: &SourceFile) {
-        let directory = (file.set, directory_of(&file.key).to_owned());
-        self.new.lock().used.insert(directory, file.inode);
+    pub(crate) fn note_use(&self, set: InodeId, key: &str, file: InodeId) {
+        let directory = (set, directory_of(key).to_owned());
+        self.new.lock().used.insert(directory, file);
     }
 
     /// A fetch has succeeded.

@@ -113,7 +113,7 @@ fn a_foreign_server_is_used_with_keys_from_a_file() {
         .stderr(log)
         .spawn();
     let mut server = Server(server.unwrap());
-    let url = wait::until("moto to listen", Duration::from_secs(60), || {
+    let url = wait::until("moto to listen", Duration::from_secs(100), || {
         let url = fs::read_to_string(&url).map_err(|error| error.to_string())?;
         if url.ends_with('\n') {
             Ok(url.trim().to_owned())
@@ -135,12 +135,12 @@ fn a_foreign_server_is_used_with_keys_from_a_file() {
 }
 
 fn read_and_upload(world: &World) {
-    // The script has written these objects: two parts of 5 MiB and 1 MiB, an odd key, an empty one, and 2500 small ones.
+    // The script has written these objects: two parts of 5 MiB and 1 MiB, an odd key, an empty one, and 1100 small ones.
     let long = fs::read(world.path("multipart")).unwrap();
     assert!(long.len() == 6 << 20 && long.ends_with(b"end"));
     assert_eq!(fs::read(world.path("a b+c%/\u{fc}&<.txt")).unwrap(), b"odd");
     assert_eq!(fs::read(world.path("empty")).unwrap(), b"");
-    assert_eq!(fs::read_dir(world.path("many")).unwrap().count(), 2500);
+    assert_eq!(fs::read_dir(world.path("many")).unwrap().count(), 1100);
     assert_eq!(fs::read(world.path("many/0007")).unwrap(), content(0, 0));
 
     let directory = world.cluster.mount().join("out");

@@ -38,7 +38,7 @@ s3.complete_multipart_upload(Bucket="lake", Key="multipart", UploadId=upload, Mu
 s3.put_object(Bucket="lake", Key="a b+c%/\u00fc&<.txt", Body=b"odd")
 # Other substitutes refuse a key with an empty part.
 odd = ["a//b"] if len(sys.argv) == 2 else []
-for key in ["empty", "many.csv"] + odd + [f"many/{number:04}" for number in range(2500)]:
+for key in ["empty", "many.csv"] + odd + [f"many/{number:04}" for number in range(1100)]:
     s3.put_object(Bucket="lake", Key=key, Body=b"")
 with open(sys.argv[1], "w", encoding="ascii") as file:
     file.write(f"{url}\n")

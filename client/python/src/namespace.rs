@@ -139,7 +139,7 @@ impl Namespace {
             it.files,
             it.bytes,
             it.loaded_bytes,
-            it.no_room_bytes,
+            it.no_space_bytes,
             it.changed_bytes,
         ])
     }
@@ -151,7 +151,7 @@ impl Namespace {
             py,
             it.files
                 .client()
-                .refresh(&it.user, path, (true, false), |_| ()),
+                .refresh(&it.user, path, client::RefreshMode::Apply, |_| ()),
         )?;
         it.forget_directories();
         let it = listing.map_err(|status| path_error(&status, path.as_bytes()))?;

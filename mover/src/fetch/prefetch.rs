@@ -241,7 +241,7 @@ impl Fetches {
                     .memory
                     .reserve(this.prefetch.share.max(range.end - range.start))
                     .await;
-                if this.has_room(&file, chunk.index) {
+                if this.has_space(&file, chunk.index) {
                     // A program that needs the chunk gets the failure itself.
                     let _ended = this
                         .begin(&file, chunk, Reason::Ahead)

@@ -55,6 +55,12 @@ enum Outcome {
 /// A file at the beginning of its wave: with its content if it is short, or why it is not sent.
 type Held = Result<Option<Bytes>, Outcome>;
 
+/// The files of a wave, and the sessions that keep the long ones.
+struct HeldWave {
+    held: Vec<Held>,
+    sessions: Vec<CloseRequest>,
+}
+
 /// What has become of the files.
 #[derive(Default)]
 pub(super) struct Report<'a> {
@@ -147,7 +153,7 @@ impl<'a, 'b> Round<'a, 'b> {
     }
 
     /// Makes sure that the files of a wave stay until they are uploaded. Also returns the sessions that keep them.
-    async fn hold(&self, wave: &[usize]) -> (Vec<Held>, Vec<CloseRequest>) {
+    async fn hold(&self, wave: &[usize]) -> HeldWave {
         let sessions = Mutex::new(Vec::new());
         let holds = Vec::from_iter(wave.iter().map(|at| {
             self.hold_file(*at, &sessions).map(|held| {
@@ -167,7 +173,7 @@ impl<'a, 'b> Round<'a, 'b> {
             }
         }
         let sessions = std::mem::take(&mut *sessions.lock());
-        (held, sessions)
+        HeldWave { held, sessions }
     }
 
     async fn hold_file(
@@ -214,7 +220,8 @@ impl<'a, 'b> Round<'a, 'b> {
         Outcome::Missing
     }
 
-    async fn send(&self, wave: &[usize], (held, mut sessions): (Vec<Held>, Vec<CloseRequest>)) {
+    async fn send(&self, wave: &[usize], opened: HeldWave) {
+        let HeldWave { held, mut sessions } = opened;
         let is_first = held.iter().any(Result::is_ok)
             && !std::mem::replace(&mut self.report.lock().has_sent, true);
         if is_first
@@ -230,7 +237,7 @@ impl<'a, 'b> Round<'a, 'b> {
             };
             // Those that wait for this file also wait for all that it waits for.
             let is_in_order = outcome == Outcome::Gone && self.plan.files[*at].checkpoint.is_some()
-                || self.turn(*at).await;
+                || self.may_appear(*at).await;
             self.outcomes[*at].send_replace(Some(if is_in_order {
                 outcome
             } else {
@@ -247,7 +254,7 @@ impl<'a, 'b> Round<'a, 'b> {
     }
 
     /// Waits for the older files below the directory of this one. Returns whether its object may appear.
-    async fn turn(&self, at: usize) -> bool {
+    async fn may_appear(&self, at: usize) -> bool {
         let after = &self.plan.files[at].after;
         for before in after {
             let mut outcome = self.outcomes[*before].subscribe();
@@ -291,7 +298,7 @@ impl<'a, 'b> Round<'a, 'b> {
                 .after
                 .iter()
                 .any(|before| self.outcomes[*before].borrow().is_none()),
-            turn: self.turn(at).boxed().shared(),
+            may_appear: self.may_appear(at).boxed().shared(),
         };
         let outcome = match self.tools.send(self.target, &file).await {
             Ok(Sent::Done(uploaded)) => self.arrived(at, uploaded).await,

@@ -62,7 +62,7 @@ pub(super) struct Outgoing<'a> {
     /// Older files are still being sent.
     pub(super) waits: bool,
     /// Waits for them, and returns whether the object may appear.
-    pub(super) turn: Shared<BoxFuture<'a, bool>>,
+    pub(super) may_appear: Shared<BoxFuture<'a, bool>>,
 }
 
 /// Where the files of a directory go.
@@ -176,7 +176,7 @@ impl Uploads {
         replaces: &str,
     ) -> Result<Result<Result<String, Failure>, Sent>, Status> {
         // Before memory is reserved, which the older files may need.
-        if !file.turn.clone().await {
+        if !file.may_appear.clone().await {
             return Ok(Err(Sent::Waits));
         }
         self.abort(target, file.key, &file.before).await?;
@@ -221,7 +221,7 @@ impl Uploads {
             bucket.abort(object, &id).await?;
             return Ok(Err(other));
         }
-        if !file.turn.clone().await {
+        if !file.may_appear.clone().await {
             return Ok(Err(Sent::Waits));
         }
         let completed = bucket.complete(object, replaces, &id, &parts).await;

@@ -1,7 +1,7 @@
 //! The verbs that need no admin's key: `load`, `refresh` and `wait`.
 
 use anyhow::{Context as _, bail};
-use client::Client;
+use client::{Client, RefreshMode};
 use types::user::Identity;
 
 use super::{Progress, require_mover};
@@ -42,10 +42,10 @@ pub(super) async fn load(client: &Client, path: &str, json: bool) -> anyhow::Res
         out::json(&loaded)?;
     }
     let here = out::bytes(loaded.loaded_bytes);
-    if loaded.no_room_bytes > 0 {
+    if loaded.no_space_bytes > 0 {
         bail!(
             "loaded {here}, but there is no room for {}; programs will read that from the bucket. `penstock admin dataset list` shows what takes the space",
-            out::bytes(loaded.no_room_bytes)
+            out::bytes(loaded.no_space_bytes)
         );
     }
     if loaded.changed_bytes > 0 {
@@ -70,7 +70,12 @@ pub(super) async fn refresh(
 ) -> anyhow::Result<()> {
     require_mover(client)?;
     let (who, mut progress) = (user(client), Progress::new(&client.env));
-    let refreshing = client.refresh(&who, path, (!dry_run, force), |so_far| {
+    let mode = match (dry_run, force) {
+        (true, _) => RefreshMode::DryRun,
+        (false, false) => RefreshMode::Apply,
+        (false, true) => RefreshMode::Force,
+    };
+    let refreshing = client.refresh(&who, path, mode, |so_far| {
         progress.show(|| format!("{} objects compared", so_far.found));
     });
     let listing = refreshing

@@ -43,7 +43,7 @@ class Loaded(NamedTuple):
     bytes: int
     # The parts of `bytes` that are on the disks of the cluster, that have found no room, and whose objects have changed.
     loaded_bytes: int
-    no_room_bytes: int
+    no_space_bytes: int
     changed_bytes: int
 
 
@@ -180,7 +180,7 @@ class Client:
         Warns if there is no room for all of them. Programs can read the rest anyway, from the bucket.
         """
         loaded = Loaded(*self._core.load(os.fsdecode(path)))
-        if missing := loaded.no_room_bytes + loaded.changed_bytes:
+        if missing := loaded.no_space_bytes + loaded.changed_bytes:
             warnings.warn(f"{missing} bytes of {os.fsdecode(path)} were not loaded: {loaded}", stacklevel=2)
         return loaded
 

@@ -229,7 +229,7 @@ impl Operation for KeepFile {
         if inode.nlink == 0 {
             return Err(MetaError::Stale { inode: inode.id });
         }
-        // The session is that of a program that runs. So nobody could write such a file.
+        // The session is that of a program that runs. So no program could write such a file.
         if inode.kind() != FileKind::File || inode.mode & 0o111 != 0 {
             return Ok(false);
         }

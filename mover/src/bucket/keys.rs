@@ -21,7 +21,7 @@ const AGE_MAX: Duration = Duration::from_secs(60);
 
 /// See the module documentation.
 #[derive(Debug)]
-pub(crate) struct KeysFile {
+pub(super) struct KeysFile {
     env: Env,
     path: PathBuf,
     profile: String,
@@ -29,7 +29,7 @@ pub(crate) struct KeysFile {
 }
 
 impl KeysFile {
-    pub(crate) fn new(env: &Env, path: &Path, profile: &str) -> Self {
+    pub(super) fn new(env: &Env, path: &Path, profile: &str) -> Self {
         Self {
             env: env.clone(),
             path: path.to_owned(),
@@ -39,7 +39,7 @@ impl KeysFile {
     }
 
     /// The bucket has refused these keys. Returns whether the file has others now.
-    pub(crate) fn replace(&self, refused: &AwsCredential) -> bool {
+    pub(super) fn replace(&self, refused: &AwsCredential) -> bool {
         let new = self.load().ok().filter(|new| new != refused);
         let new = new.map(|new| *self.read.lock() = Some((self.env.now(), Arc::new(new))));
         new.is_some()

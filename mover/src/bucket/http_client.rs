@@ -15,12 +15,12 @@ const CONNECT_LIMIT: Duration = Duration::from_secs(5);
 const STALL_LIMIT: Duration = Duration::from_secs(10);
 
 /// A new client, with connections of its own, for requests without content.
-pub(crate) fn client() -> reqwest::Result<reqwest::Client> {
+pub(super) fn client() -> reqwest::Result<reqwest::Client> {
     builder().read_timeout(STALL_LIMIT).build()
 }
 
 /// The same for requests with content. The limit of the other client would include the time to send it, so each request needs its own.
-pub(crate) fn uploader() -> reqwest::Result<reqwest::Client> {
+pub(super) fn uploader() -> reqwest::Result<reqwest::Client> {
     builder().build()
 }
 
@@ -40,7 +40,7 @@ fn builder() -> reqwest::ClientBuilder {
 
 /// Lets `object_store` use the client.
 #[derive(Debug)]
-pub(crate) struct Connector;
+pub(super) struct Connector;
 
 impl HttpConnector for Connector {
     fn connect(&self, _options: &ClientOptions) -> object_store::Result<HttpClient> {
