@@ -1,5 +1,7 @@
 //! What a mover is responsible for.
 
+use std::collections::BTreeMap;
+
 use client::Client;
 use types::{
     chunk::ChunkId,
@@ -9,10 +11,11 @@ use types::{
         Rpc,
         meta::{
             ChangeDataSet, ChangeDataSetRequest, DataSetChange, ListObjects, ListObjectsReply,
-            ListObjectsRequest,
+            ListObjectsRequest, ListUploaded, ListUploadedRequest,
         },
     },
     status::Status,
+    upload::UploadedFile,
     user::Identity,
 };
 
@@ -55,6 +58,29 @@ impl Duty {
             limit,
         })
         .await
+    }
+
+    /// What is known of the objects of a part of an uploaded directory (`is_below`), by key.
+    pub(crate) async fn uploaded(
+        &self,
+        directory: InodeId,
+        below: &str,
+    ) -> Result<BTreeMap<String, UploadedFile>, Status> {
+        let (mut known, mut after) = (BTreeMap::new(), String::new());
+        loop {
+            let request = ListUploadedRequest {
+                directory,
+                below: below.to_owned(),
+                after,
+            };
+            let page = self.ask::<ListUploaded>(&request).await?;
+            let last = page.files.last().map(|(key, _)| key.clone());
+            known.extend(page.files);
+            match last {
+                Some(last) if page.more => after = last,
+                _ => return Ok(known),
+            }
+        }
     }
 
     /// Seconds since 1970.

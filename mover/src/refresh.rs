@@ -15,7 +15,7 @@ use types::{
     id::InodeId,
     rpc::meta::{
         DataSetChange, IMPORTED_MAX, ImportObjects, ImportRequest, ListDataSets, ListedObject,
-        PruneObjects, PruneRequest, inodes_needed,
+        NoteUpload, NoteUploadRequest, PruneObjects, PruneRequest, inodes_needed,
     },
     status::{Status, StatusCode},
 };
@@ -177,6 +177,10 @@ impl Refresher {
         if request.applies && vanished > 0 && !is_refused {
             self.sweep(id, part, &keys, Some(request.listed_ns)).await?;
         }
+        if request.applies && set.options.uploads {
+            self.forget_uploads(id, part, &keys, request.listed_ns)
+                .await?;
+        }
         if part.is_empty() && request.applies {
             self.duty
                 .change(id, DataSetChange::Listed(listing.clone(), true))
@@ -211,6 +215,31 @@ impl Refresher {
                 .unwrap_or(usize::MAX)
                 .clamp(1, now.len())..];
             listing.add(part);
+        }
+        Ok(())
+    }
+
+    /// Forgets the uploads whose objects were not listed, so that their files are uploaded again.
+    async fn forget_uploads(
+        &self,
+        directory: InodeId,
+        part: &str,
+        listed: &[u64],
+        listed_ns: u64,
+    ) -> Result<(), Status> {
+        let mut known = self.duty.uploaded(directory, part).await?;
+        known.retain(|key, file| {
+            let is_older = file.noted_ns < listed_ns && file.partial.is_none();
+            is_older && listed.binary_search(&hash_of(key)).is_err()
+        });
+        for keys in Vec::from_iter(known.into_keys()).chunks(COMPARED_MAX) {
+            let request = NoteUploadRequest {
+                directory,
+                upload: None,
+                files: Vec::new(),
+                removed: keys.to_vec(),
+            };
+            self.duty.ask::<NoteUpload>(&request).await?;
         }
         Ok(())
     }

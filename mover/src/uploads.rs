@@ -25,9 +25,7 @@ use common::{
 use types::{
     id::InodeId,
     inode::Inode,
-    rpc::meta::{
-        CloseRequest, ListUploaded, ListUploadedRequest, ListUploads, NoteUpload, NoteUploadRequest,
-    },
+    rpc::meta::{CloseRequest, ListUploads, NoteUpload, NoteUploadRequest},
     status::Status,
     upload::{FileVersion, PROBLEMS_MAX, Upload, UploadedFile, shortened},
     user::Identity,
@@ -178,31 +176,13 @@ impl Uploads {
         self.duty.ask::<NoteUpload>(&request).await
     }
 
-    async fn load(&self, directory: InodeId) -> Result<Known, Status> {
-        let (mut known, mut after) = (Known::new(), String::new());
-        loop {
-            let request = ListUploadedRequest {
-                directory,
-                below: String::new(),
-                after,
-            };
-            let page = self.duty.ask::<ListUploaded>(&request).await?;
-            let last = page.files.last().map(|(key, _)| key.clone());
-            known.extend(page.files);
-            match last {
-                Some(last) if page.more => after = last,
-                _ => return Ok(known),
-            }
-        }
-    }
-
     /// Uploads what is finished, for a while. Returns the new state for people.
     async fn look(&self, upload: &Upload, state: &mut State) -> Result<Upload, Status> {
         self.release(&mut state.sessions).await;
         // Refreshes change what is known of a data set. It is read before the files, so no file replaces an object that came later.
         let mut known = match state.known.take().filter(|_| !upload.is_data_set) {
             Some(known) => known,
-            None => self.load(upload.directory).await?,
+            None => self.duty.uploaded(upload.directory, "").await?,
         };
         if upload.ends {
             // The directory may soon be uploaded to another bucket, so nothing is remembered.

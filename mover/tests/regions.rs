@@ -181,6 +181,28 @@ fn objects_can_be_changed_renamed_and_removed_like_files() {
     assert_eq!(fs::read_dir(world.path("")).unwrap().count(), 4);
 }
 
+/// Protocol DS16 and DS23.
+#[test]
+fn the_shards_of_another_cluster_stay_and_a_lost_object_is_uploaded_again() {
+    let [first, second] = regions(&[]);
+    fs::create_dir(second.path("c")).unwrap();
+    fs::write(second.path("c/__0_b.distcp"), "b").unwrap();
+    second.dataset(&["wait", "/data"]).expect_ok("wait");
+    first.dataset(&["refresh", "/data"]).expect_ok("refresh");
+    // The second file arrives when the first one has removed what it replaces.
+    for name in ["c/.metadata", "c/later"] {
+        fs::write(first.path(name), "__0_a.distcp").unwrap();
+        first.dataset(&["wait", "/data"]).expect_ok("wait");
+    }
+    assert_eq!(first.text("run/c/__0_b.distcp").as_deref(), Some("b"));
+
+    second.bucket.remove("run/c/__0_b.distcp");
+    for verb in ["refresh", "wait"] {
+        second.dataset(&[verb, "/data"]).expect_ok(verb);
+    }
+    assert_eq!(first.text("run/c/__0_b.distcp").as_deref(), Some("b"));
+}
+
 /// Protocol DS25.
 #[test]
 fn the_key_of_a_team_loads_refreshes_and_waits_only_in_its_tree() {

@@ -259,6 +259,10 @@ impl World {
         mover.wait().unwrap();
     }
 
+    pub(crate) fn signal_mover(&self, node: u32, signal: rustix::process::Signal) {
+        tests::process::signal(self.movers.lock()[&node].id(), signal);
+    }
+
     /// Kills a mover as in a crash.
     pub(crate) fn kill_mover(&self, node: u32) {
         let mut mover = self.movers.lock().remove(&node).unwrap();

@@ -12,6 +12,7 @@ use std::{
 
 use common::{sync::Mutex, testing::by_effort};
 use mover::local_bucket::Trouble;
+use rustix::process::Signal;
 use tests::wait;
 
 use crate::support::{World, content};
@@ -335,4 +336,51 @@ fn a_save_is_uploaded_when_it_is_published_and_replaces_the_old_shards() {
             (keys == expected).then_some(()).ok_or(format!("{keys:?}"))
         });
     }
+}
+
+/// The mover has read `latest` at the beginning of its round, and another one uploads a newer version before it continues.
+#[test]
+fn a_mover_that_was_suspended_does_not_replace_a_newer_object() {
+    let world = World::new(&["--storage", "1", "--replicas", "1"]);
+    let directory = world.cluster.mount().join("ckpt");
+    fs::create_dir_all(directory.join("1")).unwrap();
+    fs::write(directory.join("1/shard"), "shard").unwrap();
+    fs::write(directory.join("latest"), "1").unwrap();
+    // Then both are finished at the first look.
+    wait::pause(Duration::from_secs(2));
+    // The method of each request, and what `latest` was before it.
+    let (seen, bucket) = (Arc::new(Mutex::new(Vec::new())), world.bucket.clone());
+    let noted = seen.clone();
+    world.counts.disturb(move |request| {
+        let mut noted = noted.lock();
+        noted.push((request.method.clone(), bucket.get("ckpt/latest")));
+        let is_shard = request.key == Some("ckpt/1/shard");
+        Trouble {
+            delay: Duration::from_secs(2 * u64::from(is_shard)),
+            ..Trouble::default()
+        }
+    });
+    let until_seen = |wanted: &str| {
+        wait::until(wanted, Duration::from_secs(60), || {
+            let found = seen.lock().iter().any(|(method, _)| method == wanted);
+            found.then_some(()).ok_or_else(String::new)
+        });
+    };
+    upload(&world);
+    until_seen("PUT");
+    world.signal_mover(300, Signal::STOP);
+    fs::write(directory.join("latest"), "2").unwrap();
+    world.start_mover(301);
+    world.dataset(&["wait", "/ckpt"]).expect_ok("wait");
+    seen.lock().clear();
+    world.signal_mover(300, Signal::CONT);
+    until_seen("HEAD");
+    fs::write(directory.join("latest"), "3").unwrap();
+    world.dataset(&["wait", "/ckpt"]).expect_ok("wait");
+    assert_eq!(world.text("ckpt/latest").as_deref(), Some("3"));
+    assert!(
+        seen.lock()
+            .iter()
+            .all(|(_, latest)| latest.as_deref() != Some(b"1"))
+    );
 }

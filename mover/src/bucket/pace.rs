@@ -18,15 +18,15 @@ const BEHIND_PAUSE: Duration = Duration::from_millis(5);
 
 /// The limits of one bucket.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Limits {
-    pub(super) requests: u32,
-    pub(super) requests_per_second: u32,
-    pub(super) bytes_per_second: u64,
+pub(crate) struct Limits {
+    pub(crate) requests: u32,
+    pub(crate) requests_per_second: u32,
+    pub(crate) bytes_per_second: u64,
 }
 
 /// The requests to one bucket.
 #[derive(Debug)]
-pub(super) struct Pace {
+pub(crate) struct Pace {
     env: Env,
     limits: Limits,
     state: Mutex<State>,
@@ -69,7 +69,7 @@ impl State {
 
 /// One request under way.
 #[derive(Debug)]
-pub(super) struct Permit<'a>(&'a Pace);
+pub(crate) struct Permit<'a>(&'a Pace);
 
 impl Drop for Permit<'_> {
     fn drop(&mut self) {
@@ -79,7 +79,7 @@ impl Drop for Permit<'_> {
 }
 
 impl Pace {
-    pub(super) fn new(env: &Env, limits: Limits) -> Self {
+    pub(crate) fn new(env: &Env, limits: Limits) -> Self {
         let now = env.now();
         Self {
             env: env.clone(),
@@ -97,7 +97,7 @@ impl Pace {
     }
 
     /// Waits until another request for this many bytes may begin.
-    pub(super) async fn begin(&self, bytes: u64) -> Permit<'_> {
+    pub(crate) async fn begin(&self, bytes: u64) -> Permit<'_> {
         let _first = self.first.acquire().await;
         loop {
             let now = self.env.now();
@@ -119,7 +119,7 @@ impl Pace {
     }
 
     /// The same for a request that no program waits for. It leaves a quarter of the requests to others.
-    pub(super) async fn begin_behind(&self, bytes: u64) -> Permit<'_> {
+    pub(crate) async fn begin_behind(&self, bytes: u64) -> Permit<'_> {
         let _behind = self.behind.acquire().await;
         while let (under_way, allowed) = self.now()
             && under_way >= allowed - allowed / 4
@@ -140,13 +140,13 @@ impl Pace {
     }
 
     /// The bucket has too much to do.
-    pub(super) fn slow_down(&self) {
+    pub(crate) fn slow_down(&self) {
         let now = self.env.now();
         self.state.lock().halve(now, self.limits.requests);
     }
 
     /// The number of requests under way, and how many are allowed.
-    pub(super) fn now(&self) -> (u32, u32) {
+    pub(crate) fn now(&self) -> (u32, u32) {
         let state = self.state.lock();
         let allowed = state.allowed(self.env.now(), self.limits.requests);
         (state.under_way, allowed)

@@ -61,6 +61,11 @@ fn directories(key: &str) -> impl Iterator<Item = &str> {
     std::iter::once("").chain(key.match_indices('/').map(|(slash, _)| &key[..=slash]))
 }
 
+/// The directory that holds a checkpoint and the others of its job.
+fn series_of(checkpoint: &str) -> &str {
+    directory_of(checkpoint.trim_end_matches('/'))
+}
+
 /// Whether a directory has a name like `step-900`, `global_step900` or `900`.
 fn is_numbered(directory: &str) -> bool {
     let name = directory
@@ -107,7 +112,7 @@ impl<'a> Plan<'a> {
             let is_finished = !unfinished.contains(name);
             plan.finished
                 .extend(is_finished.then(|| (name, files.clone())));
-            match is_finished && series.insert(directory_of(name.trim_end_matches('/'))) {
+            match is_finished && series.insert(series_of(name)) {
                 true => newest.push(files),
                 false if files.iter().any(|at| needed[*at]) => waited.push(files),
                 false => older.push(files),
@@ -130,6 +135,19 @@ impl<'a> Plan<'a> {
 
     pub(super) fn is_empty(&self) -> bool {
         self.required.is_empty() && self.optional.is_empty()
+    }
+
+    /// Whether a file may name one that it waits for. A job removes its old checkpoints, but `latest` names the newest one of a series.
+    pub(super) fn may_name(&self, at: usize, before: usize) -> bool {
+        let after = &self.files[at].after;
+        let Some(checkpoint) = self.files[before].checkpoint else {
+            return after.last() == Some(&before);
+        };
+        let mut newest_first = after
+            .iter()
+            .rev()
+            .filter_map(|at| self.files[*at].checkpoint);
+        newest_first.find(|it| series_of(it) == series_of(checkpoint)) == Some(checkpoint)
     }
 
     /// Which files the pointers wait for.
@@ -259,6 +277,30 @@ mod tests {
         assert_eq!(
             waves(&["old", "last/__0_0.distcp", "last/.metadata"]),
             "last/__0_0.distcp last/.metadata, old |  | "
+        );
+    }
+
+    #[test]
+    fn latest_may_name_the_newest_checkpoint_before_it_whatever_was_written_between() {
+        let keys = [
+            "4/x",
+            "5/x",
+            "5/y",
+            "eval/5/x",
+            "logs/metrics",
+            "latest",
+            "6/x",
+        ];
+        let pending = (0..).zip(keys).map(|(time, key)| Pending {
+            key,
+            length: 1,
+            time: (time, 0),
+            is_ready: true,
+        });
+        let plan = Plan::new(pending.collect());
+        assert_eq!(
+            [0, 1, 2, 3, 4].map(|before| plan.may_name(5, before)),
+            [false, true, true, true, true]
         );
     }
 

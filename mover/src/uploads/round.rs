@@ -265,8 +265,7 @@ impl<'a, 'b> Round<'a, 'b> {
                 .and_then(|outcome| *outcome);
             match outcome {
                 Some(Outcome::Done | Outcome::Idle) => {}
-                // A job removes its old checkpoints. But the newest one is probably what this file names.
-                Some(Outcome::Gone) if Some(before) != after.last() => {}
+                Some(Outcome::Gone) if !self.plan.may_name(at, *before) => {}
                 _ => return false,
             }
         }

@@ -43,7 +43,7 @@ pub(super) enum Sent {
     Changed,
     /// It was removed.
     Gone,
-    /// An older file is not in the bucket.
+    /// An older file is not in the bucket, or another object was there than this look expected.
     Waits,
     /// It cannot be uploaded, and this will not pass by itself.
     Refused(String),
@@ -80,6 +80,8 @@ enum Decision {
     Free(String),
     /// It is there already.
     Done(String),
+    /// An object from here that this look does not know of. It may be newer than the file, if this mover was suspended.
+    Unknown(String),
     Foreign,
 }
 
@@ -124,7 +126,7 @@ impl Uploads {
         if is_long || file.is_conflict {
             decision = decide(bucket, &object, before).await?;
         }
-        // The second attempt follows if the object that was expected there has been removed, or was replaced from here.
+        // The second attempt follows if the object that was expected there has been removed.
         for _ in 0..2 {
             let replaces = match decision {
                 Decision::Free(replaces) => replaces,
@@ -132,6 +134,7 @@ impl Uploads {
                     self.abort(target, key, before).await?;
                     return Ok(Sent::done(version, etag));
                 }
+                Decision::Unknown(etag) => return self.learn(target, file, etag).await,
                 Decision::Foreign => return Ok(Sent::foreign()),
             };
             let sent = match is_long {
@@ -161,8 +164,26 @@ impl Uploads {
                 let message = "the bucket refuses the object, although there is no foreign one";
                 return Err(Status::new(StatusCode::BucketUnavailable, message));
             }
+            Decision::Unknown(etag) => self.learn(target, file, etag).await?,
             Decision::Foreign => Sent::foreign(),
         })
+    }
+
+    /// Notes the entity tag of an object. The next look reads it before it lists the files, so it replaces the object only with newer content.
+    async fn learn(
+        &self,
+        target: &Target<'_>,
+        file: &Outgoing<'_>,
+        etag: String,
+    ) -> Result<Sent, Status> {
+        let known = UploadedFile {
+            version: None,
+            etag,
+            ..file.before.clone()
+        };
+        self.note(target.upload, vec![(file.key.to_owned(), known)])
+            .await?;
+        Ok(Sent::Waits)
     }
 
     /// Uploads a file with one request. The inner result is that of the bucket; the outer error says why nothing was sent.
@@ -415,9 +436,9 @@ async fn decide(
 ) -> Result<Decision, Status> {
     Ok(match bucket.present(object).await? {
         Present::Nothing => Decision::Free(String::new()),
-        Present::Own(etag) => Decision::Free(etag),
         Present::Same(etag) => Decision::Done(etag),
-        Present::Foreign(etag) if etag == before.etag => Decision::Free(etag),
+        Present::Own(etag) | Present::Foreign(etag) if etag == before.etag => Decision::Free(etag),
+        Present::Own(etag) => Decision::Unknown(etag),
         Present::Foreign(_) => Decision::Foreign,
     })
 }

@@ -45,7 +45,7 @@ fn names_in(metadata: &[u8]) -> BTreeSet<&[u8]> {
 }
 
 impl Uploads {
-    /// To be called when a file has arrived. If it is a `.metadata`, removes the shards beside it that it does not name and that have no file.
+    /// To be called when a file has arrived. If it is a `.metadata`, removes the shards beside it that came from here, that it does not name and that have no file.
     /// Returns whether there were any.
     pub(super) async fn remove_old_shards(
         &self,
@@ -67,9 +67,10 @@ impl Uploads {
         let beside = known
             .range(directory.to_owned()..)
             .take_while(|(key, _)| key.starts_with(directory));
+        // A shard from another cluster may belong to a save whose `.metadata` is still to come.
+        let own = beside.filter(|(_, file)| file.version.is_some());
         let mut old = Vec::from_iter(
-            beside
-                .filter(|(key, _)| is_shard(&key[directory.len()..]) && !files.contains_key(*key)),
+            own.filter(|(key, _)| is_shard(&key[directory.len()..]) && !files.contains_key(*key)),
         );
         if old.is_empty() {
             return Ok(false);

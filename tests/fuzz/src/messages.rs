@@ -71,7 +71,8 @@ messages! {
     manager::SetPreferred, manager::RotateChain, manager::ForceLastServing, manager::ListLosses,
     manager::AddManager, manager::RemoveManager, manager::TakeVersion,
     manager::StartJob, manager::ChangeJobs, manager::PlanRebalance, manager::GetOverview,
-    manager::SendReport, manager::ChangeSetting, manager::ListSettings, manager::ReportUnreachable;
+    manager::SendReport, manager::ChangeSetting, manager::ListSettings, manager::ReportUnreachable,
+    storage::GetDiskUse;
     Caller, Status, Extensions,
 }
 

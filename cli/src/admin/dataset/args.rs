@@ -137,7 +137,7 @@ pub(crate) struct DatasetAddArgs {
     /// Fetch files in advance, up to this multiple of what programs need. 1 fetches nothing in advance.
     #[arg(long, value_name = "MULTIPLE", default_value_t = PREFETCH_USUAL, value_parser = clap::value_parser!(u32).range(1..=256))]
     pub(crate) prefetch: u32,
-    /// Also upload what programs write in the directory, to the same prefix.
+    /// Also upload what programs write in the directory, to the same prefix. Removals are not sent, so other clusters still see removed files.
     #[arg(long)]
     pub(crate) upload: bool,
     /// Add the data set although the prefix has no objects yet.

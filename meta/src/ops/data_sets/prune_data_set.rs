@@ -109,12 +109,9 @@ async fn prune_key(
         // The listing may have passed its key before the object was made.
         return Ok(());
     }
-    if let Some(seen) = seen {
-        let own = seen.version.map_or(InodeId(0), |version| version.inode);
-        // Otherwise the file would be uploaded again.
-        if seen.partial.is_none() && store::inode::load(txn, own, mode).await?.is_none() {
-            store::upload::clear_file(txn, set.directory, key);
-        }
+    // A file of a program with this name is uploaded again. An upload in parts is doing that already.
+    if seen.is_some_and(|seen| seen.partial.is_none()) {
+        store::upload::clear_file(txn, set.directory, key);
     }
     if key.ends_with('/') {
         file.etag.clear();

@@ -123,8 +123,11 @@ impl Operation for NoteUpload {
                 return store::upload::clear(txn, directory).await;
             }
             let ends = known.ends;
+            // A mover that was suspended reports an old checkpoint.
+            let both = known.complete.iter().chain(&upload.complete);
             let upload = Upload {
                 ends,
+                complete: both.max_by_key(|(_, at_s)| *at_s).cloned(),
                 ..upload.clone()
             };
             // Many reports of files at the same time do not conflict.
