@@ -588,7 +588,7 @@ mod tests {
 
     /// A server that has no record of a client names the time since its own start.
     #[test]
-    fn the_next_process_that_moves_to_another_server_was_not_away() {
+    fn the_next_process_that_moves_to_another_server_knows_when_it_was_last_heard() {
         let (env, handover) = (Env::real(), Handover::create().unwrap());
         let first = MetaLeases::new(&env).kept_in(&handover);
         first.note_heard(Some(999_000_000_000));
@@ -605,7 +605,13 @@ mod tests {
         let written = next.inherited_at();
         next.take(&reply, 0, Moment::now(&env));
         next.grant_all();
-        assert_eq!(next.may_send(written), MaySend::Now);
+        // The least that it assumes, instead of the 500 s.
+        let silence = u64::try_from(types::lease::SILENCE_LIMIT.as_nanos()).unwrap();
+        let since_ns = away.now_ns - silence;
+        assert_eq!(
+            next.may_send(written),
+            MaySend::IfUnchanged { cut: 1, since_ns }
+        );
     }
 
     fn known(leases: &MetaLeases) -> Since {

@@ -1,7 +1,7 @@
 //! Counts what each data set costs, which of its directories are in use, and whether its fetches fail (protocol DS11 and DS19). The metadata
 //! servers keep all this.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use common::sync::Mutex;
 use types::{
@@ -27,6 +27,8 @@ struct Unreported {
     used: BTreeMap<(InodeId, String), InodeId>,
     /// The last failure of a fetch. `None` if all have succeeded.
     fetched: BTreeMap<InodeId, Option<String>>,
+    /// The data sets with a success after that failure. The next report has it.
+    recovered: BTreeSet<InodeId>,
 }
 
 impl Uses {
@@ -49,17 +51,30 @@ impl Uses {
 
     /// A fetch has succeeded.
     pub(crate) fn note_success(&self, set: InodeId) {
-        self.new.lock().fetched.entry(set).or_default();
+        let mut new = self.new.lock();
+        if new.fetched.entry(set).or_default().is_some() {
+            new.recovered.insert(set);
+        }
     }
 
     /// A program gets an error, or has been waiting for a while.
     pub(crate) fn note_failure(&self, set: InodeId, failure: String) {
-        self.new.lock().fetched.insert(set, Some(failure));
+        let mut new = self.new.lock();
+        new.fetched.insert(set, Some(failure));
+        new.recovered.remove(&set);
+    }
+
+    fn take(&self) -> Unreported {
+        let mut new = self.new.lock();
+        let taken = std::mem::take(&mut *new);
+        new.fetched
+            .extend(taken.recovered.iter().map(|set| (*set, None)));
+        taken
     }
 
     /// Reports everything to a metadata server. What cannot be reported is lost after a minute.
     pub(crate) async fn report(&self, duty: &Duty) {
-        let new = std::mem::take(&mut *self.new.lock());
+        let new = self.take();
         let mut results = Vec::new();
         let used = Vec::from_iter(
             new.used
@@ -90,5 +105,19 @@ impl Uses {
         if let Some(status) = results.into_iter().find_map(Result::err) {
             tracing::info!(%status, "cannot report what was counted");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_success_just_after_a_failure_is_reported_too() {
+        let (uses, set) = (Uses::default(), InodeId(7));
+        uses.note_failure(set, "403".to_owned());
+        uses.note_success(set);
+        let reports = [(); 3].map(|()| uses.take().fetched.remove(&set));
+        assert_eq!(reports, [Some(Some("403".to_owned())), Some(None), None]);
     }
 }

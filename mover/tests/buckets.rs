@@ -191,9 +191,11 @@ fn follow_changes(world: &World, server: &mut Server) {
     server.expect("both/latest", "ours");
     for (name, length) in [("latest", 5), ("long", 20 << 20)] {
         fs::remove_file(path(name)).unwrap();
+        // It is not uploaded while it is open.
+        let mut ours = File::create(path(name)).unwrap();
+        ours.write_all(&content(1, length)).unwrap();
         server.put(&format!("both/{name}"), "theirs");
-        fs::write(path("new/temporary"), content(1, length)).unwrap();
-        fs::rename(path("new/temporary"), path(name)).unwrap();
+        drop(ours);
         world
             .dataset(&["wait", &format!("/both/{name}")])
             .expect_error(1, &["another object"]);

@@ -134,11 +134,12 @@ fn a_full_cache_is_healthy_and_makes_room_without_the_bucket() {
         .expect_error(1, &["no room for"]);
     world.until_healthy();
     let mount = world.cluster.mount();
-    let free = run::ok("df", ["--output=avail", "-m", mount.to_str().unwrap()]).stdout;
-    assert!(
-        free.lines().last().unwrap().trim().parse::<u64>().unwrap() > 170,
-        "{free}"
-    );
+    // Chunks count as used while they are being stored, and the figure is some seconds old.
+    wait::until("free space", Duration::from_secs(60), || {
+        let free = run::ok("df", ["--output=avail", "-m", mount.to_str().unwrap()]).stdout;
+        let mib: u64 = free.lines().last().unwrap().trim().parse().unwrap();
+        (mib > 170).then_some(()).ok_or(free)
+    });
 
     // What finds no room costs one request for all mounts.
     let (second, before) = (SecondMount::new(&world.cluster), world.counts.now());
