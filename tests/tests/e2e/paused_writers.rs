@@ -266,9 +266,10 @@ fn pause_after_a_write_of_the_other_host(signal: Signal) {
     // A mount with a cache would know the file, and then the first host would get no write lease.
     let uncached = SecondMount::with_options(&hosts.cluster, "uncached", "cache=0");
     let made = File::create_new(uncached.path().join("shared"));
-    let begun = wait::now();
     write_synced(made.expect("the file can be made"), "earlier");
-    let here = hosts.cluster.mount().join("shared");
+    // The kernel reports a close later, and a file that another host has open gets no lease either.
+    drop(uncached);
+    let (here, begun) = (hosts.cluster.mount().join("shared"), wait::now());
     hosts.write_unsent([open(&here, false)]);
     let process = hosts.cluster.serving_pid();
     process::signal(process, Signal::STOP);

@@ -11,7 +11,7 @@ from torch.utils.data import Dataset
 FILES_MAX = 512
 
 
-class Announcing(Dataset[Any]):
+class Announcing(Dataset[Any]):  # type: ignore[misc]
     """A `Dataset` that tells the mount which files a batch needs, before the first one is read.
 
     So they are fetched at the same time. This helps most in the first epoch over a data set whose bucket is far away.
