@@ -249,18 +249,12 @@ impl Fetches {
             fetched.send_replace(Some(Ok(data)));
             return Ok(true);
         }
-        let chain = self.chain_of(file, chunk.index);
-        let reservation = chain.and_then(|chain| {
-            self.lists
-                .space
-                .take(chain, file.set, range.end - range.start)
-        });
-        if reason != Reason::Read && reservation.is_none() {
+        if reason != Reason::Read && !self.has_space(file, chunk.index) {
             return Ok(false);
         }
         let data = self.load(file, range, reason).await?.freeze();
         fetched.send_replace(Some(Ok(data.clone())));
-        let is_stored = reservation.is_some() && self.store(file, chunk, data.clone()).await;
+        let is_stored = self.store(file, chunk, data.clone()).await;
         if !is_stored {
             self.keep(chunk, data);
         }
@@ -318,13 +312,17 @@ impl Fetches {
         None
     }
 
-    /// Stores a complete chunk. Returns whether it exists then.
+    /// Stores a complete chunk if there is room. Returns whether it exists then.
     async fn store(&self, file: &SourceFile, chunk: ChunkId, data: SharedBuf) -> bool {
         let storage = self
             .client
             .storage
             .until(self.client.env.now() + STORE_LIMIT);
         let length = data.len() as u64;
+        let chain = self.chain_of(file, chunk.index);
+        if !chain.is_some_and(|chain| self.lists.space.take(chain, file.set, length)) {
+            return false;
+        }
         if let Err(status) = storage.store_chunk(&file.layout, chunk, data).await {
             tracing::info!(%chunk, %status, "a chunk that was fetched cannot be stored");
             return false;

@@ -29,22 +29,6 @@ struct State {
     disks: BTreeMap<DiskKey, DiskUse>,
     chains: BTreeMap<ChainId, Vec<DiskKey>>,
     sets: BTreeMap<InodeId, (DataSet, DataSetUse)>,
-    /// The bytes that are on their way to each chain.
-    reserved: BTreeMap<ChainId, u64>,
-}
-
-/// Space for a chunk that is being fetched and stored.
-#[derive(Debug)]
-pub(crate) struct Reservation<'a> {
-    space: &'a Space,
-    chain: ChainId,
-    bytes: u64,
-}
-
-impl Drop for Reservation<'_> {
-    fn drop(&mut self) {
-        *self.space.0.lock().reserved.entry(self.chain).or_default() -= self.bytes;
-    }
 }
 
 /// The bytes that a disk has above this percentage.
@@ -63,14 +47,6 @@ fn above_limit((set, used): &(DataSet, DataSetUse)) -> u64 {
 }
 
 impl State {
-    fn count(&mut self, chain: ChainId, bytes: u64) {
-        for key in self.chains.get(&chain).into_iter().flatten() {
-            if let Some(disk) = self.disks.get_mut(key) {
-                disk.used_bytes = disk.used_bytes.saturating_add(bytes);
-            }
-        }
-    }
-
     fn has(&self, chain: ChainId, set: InodeId) -> bool {
         let disks = self.chains.get(&chain).into_iter().flatten();
         let fullest = disks
@@ -88,21 +64,20 @@ impl Space {
     }
 
     /// The same, and counts these bytes if it may.
-    pub(crate) fn take(&self, chain: ChainId, set: InodeId, bytes: u64) -> Option<Reservation<'_>> {
+    pub(crate) fn take(&self, chain: ChainId, set: InodeId, bytes: u64) -> bool {
         let state = &mut *self.0.lock();
         if !state.has(chain, set) {
-            return None;
+            return false;
         }
-        state.count(chain, bytes);
-        *state.reserved.entry(chain).or_default() += bytes;
+        for key in &state.chains[&chain] {
+            if let Some(disk) = state.disks.get_mut(key) {
+                disk.used_bytes = disk.used_bytes.saturating_add(bytes);
+            }
+        }
         if let Some((_, used)) = state.sets.get_mut(&set) {
             used.stored_bytes = used.stored_bytes.saturating_add(bytes);
         }
-        Some(Reservation {
-            space: self,
-            chain,
-            bytes,
-        })
+        true
     }
 
     /// Takes what the storage nodes have said.
@@ -137,9 +112,6 @@ impl Space {
         });
         let mut state = self.0.lock();
         (state.disks, state.chains) = (disks, chains.collect());
-        for (chain, bytes) in state.reserved.clone() {
-            state.count(chain, bytes);
-        }
     }
 
     pub(crate) fn note_sets(&self, sets: Vec<(DataSet, DataSetUse)>) {
@@ -304,7 +276,7 @@ mod tests {
             [1, 2, 3].map(|chain| space.has(ChainId(chain), set)),
             [true, false, false]
         );
-        assert!(space.take(ChainId(1), set, 360).is_some() && !space.has(ChainId(1), set));
+        assert!(space.take(ChainId(1), set, 360) && !space.take(ChainId(1), set, 1));
     }
 
     #[test]
