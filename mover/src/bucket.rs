@@ -180,7 +180,10 @@ impl Bucket {
         let mut headers = HeaderMap::new();
         let range = format!("bytes={}-{}", part.range.start, part.range.end - 1);
         headers.insert(RANGE, header(&range)?);
-        headers.insert(IF_MATCH, header(part.etag)?);
+        // SeaweedFS compares this with the newest version. The entity tag of the answer is checked in any case.
+        if part.version.is_none() {
+            headers.insert(IF_MATCH, header(part.etag)?);
+        }
         let sent = self.send(Method::GET, &url, headers, Bytes::new()).await;
         let response = self.counted(part.set, sent)?;
         self.check_part(part, &response)
