@@ -14,11 +14,12 @@ use types::{
     rpc::{
         meta::{
             CheckUpload, CheckUploadReply, CheckUploadRequest, GetAttr, InodeRequest, LISTED_MAX,
+            ListRemoved, ListUploadedRequest,
         },
         mover::{Task, TaskRequest},
     },
     status::{Detail, Status, StatusCode},
-    upload::FileVersion,
+    upload::{FileVersion, UploadedFile},
     user::Identity,
 };
 
@@ -69,7 +70,7 @@ pub struct Arrived {
     pub target: String,
     /// The files that are in the bucket as they are here.
     pub files: u64,
-    /// The other files.
+    /// The other files. When there are none, the objects of removed files that are still in the bucket.
     pub waiting: u64,
     /// The keys of symbolic links and special files, which are not uploaded.
     pub left_out: Vec<String>,
@@ -232,7 +233,7 @@ impl Client {
         pages.try_flatten().boxed()
     }
 
-    /// Waits until all files at a path are in the bucket. `progress` is called once a second.
+    /// Waits until all files at a path are in the bucket. For a whole data set, it also waits until the objects of removed files are gone. `progress` is called once a second.
     ///
     /// # Errors
     /// `InvalidArgument` if the path is not uploaded; `Conflict` if one of the files cannot be uploaded; `AccessDenied`.
@@ -253,9 +254,10 @@ impl Client {
     }
 
     async fn arrived(&self, who: &Identity, path: &str) -> Result<Arrived, Status> {
-        let (directory, target, part, last) = self.upload_of(who, path).await?;
+        let (directory, upload, part, last) = self.upload_of(who, path).await?;
         let mut arrived = Arrived {
-            target: format!("{target}{part}"),
+            target: format!("{}{part}", upload.target),
+            failure: upload.failure,
             ..Arrived::default()
         };
         let found = match last.kind() {
@@ -292,15 +294,42 @@ impl Client {
             arrived.waiting += page.len().saturating_sub(done) as u64;
             arrived.failure = reply.failure;
         }
+        // Removals wait for all files of the data set, so a part of it could wait for ever beside an open file.
+        if part.is_empty() && arrived.waiting == 0 {
+            arrived.waiting = self.removed_files(who, directory).await?.len() as u64;
+        }
         Ok(arrived)
     }
 
-    /// The innermost uploaded directory on a path, its target, the rest of the path as the beginning of keys, and what the path leads to.
+    /// The objects of a data set whose files programs have removed or renamed, by their keys (protocol DS26).
+    ///
+    /// # Errors
+    /// When no metadata server answers; `AccessDenied`.
+    pub async fn removed_files(
+        &self,
+        who: &Identity,
+        directory: InodeId,
+    ) -> Result<Vec<(String, UploadedFile)>, Status> {
+        let (mut removed, mut next) = (Vec::new(), Some(String::new()));
+        while let Some(after) = next {
+            let request = ListUploadedRequest {
+                directory,
+                below: String::new(),
+                after,
+            };
+            let page = self.meta.call::<ListRemoved>(who, &request).await?;
+            removed.extend(page.files);
+            next = page.next;
+        }
+        Ok(removed)
+    }
+
+    /// The innermost uploaded directory on a path, its state, the rest of the path as the beginning of keys, and what the path leads to.
     async fn upload_of(
         &self,
         who: &Identity,
         path: &str,
-    ) -> Result<(InodeId, String, String, Inode), Status> {
+    ) -> Result<(InodeId, CheckUploadReply, String, Inode), Status> {
         let (all, mut part) = (self.along(who, path).await?, String::new());
         for (name, inode) in all.iter().rev() {
             let is_directory = inode.kind() == FileKind::Directory;
@@ -308,7 +337,7 @@ impl Client {
                 && inode.has_extras()
                 && let Some(reply) = self.check_upload(who, inode.id, Vec::new()).await?
             {
-                return Ok((inode.id, reply.target, part, all[all.len() - 1].1.clone()));
+                return Ok((inode.id, reply, part, all[all.len() - 1].1.clone()));
             }
             part = format!("{name}{}{part}", if is_directory { "/" } else { "" });
         }

@@ -9,16 +9,14 @@ use types::{
     },
     id::{ChainTableId, InodeId},
     rpc::meta::{
-        AddDataSet, AddDataSetRequest, AttrChange, BindUpload, BindUploadRequest, CacheUse,
-        ChangeDataSet, ChangeDataSetRequest, CountUse, CountUseRequest, DataSetChange,
-        DescribeObjects, GetWriters, GetXattr, ImportObjects, ImportRequest, InodeRequest, Link,
-        LinkRequest, ListDataSets, ListObjects, ListObjectsRequest, ListUploaded,
-        ListUploadedRequest, ListUploads, ListedObject, NoteUpload, NoteUploadRequest, NoteUses,
-        PruneDataSet, PruneObjects, PruneRequest, RemoveSmallTree, RemoveTree, RenameMode, Rmdir,
-        SetTime, SetXattr, SetXattrRequest, XattrMode, XattrRequest,
+        AddDataSet, AddDataSetRequest, AttrChange, CacheUse, ChangeDataSet, ChangeDataSetRequest,
+        CountUse, CountUseRequest, DataSetChange, DescribeObjects, GetXattr, ImportObjects,
+        ImportRequest, InodeRequest, Link, LinkRequest, ListDataSets, ListObjects,
+        ListObjectsRequest, ListedObject, NoteUses, PruneDataSet, PruneObjects, PruneRequest,
+        RemoveSmallTree, RemoveTree, RenameMode, Rmdir, SetTime, SetXattr, SetXattrRequest,
+        XattrMode, XattrRequest,
     },
     status::StatusCode,
-    upload::{FileVersion, UploadedFile},
     user::Identity,
 };
 
@@ -30,14 +28,14 @@ use crate::{
 /// The objects of a bucket: keys with entity tags and lengths.
 pub(crate) type Bucket = BTreeMap<String, (String, u64)>;
 
-fn bucket(objects: &[(&str, &str, u64)]) -> Bucket {
+pub(crate) fn bucket(objects: &[(&str, &str, u64)]) -> Bucket {
     let objects = objects.iter();
     objects
         .map(|(key, etag, length)| ((*key).to_owned(), ((*etag).to_owned(), *length)))
         .collect()
 }
 
-fn listed(bucket: &Bucket) -> Vec<ListedObject> {
+pub(crate) fn listed(bucket: &Bucket) -> Vec<ListedObject> {
     let objects = bucket.iter().map(|(key, (etag, length))| ListedObject {
         key: key.clone(),
         length: *length,
@@ -68,7 +66,7 @@ pub(crate) fn request(path: &str) -> AddDataSetRequest {
 }
 
 impl World {
-    async fn import_page(
+    pub(crate) async fn import_page(
         &self,
         set: &DataSet,
         objects: &[ListedObject],
@@ -106,7 +104,7 @@ impl World {
     }
 
     /// The same, and removes the files of objects that have vanished.
-    async fn refresh(&self, set: &DataSet, bucket: &Bucket) -> DataSet {
+    pub(crate) async fn refresh(&self, set: &DataSet, bucket: &Bucket) -> DataSet {
         let mut listing = self.import(set.clone(), bucket, 3).await.listing;
         let (data_set, below, after) = (set.directory, String::new(), String::new());
         let known = self
@@ -135,7 +133,7 @@ impl World {
             .await
     }
 
-    async fn change_set(&self, set: &DataSet, change: DataSetChange) -> DataSet {
+    pub(crate) async fn change_set(&self, set: &DataSet, change: DataSetChange) -> DataSet {
         let request = ChangeDataSetRequest {
             data_set: set.directory,
             change,
@@ -143,7 +141,7 @@ impl World {
         self.run::<ChangeDataSet>(request).await.unwrap()
     }
 
-    async fn prune(&self, set: &DataSet) -> Option<DataSet> {
+    pub(crate) async fn prune(&self, set: &DataSet) -> Option<DataSet> {
         let inode = set.directory;
         self.run::<PruneDataSet>(InodeRequest { inode })
             .await
@@ -151,7 +149,7 @@ impl World {
     }
 
     /// The paths of everything below a directory, with the lengths of files.
-    async fn tree(&self, directory: InodeId) -> Vec<(String, u64)> {
+    pub(crate) async fn tree(&self, directory: InodeId) -> Vec<(String, u64)> {
         let (mut found, mut left) = (Vec::new(), vec![(directory, String::new())]);
         while let Some((directory, above)) = left.pop() {
             for entry in self.list(directory).await.unwrap().entries {
@@ -170,7 +168,7 @@ impl World {
     }
 }
 
-fn paths(tree: &[(String, u64)]) -> Vec<&str> {
+pub(crate) fn paths(tree: &[(String, u64)]) -> Vec<&str> {
     tree.iter().map(|(path, _)| &**path).collect()
 }
 
@@ -404,71 +402,6 @@ async fn work_of_an_operator_is_not_overwritten_by_a_late_report() {
     assert_eq!(world.change_set(&set, evicted).await.eviction, None);
 }
 
-/// Protocol DS22 and DS23.
-#[tokio::test(start_paused = true)]
-async fn objects_of_other_clusters_replace_only_files_that_are_in_the_bucket() {
-    let world = World::new().await;
-    let mut both = request("/data");
-    both.options.uploads = true;
-    let set = world.run::<AddDataSet>(both).await.unwrap();
-    let mut objects = bucket(&[("removed", "1", 5), ("replaced", "1", 5)]);
-    let (set, top) = (world.import(set.clone(), &objects, 9).await, set.directory);
-    let own = world.mkdir(top, "d").await;
-    world.unlink(top, "removed").await.unwrap();
-    let (clean, dirty) = (world.file(own, "clean").await, world.file(top, "new").await);
-    world
-        .rename((top, "new"), (top, "replaced"), RenameMode::Replace)
-        .await
-        .unwrap();
-    let uploaded = UploadedFile {
-        version: FileVersion::of(&clean),
-        etag: "1".to_owned(),
-        ..UploadedFile::default()
-    };
-    let files = vec![("d/clean".to_owned(), uploaded)];
-    let note = NoteUploadRequest {
-        directory: top,
-        upload: None,
-        files,
-        removed: Vec::new(),
-    };
-    world.run::<NoteUpload>(note).await.unwrap();
-    objects.extend(bucket(&[("d/clean", "1", 0)]));
-    // Nothing comes back, and nothing is replaced.
-    assert_eq!(world.refresh(&set, &objects).await.files, 3);
-    assert_eq!(
-        world.tree(top).await,
-        [("d/", 0), ("d/clean", 0), ("replaced", 0)]
-            .map(|(path, length)| (path.to_owned(), length))
-    );
-
-    let objects = bucket(&[
-        ("d/clean", "2", 6),
-        ("removed", "2", 6),
-        ("replaced", "2", 6),
-    ]);
-    // A listing from before the upload knows nothing.
-    world.import_page(&set, &listed(&objects), true, 0).await;
-    assert_eq!(world.lookup(own, "clean").await.unwrap().id, clean.id);
-    let listing = world.refresh(&set, &objects).await.listing;
-    assert_eq!(
-        listing.examples,
-        [("replaced".to_owned(), LeftOut::NameTaken)]
-    );
-    assert_eq!(world.lookup(own, "clean").await.unwrap().length(), 6);
-    assert_eq!(world.lookup(top, "removed").await.unwrap().length(), 6);
-    let moved = world
-        .rename((top, "d"), (top, "e"), RenameMode::Replace)
-        .await;
-    assert_eq!(moved, Err(StatusCode::OtherTree));
-    check(&*world.kv).await;
-
-    world.refresh(&set, &Bucket::new()).await;
-    assert_eq!(paths(&world.tree(top).await), ["replaced"]);
-    assert_eq!(world.lookup(top, "replaced").await.unwrap().id, dirty.id);
-    check(&*world.kv).await;
-}
-
 #[tokio::test(start_paused = true)]
 async fn nobody_can_change_a_file_of_a_data_set() {
     let world = World::new().await;
@@ -681,79 +614,5 @@ async fn files_are_listed_and_uses_are_counted() {
         ]
     );
     assert!(c.is_cached() && !a.is_cached());
-    check(&*world.kv).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn what_was_uploaded_is_known_until_the_directory_is_gone() {
-    let world = World::new().await;
-    let directory = world.mkdir(ROOT, "ckpt").await;
-    let bind = |target: Option<&str>| BindUploadRequest {
-        directory,
-        path: "/ckpt".to_owned(),
-        target: target.map(str::to_owned),
-    };
-    let bound = world.run::<BindUpload>(bind(Some("s3://lake"))).await;
-    assert_eq!(bound, Err(StatusCode::InvalidArgument));
-    world
-        .run::<BindUpload>(bind(Some("s3://lake/a/")))
-        .await
-        .unwrap();
-    let other = world.run::<BindUpload>(bind(Some("s3://lake/b/"))).await;
-    assert_eq!(other, Err(StatusCode::InvalidArgument));
-    let file = world.file(directory, "x").await;
-    let uploaded = UploadedFile {
-        version: FileVersion::of(&file),
-        etag: "e".to_owned(),
-        ..UploadedFile::default()
-    };
-    let note = NoteUploadRequest {
-        directory,
-        upload: None,
-        files: vec![
-            ("x".to_owned(), uploaded.clone()),
-            ("y/z".to_owned(), uploaded),
-        ],
-        removed: vec!["w".to_owned()],
-    };
-    world.run::<NoteUpload>(note.clone()).await.unwrap();
-    let list = |below: &str| ListUploadedRequest {
-        directory,
-        below: below.to_owned(),
-        after: String::new(),
-    };
-    let found = world.run::<ListUploaded>(list("y/")).await.unwrap().files;
-    assert_eq!(found.len(), 1);
-    let writers = InodeRequest { inode: file.id };
-    let (_, is_written) = world.run::<GetWriters>(writers).await.unwrap();
-    assert!(!is_written);
-    check(&*world.kv).await;
-    // The first request only says that the upload ends, because objects can be unfinished.
-    world.run::<BindUpload>(bind(None)).await.unwrap();
-    assert!(world.run::<ListUploads>(()).await.unwrap()[0].ends);
-    world
-        .run::<BindUpload>(bind(Some("s3://lake/a/")))
-        .await
-        .unwrap();
-    assert!(!world.run::<ListUploads>(()).await.unwrap()[0].ends);
-    // A mover has ended what it was told before. The directory was bound again since, so this has no effect.
-    let mut ended = note.clone();
-    let mut upload = world.run::<ListUploads>(()).await.unwrap().remove(0);
-    upload.ends = true;
-    ended.upload = Some(upload);
-    world.run::<NoteUpload>(ended.clone()).await.unwrap();
-    assert!(!world.run::<ListUploads>(()).await.unwrap()[0].ends);
-    world.run::<BindUpload>(bind(None)).await.unwrap();
-    world.run::<NoteUpload>(ended).await.unwrap();
-    assert_eq!(world.run::<ListUploads>(()).await, Ok(Vec::new()));
-    world
-        .run::<BindUpload>(bind(Some("s3://lake/b/")))
-        .await
-        .unwrap();
-    world.unlink(directory, "x").await.unwrap();
-    world.run::<Rmdir>(named(ROOT, "ckpt")).await.unwrap();
-    assert_eq!(world.run::<ListUploads>(()).await, Ok(Vec::new()));
-    assert_eq!(world.run::<ListUploaded>(list("")).await.unwrap().files, []);
-    assert_eq!(world.run::<NoteUpload>(note).await, Err(StatusCode::Stale));
     check(&*world.kv).await;
 }

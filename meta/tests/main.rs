@@ -34,4 +34,5 @@ mod small_trees;
 mod store;
 mod support;
 mod truncate;
+mod uploads;
 mod xattrs;

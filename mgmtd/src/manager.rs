@@ -389,8 +389,16 @@ impl Manager {
         let Some(map) = self.newer_map(request, deadline).await? else {
             return Ok(RoutingNews::Nothing);
         };
-        let _turn = self.making_reply.lock().await;
+        // A caller that has given up asks again. If its old request stayed in the queue, the queue would grow faster than it is served.
+        let making = self.env.timeout_at(deadline, self.making_reply.lock());
+        let _making = making.await.map_err(|_| {
+            let message = "the manager is busy sending the map to others";
+            Status::new(StatusCode::DeadlineExceeded, message)
+        })?;
         tokio::task::yield_now().await;
+        // The caller would have to ask again for the changes that were made during the wait.
+        let newest = self.member.subscribe().borrow().routing.clone();
+        let map = std::cmp::max_by_key(map, newest, |map| map.version);
         Ok(match self.member.changes_since(request.known, &map) {
             Some(delta) => RoutingNews::Delta(delta),
             None => RoutingNews::Whole(RoutingInfo::clone(&map)),

@@ -255,7 +255,8 @@ impl Fetches {
         let data = self.load(file, range, reason).await?.freeze();
         fetched.send_replace(Some(Ok(data.clone())));
         let is_stored = self.store(file, chunk, data.clone()).await;
-        if !is_stored {
+        let is_read = || self.chunks.lock().get(&chunk).is_some_and(|it| it.is_read);
+        if !is_stored && (reason != Reason::Load || is_read()) {
             self.keep(chunk, data);
         }
         Ok(is_stored)

@@ -4,6 +4,7 @@
 //! listing that was interrupted begins again.
 
 use std::{
+    collections::BTreeMap,
     hash::{DefaultHasher, Hash, Hasher as _},
     sync::Arc,
     time::Duration,
@@ -15,7 +16,7 @@ use types::{
     id::InodeId,
     rpc::meta::{
         DataSetChange, IMPORTED_MAX, ImportObjects, ImportRequest, ListDataSets, ListedObject,
-        NoteUpload, NoteUploadRequest, PruneObjects, PruneRequest, inodes_needed,
+        PruneObjects, PruneRequest, inodes_needed,
     },
     status::{Status, StatusCode},
 };
@@ -169,17 +170,31 @@ impl Refresher {
             return Ok(listing);
         }
         keys.sort_unstable();
-        listing.vanished = self.sweep(id, part, &keys, None).await?;
-        let (vanished, files) = (listing.vanished, self.present(id).await?.files);
-        // Programs of other clusters replace checkpoints all the time.
-        let is_checked = mode == Mode::Apply && set.is_named && !set.options.uploads;
-        let is_refused = is_checked && vanished.saturating_mul(VANISHED_PART) > files;
-        if request.applies && vanished > 0 && !is_refused {
+        let (mut uploads, mut files) = (BTreeMap::new(), self.present(id).await?.files);
+        let is_suspect = if set.options.uploads {
+            // These include the objects from here, which have no record until a refresh has seen them.
+            uploads = self.duty.uploaded(id, part).await?;
+            uploads.retain(|key, file| {
+                let is_older = file.noted_ns < request.listed_ns && !file.is_under_way();
+                is_older && keys.binary_search(&hash_of(key)).is_err()
+            });
+            listing.vanished = uploads.values().filter(|it| it.has_object()).count() as u64;
+            files = listing.vanished;
+            // Programs of other clusters remove checkpoints all the time, but hardly all of them.
+            keys.is_empty() && uploads.values().any(|file| file.version.is_some())
+        } else {
+            listing.vanished = self.sweep(id, part, &keys, None).await?;
+            listing.vanished.saturating_mul(VANISHED_PART) > files
+        };
+        let (vanished, is_refused) = (
+            listing.vanished,
+            mode == Mode::Apply && set.is_named && is_suspect,
+        );
+        if request.applies && (vanished > 0 || set.options.uploads) && !is_refused {
             self.sweep(id, part, &keys, Some(request.listed_ns)).await?;
-        }
-        if request.applies && set.options.uploads {
-            self.forget_uploads(id, part, &keys, request.listed_ns)
-                .await?;
+            for keys in Vec::from_iter(uploads.into_keys()).chunks(COMPARED_MAX) {
+                self.prune(id, keys.to_vec(), request.listed_ns).await?;
+            }
         }
         if part.is_empty() && request.applies {
             self.duty
@@ -219,27 +234,21 @@ impl Refresher {
         Ok(())
     }
 
-    /// Forgets the uploads whose objects were not listed, so that their files are uploaded again.
-    async fn forget_uploads(
+    /// Removes the files of objects that a listing has not found.
+    async fn prune(
         &self,
-        directory: InodeId,
-        part: &str,
-        listed: &[u64],
+        data_set: InodeId,
+        keys: Vec<String>,
         listed_ns: u64,
     ) -> Result<(), Status> {
-        let mut known = self.duty.uploaded(directory, part).await?;
-        known.retain(|key, file| {
-            let is_older = file.noted_ns < listed_ns && file.partial.is_none();
-            is_older && listed.binary_search(&hash_of(key)).is_err()
-        });
-        for keys in Vec::from_iter(known.into_keys()).chunks(COMPARED_MAX) {
-            let request = NoteUploadRequest {
-                directory,
-                upload: None,
-                files: Vec::new(),
-                removed: keys.to_vec(),
-            };
-            self.duty.ask::<NoteUpload>(&request).await?;
+        let mut request = PruneRequest {
+            data_set,
+            keys,
+            listed_ns,
+        };
+        while !request.keys.is_empty() {
+            let done = self.duty.ask::<PruneObjects>(&request).await? as usize;
+            request.keys.drain(..done.clamp(1, request.keys.len()));
         }
         Ok(())
     }
@@ -256,18 +265,12 @@ impl Refresher {
         while let Some(from) = after {
             let page = self.duty.objects(data_set, part, &from, PAGE).await?;
             let keys = page.files.into_iter().map(|(key, _)| key);
-            let mut keys: Vec<String> = keys
+            let keys: Vec<String> = keys
                 .filter(|key| listed.binary_search(&hash_of(key)).is_err())
                 .collect();
             count += keys.len() as u64;
-            while let Some(listed_ns) = listed_ns.filter(|_| !keys.is_empty()) {
-                let request = PruneRequest {
-                    data_set,
-                    keys,
-                    listed_ns,
-                };
-                let done = self.duty.ask::<PruneObjects>(&request).await? as usize;
-                keys = request.keys.into_iter().skip(done.max(1)).collect();
+            if let Some(listed_ns) = listed_ns {
+                self.prune(data_set, keys, listed_ns).await?;
             }
             after = page.next;
         }

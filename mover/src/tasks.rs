@@ -2,7 +2,14 @@
 //!
 //! A task runs on whether or not a client waits. Equal requests share it, and get its result for a while after its end.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
 use common::{env::Instant, sync::Mutex};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -299,18 +306,29 @@ impl Tasks {
             ));
         };
         let starts = (0..original.length()).step_by(from.chunk_size as usize);
+        let fetched = &AtomicU64::new(0);
         let copies = stream::iter(starts).map(|start| async move {
             let length = (original.length() - start).min(from.chunk_size.into());
             let _memory = self.memory.reserve(length).await;
-            let buf = client
+            let mut buf = client
                 .endpoint
                 .buffers()
                 .allocate(usize::try_from(length).unwrap_or(usize::MAX));
-            let (read, buf) = client
-                .storage
-                .read_or_fetch(original.id, from, start, buf)
-                .await;
-            read?;
+            loop {
+                let read;
+                let before = fetched.load(Ordering::Relaxed);
+                (read, buf) = client
+                    .storage
+                    .read_or_fetch(original.id, from, start, buf)
+                    .await;
+                match read {
+                    Ok(_) => break,
+                    // On a slow line, the time of a read can pass while the chunks before it arrive.
+                    Err(_) if fetched.load(Ordering::Relaxed) > before => {}
+                    Err(status) => return Err(status),
+                }
+            }
+            fetched.fetch_add(1, Ordering::Relaxed);
             client.storage.write(new.id, to, start, buf.freeze()).await
         });
         copies.buffer_unordered(COPIES).boxed().try_collect().await

@@ -4,9 +4,10 @@
 //! below its directory are there.
 //!
 //! A mover looks at all files again and again, and compares them with what it has noted in the metadata store. Whatever interrupts it, the next
-//! look continues. `plan` decides the order, `round` follows it, and `send` uploads one file.
+//! look continues. `plan` decides the order, `round` follows it, `send` uploads one file, and `removals` removes the objects of removed files.
 
 mod plan;
+mod removals;
 mod round;
 mod send;
 mod shards;
@@ -73,6 +74,8 @@ pub(crate) struct State {
     blocked: BTreeMap<String, Blocked>,
     /// The sessions that keep files, and that could not be ended yet.
     sessions: Vec<CloseRequest>,
+    /// The objects without a file, while no file waits.
+    removed: BTreeMap<String, removals::Removed>,
 }
 
 /// A file that cannot be uploaded now.
@@ -204,6 +207,12 @@ impl Uploads {
         self.forget_removed(&self.target(upload)?, &mut known, &files)
             .await?;
         let plan = self.plan(&files, &known, state, &mut shown);
+        if upload.is_data_set && shown.waiting == 0 {
+            self.remove_objects(&self.target(upload)?, &mut state.removed, &mut shown)
+                .await?;
+        } else {
+            state.removed.clear();
+        }
         if plan.is_empty() {
             (shown.busy_since_s, shown.is_overtaken) = (None, false);
             state.known = Some(known);
@@ -311,14 +320,14 @@ impl Uploads {
         Ok(())
     }
 
-    /// Forgets the objects of files that do not exist any more. The objects stay, but not the parts of unfinished ones.
+    /// Forgets the objects of files that do not exist any more, and removes the parts of unfinished ones.
     async fn forget_removed(
         &self,
         target: &Target<'_>,
         known: &mut Known,
         files: &BTreeMap<String, Inode>,
     ) -> Result<(), Status> {
-        // In a data set, the record says which object may be replaced, and that a refresh must not bring it back.
+        // In a data set, the record says which object may be replaced or removed, and that a refresh must not bring it back.
         let stays = |key: &str| target.upload.is_data_set || shards::may_be_replaced(key, files);
         let removed = known.iter().filter(|(key, file)| {
             !files.contains_key(*key) && (file.partial.is_some() || !stays(key))
@@ -338,7 +347,7 @@ impl Uploads {
             {
                 self.abort(target, &key, &file).await?;
                 file.partial = None;
-                match stays(&key) && !file.etag.is_empty() {
+                match stays(&key) && file.has_object() {
                     true => request.files.push((key, file)),
                     false => request.removed.push(key),
                 }

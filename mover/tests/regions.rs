@@ -1,4 +1,4 @@
-//! Two clusters and one bucket: a directory that is read from a prefix and written to it (protocol DS22 to DS25).
+//! Two clusters and one bucket: a directory that is read from a prefix and written to it (protocol DS22 to DS27).
 
 use std::{
     ffi::OsStr,
@@ -7,9 +7,11 @@ use std::{
     os::unix::fs::MetadataExt as _,
     process::{Command, Stdio},
     sync::atomic::Ordering,
+    time::Duration,
 };
 
-use tests::run;
+use mover::local_bucket::Trouble;
+use tests::{run, wait};
 
 use crate::support::{World, content};
 
@@ -166,13 +168,10 @@ fn objects_can_be_changed_renamed_and_removed_like_files() {
     assert!(world.bucket.get("other").unwrap() == content(1, 9 << 20));
     assert_eq!(world.text("renamed").as_deref(), Some("new"));
     assert!(world.counts.uploaded.load(Ordering::Relaxed) < 20 << 20);
-    // Their objects stay, but they do not come back.
+    assert_eq!(["removed", "d/e"].map(|key| world.text(key)), [None, None]);
     world.dataset(&["refresh", "/data"]).expect_ok("refresh");
-    assert!(
-        world.bucket.get("removed").is_some()
-            && !world.path("removed").exists()
-            && !world.path("d").exists()
-    );
+    assert!(!world.path("removed").exists() && !world.path("d").exists());
+    assert_eq!(world.show()["files"], 4);
     world
         .cluster
         .command(&["admin", "check"])
@@ -183,7 +182,7 @@ fn objects_can_be_changed_renamed_and_removed_like_files() {
 
 /// Protocol DS16 and DS23.
 #[test]
-fn the_shards_of_another_cluster_stay_and_a_lost_object_is_uploaded_again() {
+fn the_shards_of_another_cluster_stay() {
     let [first, second] = regions(&[]);
     fs::create_dir(second.path("c")).unwrap();
     fs::write(second.path("c/__0_b.distcp"), "b").unwrap();
@@ -195,12 +194,91 @@ fn the_shards_of_another_cluster_stay_and_a_lost_object_is_uploaded_again() {
         first.dataset(&["wait", "/data"]).expect_ok("wait");
     }
     assert_eq!(first.text("run/c/__0_b.distcp").as_deref(), Some("b"));
+}
 
-    second.bucket.remove("run/c/__0_b.distcp");
-    for verb in ["refresh", "wait"] {
-        second.dataset(&[verb, "/data"]).expect_ok(verb);
+/// Protocol DS26 and DS27. A journal that stayed in the bucket or in a cluster would be applied to a newer database.
+#[test]
+fn a_database_moves_between_clusters_without_its_old_journal() {
+    let [first, second] = regions(&[]);
+    let insert = |world: &World, end: &str| {
+        world.dataset(&["refresh", "/data"]).expect_ok("refresh");
+        let program = format!(
+            "import os, sqlite3, sys; db = sqlite3.connect(sys.argv[1]); db.execute('pragma journal_mode=wal'); \
+             db.execute('create table if not exists t(x)'); db.execute('insert into t values(1)'); db.commit(); \
+             print(db.execute('select count(*) from t').fetchone()[0], flush=True); {end}"
+        );
+        let rows = run::ok(
+            "python3",
+            ["-c", &program, world.path("db").to_str().unwrap()],
+        )
+        .stdout;
+        world.dataset(&["wait", "/data"]).expect_ok("wait");
+        (
+            rows.trim().parse::<u32>().unwrap(),
+            world.bucket.get("run/db-wal").is_some(),
+        )
+    };
+    assert_eq!(insert(&first, "os._exit(0)"), (1, true));
+    assert_eq!(insert(&second, "db.close()"), (2, false));
+    assert_eq!(insert(&first, "db.close()"), (3, false));
+    assert_eq!(insert(&second, "db.close()"), (4, false));
+}
+
+/// Protocol DS26.
+#[test]
+fn an_object_is_removed_only_after_all_files_have_arrived_and_if_it_is_unchanged() {
+    let world = World::new(&SMALL);
+    for key in ["old", "changed", "stays"] {
+        world.bucket.put(key, "1", 1);
     }
-    assert_eq!(first.text("run/c/__0_b.distcp").as_deref(), Some("b"));
+    world.add(&["--upload"]);
+    let refuse = |method: http::Method| {
+        world.counts.disturb(move |seen| Trouble {
+            status: (*seen.method == method).then_some(http::StatusCode::FORBIDDEN),
+            ..Trouble::default()
+        });
+    };
+    refuse(http::Method::PUT);
+    fs::rename(world.path("old"), world.path("new")).unwrap();
+    fs::remove_file(world.path("changed")).unwrap();
+    world.bucket.put("changed", "2", 2);
+    // Each attempt is a look, and a removal needs two.
+    let before = world.counts.now()[2];
+    wait::until("four attempts", Duration::from_secs(60), || {
+        (world.counts.now()[2] >= before + 7)
+            .then_some(())
+            .ok_or_else(String::new)
+    });
+    assert_eq!(world.text("old").as_deref(), Some("1"));
+
+    refuse(http::Method::DELETE);
+    world.until_status("cannot remove the object of a removed file");
+    world.delay(0);
+    world.dataset(&["wait", "/data"]).expect_ok("wait");
+    world.dataset(&["refresh", "/data"]).expect_ok("refresh");
+    assert_eq!(fs::read(world.path("changed")).unwrap(), b"2");
+    world.until_healthy();
+    world.dataset(&["remove", "/data"]).expect_ok("remove");
+    let objects = ["old", "new", "changed", "stays"].map(|key| world.text(key).unwrap_or_default());
+    assert_eq!(objects, ["", "1", "2", "1"]);
+}
+
+/// Protocol DS27.
+#[test]
+fn an_empty_bucket_does_not_take_the_files_of_programs_with_it() {
+    let world = World::new(&SMALL);
+    world.add(&["--upload"]);
+    fs::write(world.path("a"), "1").unwrap();
+    world.dataset(&["wait", "/data"]).expect_ok("wait");
+    world.bucket.remove("a");
+    world
+        .dataset(&["refresh", "/data"])
+        .expect_error(1, &["1 of 1 objects have vanished"]);
+    assert_eq!(fs::read(world.path("a")).unwrap(), b"1");
+    world
+        .dataset(&["refresh", "/data", "--force"])
+        .expect_ok("refresh");
+    assert!(!world.path("a").exists());
 }
 
 /// Protocol DS25.

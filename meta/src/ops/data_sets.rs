@@ -9,4 +9,5 @@ pub mod list_data_sets;
 pub mod list_objects;
 pub mod prune_data_set;
 pub mod publish_copy;
+pub mod removals;
 pub mod uploads;

@@ -105,6 +105,7 @@ uses! {
     SetLock(it): true, [it.inode => when(matches!(it.change, LockChange::Lock(_)), Use::Lock)];
     GetLock(it): true, [it.inode => Use::Look];
     CheckUpload(it): false, [it.directory => Use::Search];
+    ListRemoved(it): false, [it.directory => Use::Read];
     CountUse(it): true, [it.data_set => Use::Look];
     SetCache(it): false, [it.top => Use::Change];
     Recount(it): false, [it.directory => Use::Change, it.directory => Use::Read];

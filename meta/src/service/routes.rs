@@ -8,11 +8,12 @@ use types::{
         AcceptLoss, AddDataSet, Answer, BeginBackup, BindUpload, ChangeDataSet, CheckUpload, Close,
         CloseAll, CorrectCounter, CountUse, Create, CreateTree, CreateUnnamed, DescribeObjects,
         EndBackup, GetAttr, GetLock, GetQuota, GetWriters, GetXattr, ImportObjects, KeepFile,
-        LastBackup, Link, ListDataSets, ListLacking, ListLimits, ListObjects, ListUploaded,
-        ListUploads, ListXattrs, Lookup, LookupAll, MakeNode, MarkLacking, Mkdir, NoteBackup,
-        NoteUpload, NoteUses, Open, PruneDataSet, PruneObjects, Publish, PublishCopy, ReadBackup,
-        ReadDir, Recount, RemoveSmallTree, RemoveTree, RemoveXattr, Rename, Reserve, Rmdir, Run,
-        SetAttr, SetCache, SetLayout, SetQuota, SetXattr, StatFs, Symlink, Sync, Unlink, Unreserve,
+        LastBackup, Link, ListDataSets, ListLacking, ListLimits, ListObjects, ListRemoved,
+        ListUploaded, ListUploads, ListXattrs, Lookup, LookupAll, MakeNode, MarkLacking, Mkdir,
+        NoteBackup, NoteUpload, NoteUses, Open, PruneDataSet, PruneObjects, Publish, PublishCopy,
+        ReadBackup, ReadDir, Recount, RemoveSmallTree, RemoveTree, RemoveXattr, Rename, Reserve,
+        Rmdir, Run, SetAttr, SetCache, SetLayout, SetQuota, SetXattr, StatFs, Symlink, Sync,
+        Unlink, Unreserve,
     },
     status::Status,
 };
@@ -65,6 +66,7 @@ pub fn router(namespace: &Arc<Namespace>) -> Router {
     let router = on::<PublishCopy>(router, namespace);
     let router = on::<KeepFile>(router, namespace);
     let router = on::<CheckUpload>(router, namespace);
+    let router = on::<ListRemoved>(router, namespace);
     let router = on::<ListObjects>(router, namespace);
     let router = on::<BindUpload>(router, namespace);
     let router = on::<ListUploads>(router, namespace);

@@ -21,7 +21,7 @@ mod tests;
 const KEYS_MAX: usize = 65_536;
 
 /// The keys of the entries that changed.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Changed {
     nodes: BTreeSet<NodeId>,
     targets: BTreeSet<TargetId>,
@@ -55,11 +55,14 @@ impl Changed {
         }
     }
 
-    fn add(&mut self, other: &Self) {
-        self.nodes.extend(&other.nodes);
-        self.targets.extend(&other.targets);
-        self.chains.extend(&other.chains);
-        self.tables.extend(&other.tables);
+    /// Collecting sorts the keys and builds each set at once, which is several times faster than adding them one by one.
+    fn union<'a>(all: impl Iterator<Item = &'a Self> + Clone) -> Self {
+        Self {
+            nodes: all.clone().flat_map(|it| &it.nodes).copied().collect(),
+            targets: all.clone().flat_map(|it| &it.targets).copied().collect(),
+            chains: all.clone().flat_map(|it| &it.chains).copied().collect(),
+            tables: all.flat_map(|it| &it.tables).copied().collect(),
+        }
     }
 
     fn count(&self) -> usize {
@@ -130,8 +133,7 @@ impl History {
         if (from, to) != (known, now.version) {
             return None;
         }
-        let mut changed = Changed::default();
-        steps().for_each(|step| changed.add(&step.changed));
+        let changed = Changed::union(steps().map(|step| &step.changed));
         let all = now.nodes.len() + now.targets.len() + now.chains.len() + now.tables.len();
         if changed.count() >= all {
             return None;

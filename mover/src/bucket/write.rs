@@ -197,12 +197,6 @@ impl Bucket {
 
     /// Removes an object if it has this entity tag.
     pub(crate) async fn remove(&self, object: &NewObject<'_>, etag: &str) -> Result<(), Failure> {
-        // Not all services check the condition of this request.
-        match self.present(object).await? {
-            Present::Same(present) | Present::Own(present) | Present::Foreign(present)
-                if present == etag => {}
-            _ => return Ok(()),
-        }
         let (url, headers) = (path_of(object.key, &[]), self.condition(etag)?);
         match self
             .write(object, Method::DELETE, &url, headers, Bytes::new())

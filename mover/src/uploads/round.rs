@@ -317,7 +317,7 @@ impl<'a, 'b> Round<'a, 'b> {
         let (key, inode) = (self.plan.files[at].file.key, self.inode(at));
         if let Err(status) = self
             .tools
-            .note(self.target.upload, vec![(key.to_owned(), uploaded.clone())])
+            .note_file(self.target, key, uploaded.clone())
             .await
         {
             // The next attempt finds the object in the bucket.

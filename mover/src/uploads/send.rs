@@ -65,6 +65,14 @@ pub(super) struct Outgoing<'a> {
     pub(super) may_appear: Shared<BoxFuture<'a, bool>>,
 }
 
+impl Outgoing<'_> {
+    /// Whether it is uploaded in parts.
+    fn is_long(&self) -> bool {
+        let is_early = self.waits || self.before.partial.is_some();
+        self.inode.length() > if is_early { EARLY_BYTES } else { PART_BYTES }
+    }
+}
+
 /// Where the files of a directory go.
 pub(super) struct Target<'a> {
     pub(super) upload: &'a Upload,
@@ -116,15 +124,14 @@ impl Uploads {
             version: &text,
         };
         let bucket = &*target.bucket;
-        let is_long = version.length
-            > if file.waits || before.partial.is_some() {
-                EARLY_BYTES
-            } else {
-                PART_BYTES
-            };
+        let is_long = file.is_long();
         let mut decision = Decision::Free(before.etag.clone());
         if is_long || file.is_conflict {
             decision = decide(bucket, &object, before).await?;
+        }
+        let is_marked = target.upload.is_data_set && matches!(decision, Decision::Free(_));
+        if is_marked && !before.is_sending {
+            self.note_file(target, key, target.sending(before)).await?;
         }
         // The second attempt follows if the object that was expected there has been removed.
         for _ in 0..2 {
@@ -135,7 +142,7 @@ impl Uploads {
                     return Ok(Sent::done(version, etag));
                 }
                 Decision::Unknown(etag) => return self.learn(target, file, etag).await,
-                Decision::Foreign => return Ok(Sent::foreign()),
+                Decision::Foreign => return self.foreign(target, file, is_marked).await,
             };
             let sent = match is_long {
                 true => {
@@ -150,7 +157,14 @@ impl Uploads {
             match sent {
                 Ok(Ok(etag)) => return Ok(Sent::done(version, etag)),
                 Ok(Err(Failure::Changed)) => decision = decide(bucket, &object, before).await?,
-                Ok(Err(failure)) => return Err(failure.into()),
+                Ok(Err(failure)) => {
+                    // The bucket may also refuse to say whether it has such a key.
+                    let is_refused = matches!(failure, Failure::Refused(_));
+                    if is_refused && is_marked && !is_long && !before.is_sending {
+                        self.note_file(target, key, before.clone()).await?;
+                    }
+                    return Err(failure.into());
+                }
                 Err(other) => return Ok(other),
             }
             if is_long && matches!(decision, Decision::Free(_)) {
@@ -165,8 +179,36 @@ impl Uploads {
                 return Err(Status::new(StatusCode::BucketUnavailable, message));
             }
             Decision::Unknown(etag) => self.learn(target, file, etag).await?,
-            Decision::Foreign => Sent::foreign(),
+            Decision::Foreign => self.foreign(target, file, is_marked).await?,
         })
+    }
+
+    /// Notes what is known of one object.
+    pub(super) async fn note_file(
+        &self,
+        target: &Target<'_>,
+        key: &str,
+        file: UploadedFile,
+    ) -> Result<(), Status> {
+        self.note(target.upload, vec![(key.to_owned(), file)]).await
+    }
+
+    /// Notes that the object in the bucket has not come from here, so that a refresh shows the conflict.
+    async fn foreign(
+        &self,
+        target: &Target<'_>,
+        file: &Outgoing<'_>,
+        is_marked: bool,
+    ) -> Result<Sent, Status> {
+        if is_marked || file.before.is_sending {
+            let known = UploadedFile {
+                is_sending: false,
+                ..file.before.clone()
+            };
+            self.note_file(target, file.key, known).await?;
+        }
+        let reason = "there is another object, which this cluster has not seen; both stay until one of them is removed or renamed";
+        Ok(Sent::Refused(reason.to_owned()))
     }
 
     /// Notes the entity tag of an object. The next look reads it before it lists the files, so it replaces the object only with newer content.
@@ -179,10 +221,10 @@ impl Uploads {
         let known = UploadedFile {
             version: None,
             etag,
+            is_sending: false,
             ..file.before.clone()
         };
-        self.note(target.upload, vec![(file.key.to_owned(), known)])
-            .await?;
+        self.note_file(target, file.key, known).await?;
         Ok(Sent::Waits)
     }
 
@@ -282,11 +324,10 @@ impl Uploads {
                         id: id.clone(),
                         version,
                     }),
-                    ..before.clone()
+                    ..target.sending(before)
                 };
                 // Before the first part, so that the parts are found again.
-                let noted = vec![(key.to_owned(), begun)];
-                if let Err(status) = self.note(target.upload, noted).await {
+                if let Err(status) = self.note_file(target, key, begun).await {
                     bucket.abort(object, &id).await?;
                     return Err(status);
                 }
@@ -406,13 +447,6 @@ impl Sent {
             ..UploadedFile::default()
         })
     }
-
-    fn foreign() -> Self {
-        Self::Refused(
-            "there is another object, which this cluster has not seen; both stay until one of them is removed or renamed"
-                .to_owned(),
-        )
-    }
 }
 
 /// Whether a file still has the content of this version.
@@ -457,14 +491,37 @@ impl Target<'_> {
         format!("{}{key}", self.prefix)
     }
 
-    /// Removes the object with this key, if it has this entity tag.
-    pub(super) async fn remove(&self, key: &str, etag: &str) -> Result<(), Status> {
+    /// The record of an object while it is being replaced. In a data set, it has to say so (protocol DS26).
+    fn sending(&self, before: &UploadedFile) -> UploadedFile {
+        let is_sending = self.upload.is_data_set;
+        UploadedFile {
+            version: before.version.filter(|_| !is_sending),
+            is_sending,
+            ..before.clone()
+        }
+    }
+
+    /// Removes the object that a record stands for, and no other one. Returns the new record, which has an object only if that came from here
+    /// without a note.
+    pub(super) async fn remove(
+        &self,
+        key: &str,
+        file: &UploadedFile,
+    ) -> Result<UploadedFile, Status> {
         let object = NewObject {
             upload: self.upload.directory,
             key: &self.key_of(key),
-            version: "",
+            version: &self.name,
         };
-        Ok(self.bucket.remove(&object, etag).await?)
+        let mut left = UploadedFile::default();
+        // This comes first, because not all services check the condition of a DELETE.
+        match decide(&self.bucket, &object, file).await? {
+            Decision::Free(etag) if !etag.is_empty() => self.bucket.remove(&object, &etag).await?,
+            // It may be the object of a newer file, if this mover was suspended. The next looks find that out.
+            Decision::Unknown(etag) if file.is_sending => left.etag = etag,
+            _ => {}
+        }
+        Ok(left)
     }
 
     /// A version of a file as the bucket keeps it beside the object.

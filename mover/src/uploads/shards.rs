@@ -1,7 +1,7 @@
 //! Removes the shards of a checkpoint of PyTorch from the bucket when another one has replaced it (protocol DS16).
 //!
-//! `CheckpointWriter` gives the shards of each save new names, so that replacing `.metadata` replaces the checkpoint in one step. No other
-//! objects are ever removed.
+//! `CheckpointWriter` gives the shards of each save new names, so that replacing `.metadata` replaces the checkpoint in one step. Outside of data
+//! sets, no other objects are ever removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -83,9 +83,7 @@ impl Uploads {
         }
         old.retain(|(key, _)| !named.contains(&key.as_bytes()[directory.len()..]));
         for page in old.chunks(100) {
-            let removals = page
-                .iter()
-                .map(|(key, file)| target.remove(key, &file.etag));
+            let removals = page.iter().map(|(key, file)| target.remove(key, file));
             futures::future::try_join_all(Vec::from_iter(removals)).await?;
             let request = NoteUploadRequest {
                 directory: target.upload.directory,

@@ -61,7 +61,7 @@ messages! {
     meta::AddDataSet, meta::ListDataSets, meta::ImportObjects, meta::ChangeDataSet, meta::PruneDataSet,
     meta::CountUse, meta::ListObjects, meta::BindUpload, meta::ListUploads,
     meta::NoteUpload, meta::ListUploaded, meta::GetWriters, mover::Fetch, mover::RunTask,
-    meta::PruneObjects, meta::DescribeObjects, meta::PublishCopy, meta::KeepFile, meta::CheckUpload,
+    meta::PruneObjects, meta::DescribeObjects, meta::PublishCopy, meta::KeepFile, meta::CheckUpload, meta::ListRemoved,
     meta::RemoveSmallTree, meta::CreateUnnamed, meta::Publish,
     meta::SetQuota, meta::SetCache, meta::Recount, meta::ListLimits, meta::GetQuota, meta::Reserve, meta::NoteUses,
     meta::Unreserve, meta::Answer,

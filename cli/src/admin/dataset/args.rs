@@ -41,7 +41,9 @@ that has a file open keeps reading the old version, as long as its data is here.
 If more than a tenth of the objects has vanished, no file is removed: the bucket may be damaged or the wrong
 one. Use --force if this is right.
 
-A data set that was added with --upload can be refreshed with the key of a client too.")]
+A data set that was added with --upload can be refreshed with the key of a client too. Files that programs
+have written here also go with their objects, unless they were changed since. That needs --force only if no
+object is left.")]
     Refresh {
         /// The data set, or a file or directory in it.
         path: String,
@@ -137,7 +139,7 @@ pub(crate) struct DatasetAddArgs {
     /// Fetch files in advance, up to this multiple of what programs need. 1 fetches nothing in advance.
     #[arg(long, value_name = "MULTIPLE", default_value_t = PREFETCH_USUAL, value_parser = clap::value_parser!(u32).range(1..=256))]
     pub(crate) prefetch: u32,
-    /// Also upload what programs write in the directory, to the same prefix. Removals are not sent, so other clusters still see removed files.
+    /// Also upload what programs write in the directory, to the same prefix. Removing a file then removes its object.
     #[arg(long)]
     pub(crate) upload: bool,
     /// Add the data set although the prefix has no objects yet.

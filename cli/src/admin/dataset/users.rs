@@ -108,7 +108,7 @@ pub(super) async fn wait(client: &Client, path: &str, json: bool) -> anyhow::Res
         progress.show(|| match &so_far.failure {
             Some(failure) => format!("{} files wait: {failure}", so_far.waiting),
             None => format!(
-                "{} files are being uploaded, or wait until they were not changed for a while",
+                "{} files are being uploaded or removed, or wait until they were not changed for a while",
                 so_far.waiting
             ),
         });

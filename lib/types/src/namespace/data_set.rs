@@ -1,4 +1,4 @@
-//! Data sets: directories whose files are the objects of a bucket (protocol DS1 to DS25). Only the processes of the role
+//! Data sets: directories whose files are the objects of a bucket (protocol DS1 to DS27). Only the processes of the role
 //! `mover` know buckets. All others see files whose chunks may not be here yet.
 
 mod older;

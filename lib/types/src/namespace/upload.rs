@@ -76,14 +76,33 @@ pub struct UploadedFile {
     pub partial: Option<PartialUpload>,
     /// When the metadata server has stored this, in nanoseconds since 1970. A listing that began earlier may have an older object.
     pub noted_ns: u64,
+    /// Only in a data set: a mover may have made a newer object, and has not noted it yet (protocol DS26).
+    pub is_sending: bool,
+}
+
+impl UploadedFile {
+    /// Whether the bucket may have an object that this cluster has seen or made.
+    pub fn has_object(&self) -> bool {
+        !self.etag.is_empty() || self.is_sending
+    }
+
+    /// Whether a mover has begun to replace the object.
+    pub fn is_under_way(&self) -> bool {
+        self.partial.is_some() || self.is_sending
+    }
 }
 
 impl Versioned for UploadedFile {
-    const VERSION: u16 = 2;
+    const VERSION: u16 = 3;
 
     fn from_older(version: u16, body: &[u8]) -> Option<Result<Self, DecodeError>> {
         // Default values are encoded as zeros.
-        (version == 1).then(|| codec::decode_body(&[body, &[0]].concat()))
+        let added: &[u8] = match version {
+            1 => &[0; 2],
+            2 => &[0],
+            _ => return None,
+        };
+        Some(codec::decode_body(&[body, added].concat()))
     }
 }
 

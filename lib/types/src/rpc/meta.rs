@@ -16,9 +16,9 @@ pub use self::{
     data_sets::{
         AddDataSetRequest, BindUploadRequest, ChangeDataSetRequest, CheckUploadReply,
         CheckUploadRequest, CountUseRequest, DataSetChange, Described, IMPORTED_MAX, ImportReply,
-        ImportRequest, LISTED_MAX, ListObjectsReply, ListObjectsRequest, ListUploadedReply,
-        ListUploadedRequest, ListedObject, NoteUploadRequest, PruneRequest, PublishCopyRequest,
-        inodes_needed,
+        ImportRequest, LISTED_MAX, ListObjectsReply, ListObjectsRequest, ListRemovedReply,
+        ListUploadedReply, ListUploadedRequest, ListedObject, NoteUploadRequest, PruneRequest,
+        PublishCopyRequest, inodes_needed,
     },
     deferred::{DeferredAttributes, Ownership},
     leases::{Away, FollowReply, FollowRequest, GiveBackRequest, ReclaimRequest, StillOpen},
@@ -176,6 +176,8 @@ methods! { Meta:
     KeepFile = 65, "meta.keep_file", RunRequest => bool, by MOVERS;
     /// Whether files are in the bucket. `None` if the directory is not uploaded. For all users.
     CheckUpload = 66, "meta.check_upload", CheckUploadRequest => Option<CheckUploadReply>, by CLIENTS;
+    /// The objects of a data set that have to be removed from the bucket (protocol DS26). For all users who may list its directories.
+    ListRemoved = 67, "meta.list_removed", ListUploadedRequest => ListRemovedReply, by CLIENTS;
     /// Lets the finished files of a directory appear in a bucket (protocol DS14), or ends that if there is no target.
     BindUpload = 60, "meta.bind_upload", BindUploadRequest => (), by ADMINS;
     /// All uploads.

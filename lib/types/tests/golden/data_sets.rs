@@ -190,6 +190,7 @@ fn uploaded() -> UploadedFile {
             version,
         }),
         noted_ns: 0,
+        is_sending: false,
     }
 }
 
@@ -224,13 +225,29 @@ fn uploads() {
         &upload,
         "0200ac02022f640773333a2f2f6c2f01020301016b01720001010401016c01016305010601",
     );
+}
+
+#[test]
+fn uploaded_files() {
     still_read(
         &uploaded(),
         "010001ac020105010000000165010169ac02010501000000",
     );
-    persisted(
+    still_read(
         &uploaded(),
         "020001ac020105010000000165010169ac0201050100000000",
+    );
+    persisted(
+        &uploaded(),
+        "030001ac020105010000000165010169ac020105010000000000",
+    );
+    let next = Some("k".to_owned());
+    on_the_wire(
+        &meta::ListRemovedReply {
+            files: Vec::new(),
+            next,
+        },
+        "0001016b",
     );
     on_the_wire(
         &meta::BindUploadRequest {
@@ -247,7 +264,7 @@ fn uploads() {
             files: vec![("k".to_owned(), uploaded())],
             removed: vec!["r".to_owned()],
         },
-        "ac020001016b01ac020105010000000165010169ac0201050100000000010172",
+        "ac020001016b01ac020105010000000165010169ac020105010000000000010172",
     );
     on_the_wire(
         &meta::ListUploadedRequest {

@@ -25,10 +25,11 @@ use types::{
         IMPORTED_MAX, ImportObjects, ImportReply, ImportRequest, LISTED_MAX, LayoutWish,
         ListedObject, inodes_needed,
     },
-    upload::{FileVersion, UploadedFile},
+    upload::UploadedFile,
     version::TruncateVersion,
 };
 
+use super::removals::is_uploaded;
 use crate::{
     error::{MetaError, Need},
     ops::{Context, Operation, check_superuser, names::unlink, naming},
@@ -163,7 +164,13 @@ async fn compare<'a>(
     let is_known =
         old.as_ref().is_some_and(is_same) && seen.as_ref().is_none_or(|it| it.etag == object.etag);
     let is_outdated = seen.as_ref().is_some_and(|seen| seen.noted_ns > listed_ns);
-    Ok((!is_known && !is_outdated).then_some(Step { object, old, seen }))
+    // While a file is being sent, its own object would look like a foreign one. That has ended if the name belongs to an object again.
+    let mut is_sending = seen.as_ref().is_some_and(|seen| seen.is_sending);
+    if let Some(old) = old.as_ref().filter(|_| is_sending) {
+        let file = store::inode::load(txn, old.inode, ReadMode::Serializable).await?;
+        is_sending = file.is_none_or(|file| file.nlink == 0);
+    }
+    Ok((!is_known && !is_outdated && !is_sending).then_some(Step { object, old, seen }))
 }
 
 /// The changes of one page.
@@ -265,7 +272,7 @@ impl<'a> Import<'a> {
                 if is_ours && present.kind() == FileKind::Directory {
                     return Ok(Err(LeftOut::IsDirectory));
                 }
-                if !is_ours && !is_uploaded(txn, step, &present).await? {
+                if !is_ours && !is_uploaded(txn, step.seen.as_ref(), &present).await? {
                     return Ok(Err(LeftOut::NameTaken));
                 }
                 is_new = false;
@@ -339,6 +346,7 @@ impl<'a> Import<'a> {
                 etag: object.etag.clone(),
                 noted_ns: self.ctx.now_ns,
                 partial: step.seen.as_ref().and_then(|seen| seen.partial.clone()),
+                is_sending: false,
             };
             store::upload::store_file(txn, self.set.directory, &object.key, &seen);
         }
@@ -426,20 +434,6 @@ impl<'a> Import<'a> {
         let layout = self.ctx.picker.pick(&self.ctx.routing, Some(&wanted), seed);
         layout.ok_or(MetaError::NoChains)
     }
-}
-
-/// Whether a file of a user is in the bucket as it is here, or was until the object was replaced. Only then can nothing be lost with it.
-async fn is_uploaded(
-    txn: &mut dyn Transaction,
-    step: &Step<'_>,
-    file: &Inode,
-) -> Result<bool, MetaError> {
-    let uploaded = step.seen.as_ref().and_then(|seen| seen.version);
-    if uploaded.is_none() || uploaded != FileVersion::of(file) || file.is_protected() {
-        return Ok(false);
-    }
-    let sessions = store::session::list(txn, file.id, ReadMode::Serializable).await?;
-    Ok(sessions.iter().all(|session| session.runs))
 }
 
 /// The part of a file in `DataSet::fingerprint`.

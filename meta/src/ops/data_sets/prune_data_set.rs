@@ -11,7 +11,10 @@ use types::{
     rpc::meta::{InodeRequest, PruneDataSet, PruneObjects, PruneRequest},
 };
 
-use super::import_objects::{last_name, remove_file, require_present};
+use super::{
+    import_objects::{last_name, remove_file, require_present},
+    removals::remove_uploaded,
+};
 use crate::{
     error::MetaError,
     ops::{Context, Operation, check_superuser, names::rmdir},
@@ -90,11 +93,11 @@ async fn prune_key(
     key: &str,
     listed_ns: u64,
 ) -> Result<(), MetaError> {
-    let Some(mut file) = store::object::load(txn, set.directory, key).await? else {
-        return Ok(());
+    let file = store::object::load(txn, set.directory, key).await?;
+    let inode = match &file {
+        Some(file) => store::inode::load(txn, file.inode, ReadMode::Serializable).await?,
+        None => None,
     };
-    let mode = ReadMode::Serializable;
-    let inode = store::inode::load(txn, file.inode, mode).await?;
     let seen = store::upload::load_file(txn, set.directory, key).await?;
     let seen = seen.filter(|_| set.options.uploads);
     let known_ns = [
@@ -109,17 +112,28 @@ async fn prune_key(
         // The listing may have passed its key before the object was made.
         return Ok(());
     }
-    // A file of a program with this name is uploaded again. An upload in parts is doing that already.
-    if seen.is_some_and(|seen| seen.partial.is_none()) {
+    let mut removed = None;
+    if let Some(seen) = seen.as_ref().filter(|seen| !seen.is_under_way()) {
+        // A file of a program that stays is uploaded again.
         store::upload::clear_file(txn, set.directory, key);
+        removed = remove_uploaded(txn, ctx, set.directory, key, seen).await?;
     }
-    if key.ends_with('/') {
-        file.etag.clear();
-        store::object::store(txn, set.directory, key, &file);
-    } else {
-        remove_file(txn, ctx, set, key, &file).await?;
+    if let Some(mut file) = file {
+        if key.ends_with('/') {
+            file.etag.clear();
+            store::object::store(txn, set.directory, key, &file);
+        } else {
+            remove_file(txn, ctx, set, key, &file).await?;
+        }
+        // If a program has removed the file here, it may still need the directory.
+        if seen.is_none_or(|seen| seen.has_object()) {
+            removed = removed.or(Some(key));
+        }
     }
-    remove_empty_above(txn, ctx, set, key).await
+    match removed {
+        Some(key) => remove_empty_above(txn, ctx, set, key).await,
+        None => Ok(()),
+    }
 }
 
 /// Removes directories that have lost their last file, unless they have an object of their own.

@@ -3,7 +3,12 @@
 use std::time::Duration;
 
 use common::text;
-use types::{node::NodeKind, release::RELEASE, report::QuotaUse, setting::Effect};
+use types::{
+    node::{NodeKind, NodeStatus},
+    release::RELEASE,
+    report::QuotaUse,
+    setting::Effect,
+};
 
 use super::{Judge, Kind, micros, some_of};
 use crate::leader::facts::usual_and_slow;
@@ -168,7 +173,17 @@ impl Judge<'_> {
                 );
                 let text =
                     format!("writes fail, because data was refused for lack of space: {named}");
-                let remedy = "remove files, or what other programs keep on its file system; or add disks and run: penstock admin rebalance";
+                let nodes = self.cluster.routing.nodes.values();
+                let movers = nodes.filter(|it| it.kind == NodeKind::Mover);
+                let has_live_mover = movers.map(|it| it.status == NodeStatus::Alive).max();
+                let remedy = match has_live_mover {
+                    Some(false) => {
+                        "start a mover, which evicts the cached chunks of data sets; or remove files"
+                    }
+                    _ => {
+                        "remove files, or what other programs keep on its file system; or add disks and run: penstock admin rebalance"
+                    }
+                };
                 self.add(Kind::DiskRefusing, format!("node {node}"), text, remedy);
             }
             if let Some(reason) = &report.measured.map_failure {

@@ -1,4 +1,4 @@
-//! The messages about data sets and uploads (protocol DS1 to DS25).
+//! The messages about data sets and uploads (protocol DS1 to DS27).
 
 use serde::{Deserialize, Serialize};
 
@@ -228,6 +228,15 @@ pub struct ListUploadedRequest {
     pub below: String,
     /// Only keys after this one.
     pub after: String,
+}
+
+/// The objects in a page of what was uploaded whose files programs have removed or renamed.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListRemovedReply {
+    /// What is known of them, by their keys. This can be empty although more pages follow.
+    pub files: Vec<(String, UploadedFile)>,
+    /// The key after which the next page begins.
+    pub next: Option<String>,
 }
 
 /// A page of what was uploaded, in the order of the keys.

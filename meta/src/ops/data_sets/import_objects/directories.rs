@@ -84,6 +84,8 @@ impl Import<'_> {
                 {
                     self.removed_bytes = self.removed_bytes.saturating_add(old.length);
                     remove_file(txn, self.ctx, &mut self.set, file, &old).await?;
+                    // No program has removed it, so its object has to stay (protocol DS26).
+                    store::upload::clear_file(txn, set, file);
                 }
                 self.listing.leave_out(file, LeftOut::IsDirectory);
             }
