@@ -4,10 +4,11 @@ use types::{
     data_set::{DataSet, LeftOut},
     id::InodeId,
     inode::Inode,
+    limit::Limits,
     rpc::meta::{
         AddDataSet, BindUpload, BindUploadRequest, DataSetChange, GetWriters, InodeRequest,
         ListRemoved, ListUploaded, ListUploadedRequest, ListUploads, NoteUpload, NoteUploadRequest,
-        PruneObjects, PruneRequest, RemoveTree, RenameMode, Rmdir,
+        PruneObjects, PruneRequest, RemoveTree, RenameMode, Rmdir, SetCache, SetLimitsRequest,
     },
     status::StatusCode,
     upload::{FileVersion, UploadedFile},
@@ -178,6 +179,19 @@ async fn a_file_of_a_program_goes_with_its_object_unless_it_has_changed() {
         .await;
     world.unlink(other, "changed").await.unwrap();
     world.file(other, "changed").await;
+    let limits = Some(Limits {
+        bytes: Some(1),
+        ..Limits::default()
+    });
+    let cache = SetLimitsRequest {
+        top: other,
+        limits,
+        includes_content: true,
+    };
+    assert_eq!(
+        world.run::<SetCache>(cache).await,
+        Err(StatusCode::InvalidArgument)
+    );
     // The first listing has begun before the uploads.
     for (listed_ns, left) in [(0, 5), (u64::MAX, 2)] {
         for key in ["a/b/clean", "c/changed"] {

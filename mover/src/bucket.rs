@@ -315,12 +315,6 @@ impl Bucket {
             sent => self.counted(set, sent)?,
         };
         let length = text_of(&response, CONTENT_LENGTH).and_then(|length| length.parse().ok());
-        let modified = text_of(&response, LAST_MODIFIED);
-        let modified = modified.and_then(|time| {
-            chrono::DateTime::parse_from_rfc2822(time)
-                .ok()?
-                .timestamp_nanos_opt()
-        });
         // Some services answer for directories too, without these headers.
         Ok(length
             .zip(text_of(&response, ETAG))
@@ -328,7 +322,7 @@ impl Bucket {
                 key: key.to_owned(),
                 length,
                 etag: etag.to_owned(),
-                modified_ns: modified.unwrap_or_default(),
+                modified_ns: modified_ns(&response),
             }))
     }
 
@@ -359,6 +353,14 @@ fn path_of(key: &str, query: &[(&str, &str)]) -> String {
         );
     }
     path
+}
+
+/// When an object was made, in nanoseconds since 1970, rounded to seconds. 0 if the answer does not say.
+fn modified_ns(response: &Response) -> i64 {
+    let time = text_of(response, LAST_MODIFIED)
+        .and_then(|time| chrono::DateTime::parse_from_rfc2822(time).ok());
+    time.and_then(|time| time.timestamp_nanos_opt())
+        .unwrap_or_default()
 }
 
 fn text_of(response: &Response, name: HeaderName) -> Option<&str> {

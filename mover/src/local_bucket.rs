@@ -23,7 +23,10 @@ use common::{env::Env, shutdown::ShutdownSignal, sync::Mutex};
 use futures::{StreamExt as _, stream};
 use http::{
     HeaderMap, Method, Request, Response, StatusCode,
-    header::{CONTENT_LENGTH, CONTENT_RANGE, ETAG, HeaderName, HeaderValue, IF_MATCH, RANGE},
+    header::{
+        CONTENT_LENGTH, CONTENT_RANGE, ETAG, HeaderName, HeaderValue, IF_MATCH, LAST_MODIFIED,
+        RANGE,
+    },
 };
 use http_body_util::{BodyExt as _, StreamBody, combinators::UnsyncBoxBody};
 use hyper::{
@@ -430,6 +433,9 @@ fn get(object: Object, headers: &HeaderMap, breaks_after: Option<u64>) -> Respon
     let set = response.headers_mut();
     set.insert(CONTENT_LENGTH, HeaderValue::from(range.end - range.start));
     set.extend(HeaderValue::from_str(&object.etag).map(|etag| (ETAG, etag)));
+    let modified = chrono::DateTime::from_timestamp(object.modified_s, 0).unwrap_or_default();
+    let modified = modified.to_rfc2822().replace("+0000", "GMT");
+    set.extend(HeaderValue::from_str(&modified).map(|time| (LAST_MODIFIED, time)));
     if status == StatusCode::PARTIAL_CONTENT {
         let shown = format!("bytes {}-{}/{length}", range.start, range.end - 1);
         set.extend(HeaderValue::from_str(&shown).map(|range| (CONTENT_RANGE, range)));

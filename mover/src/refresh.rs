@@ -19,6 +19,7 @@ use types::{
         PruneObjects, PruneRequest, inodes_needed,
     },
     status::{Status, StatusCode},
+    upload::UploadedFile,
 };
 
 use crate::{bucket::Failure, duty::Duty, files::Files, space::Space};
@@ -172,12 +173,9 @@ impl Refresher {
         keys.sort_unstable();
         let (mut uploads, mut files) = (BTreeMap::new(), self.present(id).await?.files);
         let is_suspect = if set.options.uploads {
-            // These include the objects from here, which have no record until a refresh has seen them.
-            uploads = self.duty.uploaded(id, part).await?;
-            uploads.retain(|key, file| {
-                let is_older = file.noted_ns < request.listed_ns && !file.is_under_way();
-                is_older && keys.binary_search(&hash_of(key)).is_err()
-            });
+            uploads = self
+                .unlisted(set, part, &mut keys, request.listed_ns)
+                .await?;
             listing.vanished = uploads.values().filter(|it| it.has_object()).count() as u64;
             files = listing.vanished;
             // Programs of other clusters remove checkpoints all the time, but hardly all of them.
@@ -232,6 +230,40 @@ impl Refresher {
             listing.add(part);
         }
         Ok(())
+    }
+
+    /// What is known of the objects of a data set with `--upload` that a listing has not found. Adds those to `listed` that exist all the same.
+    async fn unlisted(
+        &self,
+        set: &DataSet,
+        part: &str,
+        listed: &mut Vec<u64>,
+        listed_ns: u64,
+    ) -> Result<BTreeMap<String, UploadedFile>, Status> {
+        let is_listed = |key: &str| listed.binary_search(&hash_of(key)).is_ok();
+        // These include the objects from here, which have no other record until a refresh has seen them.
+        let mut known = self.duty.uploaded(set.directory, part).await?;
+        known.retain(|key, file| {
+            file.noted_ns < listed_ns && !file.is_under_way() && !is_listed(key)
+        });
+        // MinIO does not list `a/b` while there is an object `a`.
+        let may_be_hidden = |key: &&String| {
+            key.match_indices('/')
+                .any(|(slash, _)| is_listed(&key[..slash]))
+        };
+        for key in Vec::from_iter(known.keys().filter(may_be_hidden).cloned()) {
+            if self
+                .pages(set, &key)
+                .next()
+                .await?
+                .is_some_and(|objects| !objects.is_empty())
+            {
+                listed.push(hash_of(&key));
+                known.remove(&key);
+            }
+        }
+        listed.sort_unstable();
+        Ok(known)
     }
 
     /// Removes the files of objects that a listing has not found.

@@ -207,7 +207,7 @@ impl Uploads {
         self.forget_removed(&self.target(upload)?, &mut known, &files)
             .await?;
         let plan = self.plan(&files, &known, state, &mut shown);
-        if upload.is_data_set && shown.waiting == 0 {
+        if upload.is_data_set && shown.waiting == 0 && shown.problems.is_empty() {
             self.remove_objects(&self.target(upload)?, &mut state.removed, &mut shown)
                 .await?;
         } else {

@@ -263,6 +263,60 @@ fn an_object_is_removed_only_after_all_files_have_arrived_and_if_it_is_unchanged
     assert_eq!(objects, ["", "1", "2", "1"]);
 }
 
+/// Protocol DS26.
+#[test]
+fn an_object_stays_if_another_cluster_has_written_the_same_content_again() {
+    let [first, second] = regions(&[]);
+    let write = |world: &World, name: &str| {
+        fs::write(world.path(name), "same").unwrap();
+        world
+            .dataset(&["wait", &format!("/data/{name}")])
+            .expect_ok("wait");
+    };
+    for world in [&first, &second] {
+        write(world, "seen");
+    }
+    write(&first, "unseen");
+    first.dataset(&["refresh", "/data"]).expect_ok("refresh");
+    write(&second, "unseen");
+    for name in ["seen", "unseen"] {
+        fs::remove_file(first.path(name)).unwrap();
+    }
+    first.dataset(&["wait", "/data"]).expect_ok("wait");
+    assert_eq!(first.bucket.keys(), ["run/unseen"]);
+    first.dataset(&["refresh", "/data"]).expect_ok("refresh");
+    assert_eq!(fs::read(first.path("unseen")).unwrap(), b"same");
+}
+
+/// Protocol DS26.
+#[test]
+fn a_file_that_comes_back_while_its_object_is_removed_is_uploaded_again() {
+    let world = World::new(&SMALL);
+    world.add(&["--upload"]);
+    let (inside, outside) = (world.path("a"), world.cluster.mount().join("a"));
+    fs::write(&inside, "1").unwrap();
+    world.dataset(&["wait", "/data"]).expect_ok("wait");
+    let (seen, deletes) = std::sync::mpsc::channel();
+    world.counts.disturb(move |request| {
+        let is_held = *request.method == http::Method::DELETE && seen.send(()).is_ok();
+        Trouble {
+            delay: Duration::from_secs(600 * u64::from(is_held)),
+            ..Trouble::default()
+        }
+    });
+    fs::rename(&inside, &outside).unwrap();
+    deletes.recv_timeout(Duration::from_secs(60)).unwrap();
+    // The bucket removes the object, and the mover never learns of it.
+    world.kill_mover(300);
+    world.bucket.remove("a");
+    fs::rename(&outside, &inside).unwrap();
+    world.start_mover(300);
+    for verb in ["refresh", "wait"] {
+        world.dataset(&[verb, "/data"]).expect_ok(verb);
+    }
+    assert_eq!(world.text("a").as_deref(), Some("1"));
+}
+
 /// Protocol DS27.
 #[test]
 fn an_empty_bucket_does_not_take_the_files_of_programs_with_it() {

@@ -5,7 +5,11 @@
 
 use std::time::Duration;
 
-use common::{env::Instant, sync::Mutex};
+use common::{
+    env::{Env, Instant},
+    sync::Mutex,
+};
+use tokio::sync::Notify;
 
 /// The longest lease that a node accepts. With an unlimited one, a node that is cut off would answer forever.
 const LENGTH_MAX: Duration = Duration::from_secs(60);
@@ -14,6 +18,7 @@ const LENGTH_MAX: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub(crate) struct NodeLease {
     until: Mutex<Option<Instant>>,
+    renewed: Notify,
 }
 
 impl NodeLease {
@@ -23,6 +28,19 @@ impl NodeLease {
         let mut until = self.until.lock();
         let renewed = sent + length.min(LENGTH_MAX);
         *until = Some(until.map_or(renewed, |until| until.max(renewed)));
+        drop(until);
+        self.renewed.notify_waiters();
+    }
+
+    /// Waits until the node may answer. Work that can wait does so, because it may be what keeps the managers from answering (protocol S8).
+    pub(crate) async fn wait(&self, env: &Env) {
+        loop {
+            let renewed = self.renewed.notified();
+            if self.is_valid(env.now()) {
+                return;
+            }
+            renewed.await;
+        }
     }
 
     /// Whether the node may answer at `now`.

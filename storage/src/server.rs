@@ -314,7 +314,7 @@ impl Diskless {
         starting.spawn("deletion", deleting);
         start_scrubs(&config, &node, &mut starting);
         let mgmtd = match self.heartbeat_thread {
-            Some(_) => self.mgmtd.for_one_thread(),
+            Some(_) => self.mgmtd.for_heartbeats(),
             None => self.mgmtd,
         };
         let heartbeats = Heartbeats::new(node.clone(), mgmtd);

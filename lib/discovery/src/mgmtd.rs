@@ -91,8 +91,8 @@ impl MgmtdClient {
 
     /// The same client with connections of its own, whose tasks run on the thread that makes the calls (protocol M10).
     #[must_use]
-    pub fn for_one_thread(&self) -> Self {
-        Self(self.0.clone(), self.1.for_one_thread())
+    pub fn for_heartbeats(&self) -> Self {
+        Self(self.0.clone(), self.1.for_heartbeats())
     }
 
     /// The session of this client with the managers.

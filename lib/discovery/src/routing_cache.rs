@@ -61,7 +61,18 @@ struct MapWatch {
 struct Follower {
     node: NodeId,
     cluster: Option<ClusterId>,
-    stored: MapDigest,
+    /// The digest of the newest one of that and of its later maps. It takes a millisecond for a large map, so it is kept.
+    newest: Mutex<MapDigest>,
+}
+
+impl Follower {
+    fn newest(&self, current: &RoutingInfo) -> MapDigest {
+        let mut newest = self.newest.lock();
+        if newest.version < current.version {
+            *newest = current.digest();
+        }
+        *newest
+    }
 }
 
 impl RoutingCache {
@@ -80,7 +91,7 @@ impl RoutingCache {
         let follower = Follower {
             node,
             cluster: stored.cluster,
-            stored: stored.digest(),
+            newest: Mutex::new(stored.digest()),
         };
         Self::build(env, Some(mgmtd), Some(follower))
     }
@@ -235,11 +246,7 @@ impl RoutingCache {
                     .await;
             };
             watch.cluster = watch.cluster.or(follower.cluster);
-            let newest = match current.version < follower.stored.version {
-                true => follower.stored,
-                false => current.digest(),
-            };
-            let node = follower.node;
+            let (node, newest) = (follower.node, follower.newest(&current));
             let request = FollowRoutingRequest {
                 node,
                 newest,

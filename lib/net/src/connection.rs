@@ -257,6 +257,14 @@ pub(crate) trait Connection: Send + Sync {
     fn is_replaceable(&self) -> bool {
         false
     }
+    /// Whether it is not open only because its peer has been silent for a while. Calls can still succeed if that was an overload.
+    fn is_given_up(&self) -> bool {
+        false
+    }
+    /// Whether calls have been without any answer for a long time.
+    fn is_silent(&self) -> bool {
+        false
+    }
     /// False once no new call can succeed. The pool opens another connection then.
     fn is_open(&self) -> bool;
     /// The name of the transport: tcp, shm, rdma or mem.

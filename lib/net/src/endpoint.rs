@@ -35,9 +35,8 @@ use crate::{
         Transports,
         framed::{self, Context},
     },
-    frame::Lane,
     metrics,
-    pool::Pool,
+    pool::{Pool, Purpose},
     protection::{Protection, client_id},
     rpc::{
         METHOD_VERSION,
@@ -147,7 +146,7 @@ impl Endpoint {
                 config.clone(),
                 transports.clone(),
                 &buffers,
-                Lane::Calls,
+                Purpose::Shared,
             ),
             buffers,
             config,
@@ -159,6 +158,16 @@ impl Endpoint {
     /// storage node gives them one of its threads too (protocol BA5).
     #[must_use]
     pub fn for_one_thread(&self) -> Self {
+        self.with_own_connections(Purpose::Thread)
+    }
+
+    /// The same for the thread of heartbeats. They are still sent on a connection that has become silent, until there is a new one (protocol M10).
+    #[must_use]
+    pub fn for_heartbeats(&self) -> Self {
+        self.with_own_connections(Purpose::Heartbeats)
+    }
+
+    fn with_own_connections(&self, purpose: Purpose) -> Self {
         let Inner {
             env,
             buffers,
@@ -177,7 +186,7 @@ impl Endpoint {
                 config.clone(),
                 transports.clone(),
                 buffers,
-                Lane::Thread,
+                purpose,
             ),
             unanswered: unanswered.clone(),
         }))

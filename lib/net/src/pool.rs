@@ -63,8 +63,18 @@ struct ConnectOptions {
     transports: Transports,
     /// The buffers of calls, if servers of this host can be given access to them.
     memory: Option<Arc<SharedMemory>>,
-    /// The lane for small calls.
-    first: Lane,
+    purpose: Purpose,
+}
+
+/// What the connections of a pool are for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// The calls of all threads.
+    Shared,
+    /// The calls of one thread.
+    Thread,
+    /// The same, but a silent connection is used until there is another one (protocol M10).
+    Heartbeats,
 }
 
 pub(crate) struct Peer {
@@ -78,7 +88,7 @@ pub(crate) struct Peer {
 
 struct Slot {
     state: SlotState,
-    /// A connection that may use a better transport is being made. Calls use the present one until then.
+    /// A connection that may be better is being made. Calls use the present one until then.
     is_replacing: bool,
     backoff: Backoff,
 }
@@ -96,7 +106,7 @@ impl Pool {
         config: Arc<NetConfig>,
         transports: Transports,
         buffers: &BufPool,
-        first: Lane,
+        purpose: Purpose,
     ) -> Self {
         // A mount has its buffers in such memory for the next process, whatever its transports are.
         let memory = buffers.memory().filter(|_| transports.shared_memory);
@@ -106,7 +116,7 @@ impl Pool {
                 config,
                 transports,
                 memory: memory.cloned(),
-                first,
+                purpose,
             }),
             peers: Mutex::default(),
         }
@@ -205,12 +215,16 @@ impl Peer {
 impl ConnectOptions {
     /// The traffic of a slot.
     fn lane(&self, index: usize) -> Lane {
-        if index == 0 { self.first } else { Lane::Bulk }
+        match (index, self.purpose) {
+            (0, Purpose::Shared) => Lane::Calls,
+            (0, Purpose::Thread | Purpose::Heartbeats) => Lane::Thread,
+            _ => Lane::Bulk,
+        }
     }
 
     /// The tasks of a connection run where it was made.
     fn spawn(&self, connecting: impl Future<Output = ()> + Send + 'static) {
-        drop(match self.first {
+        drop(match self.lane(0) {
             Lane::Thread => self.env.spawn_here("connect", connecting),
             Lane::Calls | Lane::Bulk => self.env.spawn("connect", connecting),
         });
@@ -219,10 +233,13 @@ impl ConnectOptions {
     /// What a call finds in a slot. Starts an attempt to connect when one is due.
     fn look(self: &Arc<Self>, peer: &Arc<Peer>, index: usize) -> SlotAnswer {
         let mut slot = peer.slots[index].lock();
+        // An overloaded peer still reads what it is sent, but may not complete a handshake in time.
+        let is_kept = |it: &dyn Connection| self.purpose == Purpose::Heartbeats && it.is_given_up();
         match &slot.state {
-            SlotState::Open(connection) if connection.is_open() => {
+            SlotState::Open(connection) if connection.is_open() || is_kept(&**connection) => {
                 let connection = connection.clone();
-                if !slot.is_replacing && connection.is_replaceable() {
+                let is_silent = is_kept(&*connection) && connection.is_silent();
+                if !slot.is_replacing && (is_silent || connection.is_replaceable()) {
                     slot.is_replacing = true;
                     drop(slot);
                     self.replace(peer, index);

@@ -12,7 +12,7 @@ use http::{
 use reqwest::Response;
 use types::{checksum::Checksum, id::InodeId};
 
-use super::{Bucket, Failure, header, path_of, read_text, text_of};
+use super::{Bucket, Failure, header, modified_ns, path_of, read_text, text_of};
 use crate::answers::{self, UploadedPart};
 
 /// Says from which directory and which version of a file an object comes. So a mover recognizes an object of its own, also if it has not got the
@@ -46,8 +46,8 @@ pub(crate) enum Present {
     Same(String),
     /// Another version that was uploaded from the same directory.
     Own(String),
-    /// An object that was not uploaded from here.
-    Foreign(String),
+    /// An object that was not uploaded from here, and when it was made, in nanoseconds since 1970.
+    Foreign(String, i64),
 }
 
 /// The checksum as the bucket expects it: the bytes of the number, most significant first, in Base64.
@@ -225,7 +225,7 @@ impl Bucket {
             Some(version) if directory(version) == directory(object.version) => {
                 Present::Own(self.etag_of(&response)?)
             }
-            _ => Present::Foreign(self.etag_of(&response)?),
+            _ => Present::Foreign(self.etag_of(&response)?, modified_ns(&response)),
         })
     }
 

@@ -121,7 +121,12 @@ impl LocalBucket {
                 length: content.len() as u64,
                 etag: etag_of(&content),
                 content: Content::Memory(content),
-                modified_s: 1_700_000_000,
+                // There is no clock here, but an object is newer than the one that it replaces.
+                modified_s: self
+                    .objects
+                    .lock()
+                    .get(change.key)
+                    .map_or(1_700_000_000, |old| old.modified_s + 10),
             },
         };
         let etag = object.etag.clone();

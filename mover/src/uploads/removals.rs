@@ -9,7 +9,7 @@ use common::env::Instant;
 use futures::future::join_all;
 use types::{
     status::Status,
-    upload::{Upload, UploadedFile, shortened},
+    upload::{Upload, shortened},
     user::Identity,
 };
 
@@ -22,7 +22,7 @@ const LIMIT: Duration = Duration::from_secs(5);
 
 /// An object without a file.
 pub(super) struct Removed {
-    file: UploadedFile,
+    etag: String,
     /// When a look has found this first.
     since: Instant,
 }
@@ -45,7 +45,7 @@ impl Uploads {
             // The files of this look were listed after an earlier one had found the removal, so they include what has replaced the file.
             let since = before
                 .remove(&key)
-                .filter(|it| it.file == file)
+                .filter(|it| it.etag == file.etag)
                 .map(|it| it.since);
             if since.is_some_and(|since| now - since >= Duration::from_secs(self.after_s)) {
                 due.push((key.clone(), file.clone()));
@@ -53,7 +53,7 @@ impl Uploads {
             found.insert(
                 key,
                 Removed {
-                    file,
+                    etag: file.etag,
                     since: since.unwrap_or(now),
                 },
             );
@@ -62,6 +62,13 @@ impl Uploads {
             .chunks(AT_ONCE)
             .take_while(|_| client.env.now() < now + LIMIT)
         {
+            // If a program brings such a file back, it must not count as uploaded.
+            let unmarked = page.iter().filter(|(_, file)| !file.is_sending);
+            let marks =
+                Vec::from_iter(unmarked.map(|(key, file)| (key.clone(), target.sending(file))));
+            if !marks.is_empty() {
+                self.note(target.upload, marks).await?;
+            }
             let results = join_all(Vec::from_iter(
                 page.iter().map(|(key, file)| target.remove(key, file)),
             ))

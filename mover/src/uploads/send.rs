@@ -33,6 +33,8 @@ const PARTS_MAX: u64 = 10_000;
 const OBJECT_MAX: u64 = 5 << 40;
 /// Parts of one file that are uploaded at the same time.
 const PARTS_AT_ONCE: usize = 8;
+/// The time of an object in a listing can have fractions of a second, and that in a header has none.
+const ROUNDING_NS: i64 = 1_000_000_000;
 
 /// What has become of a file.
 pub(super) enum Sent {
@@ -471,9 +473,11 @@ async fn decide(
     Ok(match bucket.present(object).await? {
         Present::Nothing => Decision::Free(String::new()),
         Present::Same(etag) => Decision::Done(etag),
-        Present::Own(etag) | Present::Foreign(etag) if etag == before.etag => Decision::Free(etag),
+        Present::Own(etag) | Present::Foreign(etag, _) if etag == before.etag => {
+            Decision::Free(etag)
+        }
         Present::Own(etag) => Decision::Unknown(etag),
-        Present::Foreign(_) => Decision::Foreign,
+        Present::Foreign(..) => Decision::Foreign,
     })
 }
 
@@ -491,8 +495,8 @@ impl Target<'_> {
         format!("{}{key}", self.prefix)
     }
 
-    /// The record of an object while it is being replaced. In a data set, it has to say so (protocol DS26).
-    fn sending(&self, before: &UploadedFile) -> UploadedFile {
+    /// The record of an object while it is being replaced or removed. In a data set, it has to say so (protocol DS26).
+    pub(super) fn sending(&self, before: &UploadedFile) -> UploadedFile {
         let is_sending = self.upload.is_data_set;
         UploadedFile {
             version: before.version.filter(|_| !is_sending),
@@ -513,15 +517,26 @@ impl Target<'_> {
             key: &self.key_of(key),
             version: &self.name,
         };
-        let mut left = UploadedFile::default();
         // This comes first, because not all services check the condition of a DELETE.
-        match decide(&self.bucket, &object, file).await? {
-            Decision::Free(etag) if !etag.is_empty() => self.bucket.remove(&object, &etag).await?,
+        let is_seen = match self.bucket.present(&object).await? {
             // It may be the object of a newer file, if this mover was suspended. The next looks find that out.
-            Decision::Unknown(etag) if file.is_sending => left.etag = etag,
-            _ => {}
+            Present::Own(etag) if etag != file.etag && file.is_sending => {
+                return Ok(UploadedFile {
+                    etag,
+                    ..file.clone()
+                });
+            }
+            Present::Own(etag) => etag == file.etag,
+            // The same content has the same entity tag, also if another cluster has written it again.
+            Present::Foreign(etag, modified_ns) => {
+                etag == file.etag && modified_ns <= file.modified_ns.saturating_add(ROUNDING_NS)
+            }
+            Present::Nothing | Present::Same(_) => false,
+        };
+        if is_seen {
+            self.bucket.remove(&object, &file.etag).await?;
         }
-        Ok(left)
+        Ok(UploadedFile::default())
     }
 
     /// A version of a file as the bucket keeps it beside the object.

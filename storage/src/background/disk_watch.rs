@@ -144,6 +144,10 @@ impl DiskWatch {
     }
 
     async fn decide(&mut self, dir: &Path, mark: Option<Mark>, end: &ShutdownSignal) {
+        // What follows looks at all targets of the cluster.
+        if self.decided.get(dir) == Some(&mark) {
+            return;
+        }
         let (node, disks) = (self.node.clone(), self.node.disks());
         let open = || disks.iter().filter(|disk| disk.engine().is_ok());
         // The disk that this one replaces may still be closing.
@@ -158,7 +162,8 @@ impl DiskWatch {
         let Some(membership) = membership.filter(|_| !open().any(is_closing)) else {
             return;
         };
-        if self.decided.insert(dir.to_owned(), mark) == Some(mark) || mark.is_none() {
+        self.decided.insert(dir.to_owned(), mark);
+        if mark.is_none() {
             return;
         }
         let in_use = open().filter_map(|disk| {

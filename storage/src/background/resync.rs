@@ -146,6 +146,7 @@ async fn fill(node: &Node, target: &Target, walk: &mut Walk) {
     let mut backoff = first();
     let mut left_backoff = Backoff::new(LEFT_PAUSE_MIN, LEFT_PAUSE_MAX);
     loop {
+        node.lease.wait(&node.env).await;
         match step(node, target, walk).await {
             Ok(Stepped::End) => break,
             Ok(Stepped::On) => backoff = first(),
@@ -161,7 +162,12 @@ async fn fill(node: &Node, target: &Target, walk: &mut Walk) {
                 left_backoff.wait(&node.env).await;
             }
             Err(status) => {
-                tracing::warn!(target = target.id.0, successor, %status, "resync waits");
+                // These concern all targets of a node at once.
+                let is_routine = [StatusCode::ChainVersionMismatch, StatusCode::LeaseExpired]
+                    .contains(&status.code);
+                if !is_routine || node.may_log() {
+                    tracing::warn!(target = target.id.0, successor, %status, "resync waits");
+                }
                 backoff.wait(&node.env).await;
             }
         }

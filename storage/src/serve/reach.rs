@@ -90,9 +90,13 @@ pub(crate) async fn watch(node: Arc<Node>, target: Arc<Target>, mut end: Shutdow
     let mut views = target.subscribe();
     let mut doubted = false;
     loop {
-        let view = views.borrow_and_update().clone();
+        let looked = async {
+            node.lease.wait(&node.env).await;
+            let view = views.borrow_and_update().clone();
+            look(&node, &target, &view, doubted).await
+        };
         let again = tokio::select! {
-            again = look(&node, &target, &view, doubted) => again,
+            again = looked => again,
             () = end.wait() => return,
         };
         doubted = tokio::select! {

@@ -76,8 +76,10 @@ pub struct UploadedFile {
     pub partial: Option<PartialUpload>,
     /// When the metadata server has stored this, in nanoseconds since 1970. A listing that began earlier may have an older object.
     pub noted_ns: u64,
-    /// Only in a data set: a mover may have made a newer object, and has not noted it yet (protocol DS26).
+    /// Only in a data set: a mover may have replaced or removed the object, and has not noted it yet (protocol DS26).
     pub is_sending: bool,
+    /// Only in a data set: when the object was made by the clock of the bucket, in nanoseconds since 1970. 0 until a listing has shown it.
+    pub modified_ns: i64,
 }
 
 impl UploadedFile {
@@ -86,7 +88,7 @@ impl UploadedFile {
         !self.etag.is_empty() || self.is_sending
     }
 
-    /// Whether a mover has begun to replace the object.
+    /// Whether a mover has begun to replace or remove the object.
     pub fn is_under_way(&self) -> bool {
         self.partial.is_some() || self.is_sending
     }
@@ -98,8 +100,8 @@ impl Versioned for UploadedFile {
     fn from_older(version: u16, body: &[u8]) -> Option<Result<Self, DecodeError>> {
         // Default values are encoded as zeros.
         let added: &[u8] = match version {
-            1 => &[0; 2],
-            2 => &[0],
+            1 => &[0; 3],
+            2 => &[0; 2],
             _ => return None,
         };
         Some(codec::decode_body(&[body, added].concat()))

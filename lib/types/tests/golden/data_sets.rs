@@ -191,6 +191,7 @@ fn uploaded() -> UploadedFile {
         }),
         noted_ns: 0,
         is_sending: false,
+        modified_ns: 0,
     }
 }
 
@@ -239,7 +240,7 @@ fn uploaded_files() {
     );
     persisted(
         &uploaded(),
-        "030001ac020105010000000165010169ac020105010000000000",
+        "030001ac020105010000000165010169ac02010501000000000000",
     );
     let next = Some("k".to_owned());
     on_the_wire(
@@ -264,7 +265,7 @@ fn uploaded_files() {
             files: vec![("k".to_owned(), uploaded())],
             removed: vec!["r".to_owned()],
         },
-        "ac020001016b01ac020105010000000165010169ac020105010000000000010172",
+        "ac020001016b01ac020105010000000165010169ac02010501000000000000010172",
     );
     on_the_wire(
         &meta::ListUploadedRequest {

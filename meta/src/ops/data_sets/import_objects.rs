@@ -29,7 +29,7 @@ use types::{
     version::TruncateVersion,
 };
 
-use super::removals::is_uploaded;
+use super::removals::{is_uploaded, note_time};
 use crate::{
     error::{MetaError, Need},
     ops::{Context, Operation, check_superuser, names::unlink, naming},
@@ -137,6 +137,8 @@ struct Step<'a> {
     old: Option<ObjectFile>,
     /// In a data set that is uploaded too: the last object with this key that the cluster has seen.
     seen: Option<UploadedFile>,
+    /// Only its time is new.
+    is_known: bool,
 }
 
 impl Step<'_> {
@@ -170,7 +172,16 @@ async fn compare<'a>(
         let file = store::inode::load(txn, old.inode, ReadMode::Serializable).await?;
         is_sending = file.is_none_or(|file| file.nlink == 0);
     }
-    Ok((!is_known && !is_outdated && !is_sending).then_some(Step { object, old, seen }))
+    let is_new = !is_known
+        || seen
+            .as_ref()
+            .is_some_and(|it| it.modified_ns != object.modified_ns);
+    Ok((is_new && !is_outdated && !is_sending).then_some(Step {
+        object,
+        old,
+        seen,
+        is_known,
+    }))
 }
 
 /// The changes of one page.
@@ -240,9 +251,12 @@ impl<'a> Import<'a> {
             Ok(()) if object.key.ends_with('/') => self.add_directory(txn, object).await?,
             // A file keeps the old version, as if the object was not listed.
             Ok(()) if object.length > FILE_LENGTH_MAX => Err(LeftOut::TooLong),
-            Ok(()) if step.is_own() => {
-                if self.applies {
+            Ok(()) if step.is_known || step.is_own() => {
+                if self.applies && !step.is_known {
                     self.record(txn, step, InodeId(0), InodeId(0));
+                }
+                if let Some(seen) = step.seen.as_ref().filter(|_| self.applies) {
+                    note_time(txn, self.ctx, self.set.directory, object, seen).await?;
                 }
                 Ok(())
             }
@@ -347,6 +361,7 @@ impl<'a> Import<'a> {
                 noted_ns: self.ctx.now_ns,
                 partial: step.seen.as_ref().and_then(|seen| seen.partial.clone()),
                 is_sending: false,
+                modified_ns: object.modified_ns,
             };
             store::upload::store_file(txn, self.set.directory, &object.key, &seen);
         }

@@ -5,10 +5,10 @@ use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
     id::InodeId,
-    inode::{FileKind, Inode},
+    inode::{FileKind, Inode, InodeData},
     rpc::meta::{
-        ListRemoved, ListRemovedReply, ListUploadedRequest, NameRequest, Rmdir, Unlink,
-        UnlinkRequest,
+        ListRemoved, ListRemovedReply, ListUploadedRequest, ListedObject, NameRequest, Rmdir,
+        Unlink, UnlinkRequest,
     },
     upload::{FileVersion, UploadedFile},
     user::Identity,
@@ -106,6 +106,49 @@ pub(super) async fn is_uploaded(
     }
     let sessions = store::session::list(txn, file.id, ReadMode::Serializable).await?;
     Ok(sessions.iter().all(|session| session.runs))
+}
+
+/// Notes the time of an object whose content is known. Not if its file was removed, because another cluster may have written it again since.
+pub(super) async fn note_time(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    set: InodeId,
+    object: &ListedObject,
+    seen: &UploadedFile,
+) -> Result<(), MetaError> {
+    let top = store::inode::require(txn, set, ReadMode::Serializable).await?;
+    if follow(txn, ctx.identity(), &top, &object.key)
+        .await?
+        .is_some()
+    {
+        let seen = UploadedFile {
+            modified_ns: object.modified_ns,
+            ..seen.clone()
+        };
+        store::upload::store_file(txn, set, &object.key, &seen);
+    }
+    Ok(())
+}
+
+/// Refuses a directory that lies in a data set which is uploaded too.
+///
+/// # Errors
+/// InvalidArgument with this reason.
+pub(crate) async fn check_outside(
+    txn: &mut dyn Transaction,
+    directory: &Inode,
+    reason: &'static str,
+) -> Result<(), MetaError> {
+    let mut inode = directory.clone();
+    while let InodeData::Directory { parent, .. } = inode.data
+        && parent != inode.id
+    {
+        inode = store::inode::require(txn, parent, ReadMode::Snapshot).await?;
+        if inode.is_replaceable() {
+            return Err(MetaError::InvalidArgument { reason });
+        }
+    }
+    Ok(())
 }
 
 /// Removes the file of a program if it has the content of an object that has vanished, and the directories of programs that become empty.

@@ -105,6 +105,10 @@ async fn set(
         return Ok(false);
     };
     check(kind, &top, wanted)?;
+    if kind == LimitKind::Cache {
+        let reason = "the directory is in a data set with --upload, so a cache would remove objects from the bucket";
+        crate::ops::data_sets::removals::check_outside(txn, &top, reason).await?;
+    }
     let is_complete = match &before {
         Some(before) => before.is_complete || wanted.is_complete,
         None => store::dentry::is_empty(txn, top.id).await?,

@@ -181,6 +181,7 @@ fn start(
         keyed,
         outstanding: Semaphore::new(outstanding.max(1) as usize),
         next_request: AtomicU64::new(1),
+        was_silent: AtomicBool::new(false),
     })
 }
 
@@ -247,6 +248,8 @@ struct FramedConnection {
     keyed: Option<(u64, Protection)>,
     outstanding: Semaphore,
     next_request: AtomicU64,
+    /// See `retire_if_silent`.
+    was_silent: AtomicBool,
 }
 
 impl Drop for FramedConnection {
@@ -361,15 +364,18 @@ impl Connection for FramedConnection {
     }
 
     fn is_open(&self) -> bool {
-        let keyed = self.keyed.as_ref();
-        self.shared.link.is_open()
-            && keyed.is_none_or(|(count, protection)| protection.key_count() == *count)
-            && !self.shared.retired.load(Ordering::Acquire)
-            && !self
-                .shared
-                .memory
-                .as_ref()
-                .is_some_and(|memory| memory.is_full())
+        self.is_intact() && !self.was_silent.load(Ordering::Acquire)
+    }
+
+    fn is_given_up(&self) -> bool {
+        self.is_intact() && self.was_silent.load(Ordering::Acquire)
+    }
+
+    fn is_silent(&self) -> bool {
+        let longest = Duration::from_millis(self.config.connect_ms_max);
+        let table = self.shared.table.lock();
+        let since = table.as_ref().and_then(|table| table.unanswered_since);
+        since.is_some_and(|since| self.env.now().saturating_duration_since(since) >= longest)
     }
 
     fn is_replaceable(&self) -> bool {
@@ -402,12 +408,18 @@ impl FramedConnection {
     /// which the kernel detects only after a while. The next call then gets a new connection, which either works or
     /// fails at once.
     fn retire_if_silent(&self) {
-        let longest = Duration::from_millis(self.config.connect_ms_max);
-        let table = self.shared.table.lock();
-        let since = table.as_ref().and_then(|table| table.unanswered_since);
-        if since.is_some_and(|since| self.env.now().saturating_duration_since(since) >= longest) {
-            self.shared.retired.store(true, Ordering::Release);
+        if self.is_silent() {
+            self.was_silent.store(true, Ordering::Release);
         }
+    }
+
+    /// Whether it can take calls, apart from the silence of the peer.
+    fn is_intact(&self) -> bool {
+        let (keyed, memory) = (self.keyed.as_ref(), self.shared.memory.as_ref());
+        self.shared.link.is_open()
+            && keyed.is_none_or(|(count, protection)| protection.key_count() == *count)
+            && !self.shared.retired.load(Ordering::Acquire)
+            && !memory.is_some_and(|memory| memory.is_full())
     }
 
     /// Adds a call to the table. Returns how many are under way with it. Gives the destinations back when the

@@ -172,7 +172,10 @@ async fn ask_a_deaf_peer(deadlines: Deadlines) -> Vec<StatusCode> {
         let _open = (stream, listener);
         std::future::pending::<()>().await;
     });
-    let client = fixture.endpoint();
+    let client = match deadlines {
+        Deadlines::OfHeartbeats => fixture.endpoint().for_heartbeats(),
+        Deadlines::Missed | Deadlines::Far => fixture.endpoint(),
+    };
     let caller = caller();
     let mut codes = Vec::new();
     for _ in 0..8 {
@@ -181,7 +184,7 @@ async fn ask_a_deaf_peer(deadlines: Deadlines) -> Vec<StatusCode> {
             fixture.deadline(),
         );
         let (deadline, given_up) = match deadlines {
-            Deadlines::Missed => (soon, far),
+            Deadlines::Missed | Deadlines::OfHeartbeats => (soon, far),
             Deadlines::Far => (far, soon),
         };
         let asked = client.ask::<Length>(&address, &caller, &0, deadline);
@@ -198,6 +201,8 @@ async fn ask_a_deaf_peer(deadlines: Deadlines) -> Vec<StatusCode> {
 #[derive(Clone, Copy)]
 enum Deadlines {
     Missed,
+    /// The same on the connection for heartbeats.
+    OfHeartbeats,
     /// The caller drops the call long before its deadline.
     Far,
 }
@@ -214,4 +219,11 @@ async fn a_silent_connection_is_left_also_when_callers_drop_their_calls() {
     let codes = ask_a_deaf_peer(Deadlines::Far).await;
     assert_eq!(codes[0], StatusCode::Cancelled);
     assert!(codes.contains(&StatusCode::Unreachable), "{codes:?}");
+}
+
+/// Protocol M10.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn heartbeats_keep_a_silent_connection_while_no_other_can_be_made() {
+    let codes = ask_a_deaf_peer(Deadlines::OfHeartbeats).await;
+    assert_eq!(codes, [StatusCode::DeadlineExceeded; 8]);
 }
