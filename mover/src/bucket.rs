@@ -51,6 +51,9 @@ const ENCODED: &AsciiSet = &NON_ALPHANUMERIC
 /// The same for keys, whose slashes stay.
 const ENCODED_KEY: &AsciiSet = &ENCODED.remove(b'/');
 
+/// How the names of the objects begin with which movers try a bucket. They get no files.
+pub(crate) const PROBE: &str = ".penstock-probe-";
+
 /// Why a request to a bucket has failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Failure {
@@ -113,6 +116,8 @@ pub(crate) struct Bucket {
     uses: Arc<Uses>,
     env: Env,
     pub(crate) pace: Pace,
+    /// Whether the service checks the condition of a DELETE.
+    checks_deletes: tokio::sync::OnceCell<bool>,
 }
 
 impl Bucket {
@@ -156,6 +161,7 @@ impl Bucket {
             uses: uses.clone(),
             env: env.clone(),
             pace: Pace::new(env, limits),
+            checks_deletes: tokio::sync::OnceCell::new(),
         })
     }
 

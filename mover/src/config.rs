@@ -40,7 +40,7 @@ pub struct MoverConfig {
     pub evict_after_s: u64,
     /// How to reach each bucket, for example { "s3://lake" = { endpoint = "https://minio:9000", region = "us-east-1", keys =
     /// "/etc/penstock/lake.keys", profile = "default", anonymous = false, requests_max = 128, requests_per_second = 0, bytes_per_second
-    /// = 0, requester_pays = false, kms_key = "" } }; `directory` names a directory of this machine whose files are the objects, for trying; a bucket that is not listed is
+    /// = 0, requester_pays = false, kms_key = "", unchecked_deletes = false } }; `directory` names a directory of this machine whose files are the objects, for trying; a bucket that is not listed is
     /// on Amazon S3, with the keys of the environment or of the machine's role.
     pub buckets: BTreeMap<String, BucketConfig>,
     /// Log filter, for example "mover=debug,info".
@@ -75,6 +75,8 @@ pub struct BucketConfig {
     pub requester_pays: bool,
     /// The id or ARN of the key with which the bucket encrypts uploads (SSE-KMS). Empty: the default of the bucket.
     pub kms_key: String,
+    /// Remove the objects of removed files although the service ignores `If-Match` in a DELETE.
+    pub unchecked_deletes: bool,
 }
 
 impl Default for BucketConfig {
@@ -91,6 +93,7 @@ impl Default for BucketConfig {
             bytes_per_second: 0,
             requester_pays: false,
             kms_key: String::new(),
+            unchecked_deletes: false,
         }
     }
 }

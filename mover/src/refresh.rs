@@ -22,7 +22,12 @@ use types::{
     upload::UploadedFile,
 };
 
-use crate::{bucket::Failure, duty::Duty, files::Files, space::Space};
+use crate::{
+    bucket::{Failure, PROBE},
+    duty::Duty,
+    files::Files,
+    space::Space,
+};
 
 /// Objects that one transaction compares with the files. A bucket sends up to 1000.
 const COMPARED_MAX: usize = 250;
@@ -97,6 +102,7 @@ impl Pages<'_> {
         for object in &mut objects {
             object.key.drain(..prefix.len());
         }
+        objects.retain(|object| !object.key.starts_with(PROBE));
         objects.sort_unstable_by(|one, other| one.key.cmp(&other.key));
         objects.dedup_by(|one, other| one.key == other.key);
         Ok(Some(objects))

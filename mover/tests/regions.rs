@@ -6,7 +6,7 @@ use std::{
     io::{BufRead as _, BufReader, Write as _},
     os::unix::fs::MetadataExt as _,
     process::{Command, Stdio},
-    sync::atomic::Ordering,
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -298,7 +298,9 @@ fn a_file_that_comes_back_while_its_object_is_removed_is_uploaded_again() {
     world.dataset(&["wait", "/data"]).expect_ok("wait");
     let (seen, deletes) = std::sync::mpsc::channel();
     world.counts.disturb(move |request| {
-        let is_held = *request.method == http::Method::DELETE && seen.send(()).is_ok();
+        let is_held = *request.method == http::Method::DELETE
+            && request.key == Some("a")
+            && seen.send(()).is_ok();
         Trouble {
             delay: Duration::from_secs(600 * u64::from(is_held)),
             ..Trouble::default()
@@ -315,6 +317,34 @@ fn a_file_that_comes_back_while_its_object_is_removed_is_uploaded_again() {
         world.dataset(&[verb, "/data"]).expect_ok(verb);
     }
     assert_eq!(world.text("a").as_deref(), Some("1"));
+}
+
+/// Protocol DS26.
+#[test]
+fn a_bucket_that_ignores_the_condition_of_a_delete_loses_objects_only_with_consent() {
+    let world = World::new(&SMALL);
+    world.bucket.put("a", "1", 1);
+    world.add(&["--upload"]);
+    let bucket = Arc::downgrade(&world.bucket);
+    world.counts.disturb(move |seen| {
+        if let (&http::Method::DELETE, Some(key), Some(bucket)) =
+            (seen.method, seen.key, bucket.upgrade())
+        {
+            bucket.remove(key);
+        }
+        Trouble::default()
+    });
+    fs::remove_file(world.path("a")).unwrap();
+    world.until_status("unchecked_deletes = true");
+    assert_eq!(world.bucket.keys(), ["a"]);
+    world.kill_mover(300);
+    let endpoint = world.endpoint();
+    world.start_mover_with(
+        300,
+        &format!("{{ endpoint = \"{endpoint}\", anonymous = true, unchecked_deletes = true }}"),
+    );
+    world.dataset(&["wait", "/data"]).expect_ok("wait");
+    assert_eq!(world.bucket.keys(), [""; 0]);
 }
 
 /// Protocol DS27.

@@ -1,6 +1,7 @@
 //! Loading, evicting and limits (protocol DS10 to DS12).
 
 use std::{
+    collections::BTreeSet,
     fs,
     io::Write as _,
     path::Path,
@@ -128,7 +129,7 @@ fn a_full_cache_is_healthy_and_makes_room_without_the_bucket() {
             .bucket
             .put(&object.to_string(), content(object, 4 << 20), 1);
     }
-    world.add(&["--keep"]);
+    world.add(&["--keep", "--prefetch", "1"]);
     world
         .dataset(&["load", "/data"])
         .expect_error(1, &["no room for"]);
@@ -143,18 +144,20 @@ fn a_full_cache_is_healthy_and_makes_room_without_the_bucket() {
 
     // What finds no room costs one request for all mounts.
     let (second, before) = (SecondMount::new(&world.cluster), world.counts.now());
+    let mut costs = Vec::new();
     for object in 0..60_u64 {
+        let gets = world.counts.now()[0];
         for top in [&*mount, second.path()] {
             assert!(
                 fs::read(top.join(format!("data/{object}"))).unwrap() == content(object, 4 << 20)
             );
         }
+        costs.push(world.counts.now()[0] - gets);
     }
+    // How many chunks were stored depends on when the nodes have reported.
+    assert_eq!(BTreeSet::from_iter(&costs), [&0, &1].into(), "{costs:?}");
     let [gets, bytes] = [0, 3].map(|at| world.counts.now()[at] - before[at]);
-    assert!(
-        (10..=22).contains(&gets) && bytes == gets * (4 << 20),
-        "{gets} {bytes}"
-    );
+    assert_eq!(bytes, gets * (4 << 20));
 
     world.counts.disturb(|_| Trouble {
         status: Some(http::StatusCode::SERVICE_UNAVAILABLE),

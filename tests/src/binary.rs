@@ -28,7 +28,15 @@ fn find() -> PathBuf {
     }
     // Cargo does not build the program of another package for a test, so an outdated one might be tested. `scripts/build` explains the options.
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let built = Command::new(cargo)
+    let mut build = Command::new(cargo);
+    // These describe the package of the test. The build script of `ring` depends on them, so nearly everything would be compiled again.
+    for (name, _) in std::env::vars_os() {
+        let text = name.to_string_lossy();
+        if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
+            build.env_remove(&name);
+        }
+    }
+    let built = build
         .args(["build", "--quiet", "--workspace", "--example", "loopback"])
         .args(["--bin", "penstock", "--bin", "penstock-mover"])
         .args([

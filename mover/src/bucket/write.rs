@@ -207,6 +207,39 @@ impl Bucket {
         }
     }
 
+    /// Makes sure that `remove` spares an object with another entity tag. The first call tries that with an empty object under this key.
+    ///
+    /// # Errors
+    /// `Refused` if it does not, unless the configuration accepts that.
+    pub(crate) async fn require_checked_deletes(
+        &self,
+        probe: &NewObject<'_>,
+    ) -> Result<(), Failure> {
+        let find_out = async || {
+            match self.put(probe, "", Bytes::new()).await {
+                // An earlier attempt may have left it.
+                Ok(_) | Err(Failure::Changed) => {}
+                Err(failure) => return Err(failure),
+            }
+            self.remove(probe, "\"00000000000000000000000000000000\"")
+                .await?;
+            match self.present(probe).await? {
+                Present::Nothing => Ok(false),
+                Present::Same(etag) | Present::Own(etag) | Present::Foreign(etag, _) => {
+                    self.remove(probe, &etag).await.map(|()| true)
+                }
+            }
+        };
+        if self.config.unchecked_deletes || *self.checks_deletes.get_or_try_init(find_out).await? {
+            return Ok(());
+        }
+        Err(Failure::Refused(format!(
+            "{} ignores If-Match in a DELETE, so it could remove what was just written under the same name; \
+             to accept that, set `unchecked_deletes = true` for this bucket in the configuration of the movers",
+            self.url
+        )))
+    }
+
     /// Looks which object is there now.
     pub(crate) async fn present(&self, object: &NewObject<'_>) -> Result<Present, Failure> {
         let url = path_of(object.key, &[]);

@@ -58,6 +58,12 @@ impl Uploads {
                 },
             );
         }
+        if !due.is_empty()
+            && let Err(status) = target.require_checked_deletes().await
+        {
+            note_failure(shown, &status);
+            return Ok(());
+        }
         for page in due
             .chunks(AT_ONCE)
             .take_while(|_| client.env.now() < now + LIMIT)
@@ -81,13 +87,7 @@ impl Uploads {
                         shown.waiting -= u64::from(!left.has_object());
                         noted.push((key.clone(), left));
                     }
-                    Err(status) => {
-                        let failure = format!(
-                            "cannot remove the object of a removed file: {}",
-                            status.message
-                        );
-                        shown.failure = Some(shortened(&failure).to_owned());
-                    }
+                    Err(status) => note_failure(shown, &status),
                 }
             }
             if !noted.is_empty() {
@@ -96,4 +96,12 @@ impl Uploads {
         }
         Ok(())
     }
+}
+
+fn note_failure(shown: &mut Upload, status: &Status) {
+    let failure = format!(
+        "cannot remove the object of a removed file: {}",
+        status.message
+    );
+    shown.failure = Some(shortened(&failure).to_owned());
 }

@@ -21,7 +21,7 @@ use types::{
 use super::Uploads;
 use crate::{
     answers::UploadedPart,
-    bucket::{Bucket, Failure, NewObject, Present},
+    bucket::{Bucket, Failure, NewObject, PROBE, Present},
 };
 
 /// Longer files are uploaded in parts of at least this size.
@@ -503,6 +503,16 @@ impl Target<'_> {
             is_sending,
             ..before.clone()
         }
+    }
+
+    /// Fails unless the bucket removes only the object that a request names by its entity tag (protocol DS26).
+    pub(super) async fn require_checked_deletes(&self) -> Result<(), Status> {
+        let probe = NewObject {
+            upload: self.upload.directory,
+            key: &self.key_of(&format!("{PROBE}{}", self.name)),
+            version: &self.name,
+        };
+        Ok(self.bucket.require_checked_deletes(&probe).await?)
     }
 
     /// Removes the object that a record stands for, and no other one. Returns the new record, which has an object only if that came from here
