@@ -13,8 +13,7 @@ use types::{
     acl::Acls,
     codec,
     data_set::{
-        DataSet, DataSetState, LeftOut, Listing, ObjectFile, SOURCE_ATTRIBUTE, STRIPE_SIZE, Source,
-        directory_of,
+        DataSet, LeftOut, Listing, ObjectFile, SOURCE_ATTRIBUTE, STRIPE_SIZE, Source, directory_of,
     },
     dentry::{NAME_LENGTH_MAX, Name},
     extension::Extensions,
@@ -29,7 +28,7 @@ use types::{
     version::TruncateVersion,
 };
 
-use super::removals::{is_uploaded, note_time};
+use super::removals::{is_uploaded, note_time, require_present};
 use crate::{
     error::{MetaError, Need},
     ops::{Context, Operation, check_superuser, names::unlink, naming},
@@ -81,22 +80,6 @@ impl Operation for ImportObjects {
             listing: import.listing,
             now_ns: ctx.now_ns,
         })
-    }
-}
-
-/// A data set and its directory.
-///
-/// # Errors
-/// Stale if it is being removed, alone or with a directory above it.
-pub(super) async fn require_present(
-    txn: &mut dyn Transaction,
-    id: InodeId,
-) -> Result<(DataSet, Inode), MetaError> {
-    let set = store::data_set::require(txn, id).await?;
-    let directory = store::inode::require(txn, id, ReadMode::Serializable).await?;
-    match set.state == DataSetState::Removing || directory.nlink == 0 && set.is_named {
-        true => Err(MetaError::Stale { inode: id }),
-        false => Ok((set, directory)),
     }
 }
 

@@ -12,8 +12,8 @@ use types::{
 };
 
 use super::{
-    import_objects::{last_name, remove_file, require_present},
-    removals::remove_uploaded,
+    import_objects::{last_name, remove_file},
+    removals::{remove_uploaded, require_present},
 };
 use crate::{
     error::MetaError,

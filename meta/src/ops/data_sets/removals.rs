@@ -4,6 +4,7 @@
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
+    data_set::{DataSet, DataSetState},
     id::InodeId,
     inode::{FileKind, Inode, InodeData},
     rpc::meta::{
@@ -14,7 +15,6 @@ use types::{
     user::Identity,
 };
 
-use super::import_objects::require_present;
 use crate::{
     error::MetaError,
     ops::{Context, Operation},
@@ -63,6 +63,22 @@ impl Operation for ListRemoved {
             }
         }
         Ok(reply)
+    }
+}
+
+/// A data set and its directory.
+///
+/// # Errors
+/// Stale if it is being removed, alone or with a directory above it.
+pub(super) async fn require_present(
+    txn: &mut dyn Transaction,
+    id: InodeId,
+) -> Result<(DataSet, Inode), MetaError> {
+    let set = store::data_set::require(txn, id).await?;
+    let directory = store::inode::require(txn, id, ReadMode::Serializable).await?;
+    match set.state == DataSetState::Removing || directory.nlink == 0 && set.is_named {
+        true => Err(MetaError::Stale { inode: id }),
+        false => Ok((set, directory)),
     }
 }
 
