@@ -102,11 +102,23 @@ impl Pages<'_> {
         for object in &mut objects {
             object.key.drain(..prefix.len());
         }
-        objects.retain(|object| !object.key.starts_with(PROBE));
+        objects.retain(|object| !is_probe(object));
         objects.sort_unstable_by(|one, other| one.key.cmp(&other.key));
         objects.dedup_by(|one, other| one.key == other.key);
         Ok(Some(objects))
     }
+}
+
+/// Whether a mover has made this object to try the bucket. Its name ends with the ids of a cluster and of a directory.
+fn is_probe(object: &ListedObject) -> bool {
+    let ids = object
+        .key
+        .strip_prefix(PROBE)
+        .and_then(|ids| ids.split_once('.'));
+    object.length == 0
+        && ids.is_some_and(|(cluster, directory)| {
+            u128::from_str_radix(cluster, 16).is_ok() && directory.parse::<u64>().is_ok()
+        })
 }
 
 /// Stands for a key or an object within this process.

@@ -337,7 +337,34 @@ fn a_bucket_that_ignores_the_condition_of_a_delete_loses_objects_only_with_conse
     fs::remove_file(world.path("a")).unwrap();
     world.until_status("unchecked_deletes = true");
     assert_eq!(world.bucket.keys(), ["a"]);
+    // As if the PUT of the probe came again after its DELETE.
     world.kill_mover(300);
+    let (seen, deletes) = std::sync::mpsc::channel();
+    world.counts.disturb(move |request| {
+        let is_delete = *request.method == http::Method::DELETE
+            && seen.send(request.key.map(str::to_owned)).is_ok();
+        Trouble {
+            status: is_delete.then_some(http::StatusCode::NO_CONTENT),
+            ..Trouble::default()
+        }
+    });
+    world.start_mover(300);
+    let probe = deletes
+        .recv_timeout(Duration::from_secs(60))
+        .unwrap()
+        .unwrap();
+    assert_eq!(
+        deletes
+            .recv_timeout(Duration::from_secs(60))
+            .unwrap()
+            .as_ref(),
+        Some(&probe)
+    );
+    // Two further looks ask no more, although the object of the probe was there.
+    assert!(deletes.recv_timeout(Duration::from_secs(5)).is_err());
+    world.kill_mover(300);
+    world.delay(0);
+    world.bucket.remove(&probe);
     let endpoint = world.endpoint();
     world.start_mover_with(
         300,

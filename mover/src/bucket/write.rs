@@ -195,14 +195,15 @@ impl Bucket {
         }
     }
 
-    /// Removes an object if it has this entity tag.
-    pub(crate) async fn remove(&self, object: &NewObject<'_>, etag: &str) -> Result<(), Failure> {
+    /// Removes an object if it has this entity tag. Returns false if the service says that it has no such object.
+    pub(crate) async fn remove(&self, object: &NewObject<'_>, etag: &str) -> Result<bool, Failure> {
         let (url, headers) = (path_of(object.key, &[]), self.condition(etag)?);
         match self
             .write(object, Method::DELETE, &url, headers, Bytes::new())
             .await
         {
-            Ok(_) | Err(Failure::Changed) => Ok(()),
+            Ok(_) => Ok(true),
+            Err(Failure::Changed) => Ok(false),
             Err(failure) => Err(failure),
         }
     }
@@ -221,12 +222,14 @@ impl Bucket {
                 Ok(_) | Err(Failure::Changed) => {}
                 Err(failure) => return Err(failure),
             }
-            self.remove(probe, "\"00000000000000000000000000000000\"")
+            let is_accepted = self
+                .remove(probe, "\"00000000000000000000000000000000\"")
                 .await?;
             match self.present(probe).await? {
                 Present::Nothing => Ok(false),
+                // Its presence alone proves nothing, because a PUT can arrive late.
                 Present::Same(etag) | Present::Own(etag) | Present::Foreign(etag, _) => {
-                    self.remove(probe, &etag).await.map(|()| true)
+                    self.remove(probe, &etag).await.map(|_| !is_accepted)
                 }
             }
         };
@@ -235,7 +238,7 @@ impl Bucket {
         }
         Err(Failure::Refused(format!(
             "{} ignores If-Match in a DELETE, so it could remove what was just written under the same name; \
-             to accept that, set `unchecked_deletes = true` for this bucket in the configuration of the movers",
+             to accept that, set `unchecked_deletes = true` for this bucket in the configuration of the movers, and restart them",
             self.url
         )))
     }
