@@ -29,7 +29,6 @@ use async_trait::async_trait;
 use kv::Transaction;
 use types::{
     dentry::Name,
-    extension::Extensions,
     id::{InodeId, NodeId, SessionId},
     inode::{Inode, InodeData, InodeFlags, Times},
     lease::Fact,
@@ -62,6 +61,8 @@ pub trait Operation: uses::Using {
     const RECORDED: bool;
     /// Whether the operation may create an inode.
     const MAKES_INODE: bool = false;
+    /// Whether the store is synced before the reply, also if it usually is only from time to time.
+    const DURABLE: bool = false;
     /// What the operation does if another client has the write lease of a file that it reads, although it changes nothing (protocol DU2).
     const READING: Reading = Reading::Attributes;
 
@@ -339,7 +340,7 @@ fn new_inode(ctx: &Context<'_>, owner: Ownership, data: InodeData) -> Inode {
         data_set: None,
         data,
         tree: owner.tree,
-        extensions: Extensions::NONE,
+        extensions: owner.extensions,
     }
 }
 

@@ -18,6 +18,7 @@ mod garbage;
 mod grants;
 mod hostile;
 mod idempotency;
+mod inner_trees;
 mod limits;
 mod locks;
 mod merging;

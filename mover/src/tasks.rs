@@ -350,12 +350,7 @@ fn check(
 ) -> Result<(), Status> {
     let refuse = |message| Err(Status::new(StatusCode::NotPermitted, message));
     let grant = incoming.limited().map(|limited| &limited.grant);
-    if grant.is_some_and(|grant| {
-        grant
-            .tree
-            .as_ref()
-            .is_some_and(|tree| Some(tree.top) != inode.tree)
-    }) {
+    if grant.is_some_and(|grant| !grant.covers(inode)) {
         return refuse("it lies outside of the tree of this key");
     }
     let is_admin = incoming

@@ -237,6 +237,7 @@ impl Disk {
             path: self.dir.display().to_string(),
             reads: rate(&self.reads.operations),
             writes: rate(&self.writes.operations),
+            uses_threads: self.engine.as_ref().is_ok_and(Engine::uses_threads),
         };
         (traffic, details)
     }

@@ -24,7 +24,8 @@ pub(crate) enum TreeVerb {
 #[derive(Debug, Clone, ClapArgs)]
 #[command(after_help = "\
 A key that is limited to a tree sees it as the root, and can reach nothing else. Files cannot be renamed or
-linked into another tree; `mv` copies them.
+linked into another tree; `mv` copies them. A tree can lie in a tree, one level deep. The key of the outer
+one also reaches the inner ones.
 
 Example:
   penstock admin tree create /vision --owner 1000:1000
@@ -60,7 +61,7 @@ pub(super) async fn named(cluster: &Cluster, path: &str) -> anyhow::Result<Tree>
     let top = cluster
         .with_client(async |client| find(client, path).await)
         .await?;
-    if top.tree != Some(top.id) {
+    if !top.is_top_of_tree() {
         bail!(
             "{path} is not the top of a tree; `penstock admin tree create` makes one of a new or empty directory"
         );
@@ -74,8 +75,8 @@ pub(super) async fn named(cluster: &Cluster, path: &str) -> anyhow::Result<Tree>
 async fn create(client: &Client, args: &TreeCreateArgs) -> anyhow::Result<Inode> {
     if let Some((above, name)) = args.path.trim_end_matches('/').rsplit_once('/') {
         let parent = find(client, &format!("{above}/")).await?;
-        if parent.tree.is_some() {
-            bail!("{above} is in a tree, and trees cannot be nested");
+        if parent.outer_tree().is_some() {
+            bail!("{above} is in an inner tree, and trees can be nested only one level deep");
         }
         let request = MkdirRequest {
             parent: parent.id,

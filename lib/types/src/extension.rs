@@ -64,8 +64,14 @@ impl Tag {
     /// In the reply to a `Follow`: when the request has arrived, in nanoseconds since 1970 on the clock of the server, as a `u64` (protocol LE12).
     pub const HEARD_AT: Self = Self::optional(9);
 
+    /// In an inode of an inner tree: the top of the outer tree, as an `InodeId` (protocol KU3).
+    pub const OUTER_TREE: Self = Self {
+        number: 10,
+        needs: Some(Release([0, 2, 0])),
+    };
+
     /// All tags that this release knows, with their names in `docs/internals/format/extensions.md`.
-    pub const ALL: [(Self, &str); 9] = [
+    pub const ALL: [(Self, &str); 10] = [
         (Self::CACHEABLE, "CACHEABLE"),
         (Self::WRITE_LEASE, "WRITE_LEASE"),
         (Self::CAPABILITIES, "CAPABILITIES"),
@@ -75,6 +81,7 @@ impl Tag {
         (Self::CHANGES_SINCE, "CHANGES_SINCE"),
         (Self::DIGESTS, "DIGESTS"),
         (Self::HEARD_AT, "HEARD_AT"),
+        (Self::OUTER_TREE, "OUTER_TREE"),
     ];
 
     /// A tag that older releases may ignore.
@@ -169,6 +176,16 @@ impl Extensions {
         }
         *self = Self::of(entries)?;
         Ok(())
+    }
+
+    /// The list without all other tags.
+    #[must_use]
+    pub fn only(&self, tag: Tag) -> Self {
+        let entry = self
+            .find(tag)
+            .ok()
+            .map(|index| self.entries()[index].clone());
+        Self(entry.map(|entry| Arc::new(Entries::from_iter([entry]))))
     }
 
     /// A list of tags without values.

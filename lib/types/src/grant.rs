@@ -93,10 +93,10 @@ impl Grant {
         self.tree.as_ref().map_or(ROOT_INODE, |tree| tree.top)
     }
 
-    /// Whether an inode belongs to the part of the file system that the client sees.
+    /// Whether an inode belongs to the part of the file system that the client sees. That includes the trees inside of its own.
     pub fn covers(&self, inode: &Inode) -> bool {
-        let tree = self.tree.as_ref();
-        tree.is_none_or(|tree| inode.tree == Some(tree.top))
+        let top = self.tree.as_ref().map(|tree| tree.top);
+        top.is_none() || top == inode.tree || top == inode.outer_tree()
     }
 
     /// Whether the client can act as this user.

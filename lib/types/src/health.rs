@@ -132,6 +132,8 @@ kinds! {
     UploadFailing = "upload-failing", Warning;
     /// Programs write a directory faster than it is uploaded.
     UploadBehind = "upload-behind", Warning;
+    /// Threads do the I/O of a disk, because io_uring is not available or not wanted. That needs more CPU.
+    DiskThreads = "disk-threads", Note;
 }
 
 impl Kind {

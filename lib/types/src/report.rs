@@ -102,6 +102,8 @@ pub struct DiskDetails {
     pub reads: u64,
     /// Writes per second, including those that other replicas forward.
     pub writes: u64,
+    /// Whether threads do its I/O instead of io_uring.
+    pub uses_threads: bool,
 }
 
 /// How much of a quota is used.

@@ -306,6 +306,15 @@ async fn a_client_is_asked_before_it_removes_a_file_that_it_does_not_expect() {
     assert!(!writer.reads(&attributes));
     drop(announced);
     assert!(writer.reads(&attributes));
+
+    // After an upgrade of the mount, the next process answers for the previous one.
+    let mut next = Client::new(&leases, WRITER).await;
+    let mut change = pin!(leases.change(author(WRITER), removal()));
+    assert!(change.as_mut().now_or_never().is_none());
+    assert_eq!(next.poll().await, [Fact::File(file)]);
+    assert!(change.as_mut().now_or_never().is_none());
+    assert!(next.poll().now_or_never().is_none());
+    assert!(change.now_or_never().is_some());
 }
 
 /// Protocol LE5.

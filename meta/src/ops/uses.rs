@@ -112,6 +112,11 @@ uses! {
     GetQuota(it): true, [it.inode => Use::Look];
     Reserve(it): true, [it.inode => Use::Write];
     Unreserve(it): true, [it.inode => Use::Write];
+    // These operations check that the caller is root, and that the directory is in an outer tree.
+    ProvideTree(it): false, [it.parent => Use::Change];
+    FindInnerTree(it): false, [it.parent => Use::Search];
+    RaiseLimits(it): false, [it.parent => Use::Change];
+    RemoveInnerTree(it): false, [it.parent => Use::Change];
 }
 
 impl Using for rpc::NoteUses {
@@ -138,5 +143,5 @@ macro_rules! not_for_grants {
 not_for_grants! {
     AcceptLoss, AddDataSet, BindUpload, ChangeDataSet, CreateTree, ImportObjects, LastBackup, ListDataSets, ListLacking,
     ListObjects, ListUploaded, ListUploads, NoteBackup, NoteUpload, PruneDataSet, RemoveTree, SetLayout,
-    ListLimits, SetQuota, MarkLacking, CorrectCounter, PruneObjects, DescribeObjects, PublishCopy, KeepFile
+    GetLimits, ListLimits, SetQuota, MarkLacking, CorrectCounter, PruneObjects, DescribeObjects, PublishCopy, KeepFile
 }

@@ -10,6 +10,7 @@
 use types::{
     acl::Acls,
     dentry::NAME_LENGTH_MAX,
+    extension::Extensions,
     id::InodeId,
     inode::{FileKind, Inode, InodeFlags},
     user::Identity,
@@ -165,6 +166,8 @@ pub struct Ownership {
     pub acls: Acls,
     /// The tree of its directory.
     pub tree: Option<InodeId>,
+    /// The extensions that it inherits.
+    pub extensions: Extensions,
 }
 
 /// Owner and permissions of what `who` creates in `parent`, from the requested mode and the umask. A default ACL of the
@@ -200,6 +203,7 @@ pub fn of_new(who: &Identity, parent: &Inode, kind: FileKind, mode: u32, umask: 
         mode,
         acls,
         tree: parent.tree,
+        extensions: parent.inherited(),
     }
 }
 
@@ -333,16 +337,18 @@ pub fn check_xattr(
     }
 }
 
+/// The attribute with the note of `ProvideTree`. `check_xattr` refuses its namespace, so no request can read or change it as an attribute.
+pub const TREE_NOTE: &[u8] = b"penstock.note";
+
 /// Whether a list of extended attributes shows this name to `who`.
 pub fn may_list_xattr(who: &Identity, name: &[u8]) -> bool {
-    who.uid == 0 || !name.starts_with(b"trusted.")
+    name != TREE_NOTE && (who.uid == 0 || !name.starts_with(b"trusted."))
 }
 
 #[cfg(test)]
 mod tests {
     use types::{
         acl::{Acl, ExtendedAcl, NamedRights},
-        extension::Extensions,
         id::InodeId,
         inode::{InodeData, InodeFlags, Times, WrittenBy},
         user::Groups,

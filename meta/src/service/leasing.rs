@@ -166,6 +166,9 @@ impl Namespace {
             true => Status::from(error).with_detail(Detail::Cacheable),
             false => Status::from(error),
         })?;
+        if M::DURABLE {
+            self.kv.sync().await.map_err(MetaError::from)?;
+        }
         let has_write_lease = match (M::written(request, &ran.response), lease.asking) {
             (Some(opened), Some(asking)) if granted.is_cacheable => {
                 self.grant_write_lease(caller, asking, opened, M::MAKES_INODE, ran.is_alone)

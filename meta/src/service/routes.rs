@@ -7,13 +7,14 @@ use types::{
     rpc::meta::{
         AcceptLoss, AddDataSet, Answer, BeginBackup, BindUpload, ChangeDataSet, CheckUpload, Close,
         CloseAll, CorrectCounter, CountUse, Create, CreateTree, CreateUnnamed, DescribeObjects,
-        EndBackup, GetAttr, GetLock, GetQuota, GetWriters, GetXattr, ImportObjects, KeepFile,
-        LastBackup, Link, ListDataSets, ListLacking, ListLimits, ListObjects, ListRemoved,
-        ListUploaded, ListUploads, ListXattrs, Lookup, LookupAll, MakeNode, MarkLacking, Mkdir,
-        NoteBackup, NoteUpload, NoteUses, Open, PruneDataSet, PruneObjects, Publish, PublishCopy,
-        ReadBackup, ReadDir, Recount, RemoveSmallTree, RemoveTree, RemoveXattr, Rename, Reserve,
-        Rmdir, Run, SetAttr, SetCache, SetLayout, SetQuota, SetXattr, StatFs, Symlink, Sync,
-        Unlink, Unreserve,
+        EndBackup, FindInnerTree, GetAttr, GetLimits, GetLock, GetQuota, GetWriters, GetXattr,
+        ImportObjects, KeepFile, LastBackup, Link, ListDataSets, ListLacking, ListLimits,
+        ListObjects, ListRemoved, ListUploaded, ListUploads, ListXattrs, Lookup, LookupAll,
+        MakeNode, MarkLacking, Mkdir, NoteBackup, NoteUpload, NoteUses, Open, ProvideTree,
+        PruneDataSet, PruneObjects, Publish, PublishCopy, RaiseLimits, ReadBackup, ReadDir,
+        Recount, RemoveInnerTree, RemoveSmallTree, RemoveTree, RemoveXattr, Rename, Reserve, Rmdir,
+        Run, SetAttr, SetCache, SetLayout, SetQuota, SetXattr, StatFs, Symlink, Sync, Unlink,
+        Unreserve,
     },
     status::Status,
 };
@@ -93,13 +94,18 @@ pub fn router(namespace: &Arc<Namespace>) -> Router {
         })
 }
 
-/// Routes the requests about quotas and cache directories.
+/// Routes the requests about quotas, cache directories and the trees that have them.
 fn limit_routes(namespace: &Arc<Namespace>) -> Router {
     let router = on::<SetQuota>(Router::new(), namespace);
     let router = on::<SetCache>(router, namespace);
     let router = on::<Recount>(router, namespace);
     let router = on::<ListLimits>(router, namespace);
+    let router = on::<GetLimits>(router, namespace);
     let router = on::<GetQuota>(router, namespace);
+    let router = on::<ProvideTree>(router, namespace);
+    let router = on::<FindInnerTree>(router, namespace);
+    let router = on::<RaiseLimits>(router, namespace);
+    let router = on::<RemoveInnerTree>(router, namespace);
     let router = on::<Reserve>(router, namespace);
     let router = on::<Unreserve>(router, namespace);
     let leases = namespace.leases.clone();

@@ -148,6 +148,11 @@ pub trait Device: Debug + Send + Sync + 'static {
     /// See `hold`.
     fn release(&self) {}
 
+    /// Whether a pool of threads does the I/O.
+    fn uses_threads(&self) -> bool {
+        false
+    }
+
     /// The free space of the file system in bytes.
     async fn available_bytes(&self) -> io::Result<u64>;
 

@@ -464,6 +464,11 @@ impl Engine {
         }
     }
 
+    /// Whether a pool of threads does the I/O instead of io_uring.
+    pub fn uses_threads(&self) -> bool {
+        self.inner.slots.device().uses_threads()
+    }
+
     /// Collects device operations until the returned guard is dropped, and then submits them together: submitting eight
     /// operations costs as much as submitting one. Hold the guard only while starting operations, never while waiting
     /// for them.

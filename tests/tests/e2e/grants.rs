@@ -131,7 +131,9 @@ fn a_team_sees_its_tree_as_the_root() {
     let own = cluster.mount();
     write(&own.join("outside"), "outside", 0o666);
     admin(&cluster, "tree create /vision --owner 1000:1000").expect_ok("tree create");
-    admin(&cluster, "tree create /vision/inner").expect_error(1, &["nested"]);
+    admin(&cluster, "tree create /outer").expect_ok("tree create");
+    admin(&cluster, "tree create /outer/inner").expect_ok("tree create");
+    admin(&cluster, "tree create /outer/inner/deeper").expect_error(1, &["nested"]);
     fs::create_dir_all(own.join("full/of names")).expect("a directory can be made");
     admin(&cluster, "tree create /full").expect_error(1, &["not empty"]);
     admin(&cluster, "access invite client --name x --tree /full")

@@ -7,7 +7,7 @@ use clap::{Args as ClapArgs, Subcommand};
 use client::Client;
 use types::{
     limit::{LimitId, LimitKind, LimitedDirectory, Limits},
-    rpc::meta::{ListLimits, SetLimitsRequest},
+    rpc::meta::{GetLimits, ListLimits, SetLimitsRequest},
     status::StatusCode,
     user::Identity,
 };
@@ -177,8 +177,8 @@ async fn change(
     json: bool,
 ) -> anyhow::Result<()> {
     let top = find(client, path).await?.id;
-    let own = |all: Vec<LimitedDirectory>| all.into_iter().find(|it| it.id.top == top);
-    let old = own(all(client, kind).await?).map(|it| it.limits);
+    let id = LimitId { kind, top };
+    let old = ask::<GetLimits>(client, &id).await?.map(|it| it.limits);
     let limits = wanted(Limits {
         path: path.to_owned(),
         is_complete: false,
@@ -203,7 +203,7 @@ async fn change(
         ),
         Err(status) => bail!("cannot change the limits of {path}: {}", status.message),
     }
-    match (own(all(client, kind).await?), kind) {
+    match (ask::<GetLimits>(client, &id).await?, kind) {
         (now, _) if json => return out::json(&now),
         (Some(now), _) => table(kind, &[now]),
         (None, LimitKind::Quota) => out::say(&format!("{path} has no quota of its own now")),

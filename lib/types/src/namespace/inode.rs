@@ -9,7 +9,7 @@ use super::acl::Acls;
 use crate::{
     cluster::layout::Layout,
     codec::{DecodeError, Versioned},
-    extension::{Extensions, TooNew},
+    extension::{Extensions, Tag, TooNew},
     id::{ClientId, InodeId},
     version::TruncateVersion,
 };
@@ -354,6 +354,39 @@ impl Inode {
             InodeData::File { written_by, .. } => written_by.others_since(client, since_ns),
             _ => false,
         }
+    }
+
+    /// Whether it is the top directory of a tree.
+    pub fn is_top_of_tree(&self) -> bool {
+        self.tree == Some(self.id)
+    }
+
+    /// The tree in which its own tree lies, by the top directory (protocol KU3).
+    pub fn outer_tree(&self) -> Option<InodeId> {
+        self.extensions.get(Tag::OUTER_TREE).ok().flatten()
+    }
+
+    /// Makes an empty directory the top of a tree. If it is in a tree, that becomes its outer one.
+    ///
+    /// # Errors
+    /// When it is in an inner tree already, or its extensions are full.
+    pub fn begin_tree(&mut self) -> Result<(), &'static str> {
+        if self.outer_tree().is_some() {
+            return Err(
+                "the directory is in an inner tree, and trees can be nested only one level deep",
+            );
+        }
+        if let Some(outer) = self.tree {
+            let noted = self.extensions.set(Tag::OUTER_TREE, &outer);
+            noted.map_err(|_| "the directory has too many extensions")?;
+        }
+        self.tree = Some(self.id);
+        Ok(())
+    }
+
+    /// The extensions that a new inode gets from this directory.
+    pub fn inherited(&self) -> Extensions {
+        self.extensions.only(Tag::OUTER_TREE)
     }
 
     /// See `InodeFlags::REPLACEABLE`.

@@ -8,6 +8,7 @@ mod leases;
 mod limits;
 mod peers;
 mod publishing;
+mod trees;
 
 use serde::{Deserialize, Serialize};
 
@@ -31,6 +32,7 @@ pub use self::{
         RecallWait, TellRequest,
     },
     publishing::{CreateUnnamedRequest, PublishRequest, UNNAMED_MAX},
+    trees::{InnerTree, ProvideTreeRequest, RaiseLimitsRequest, TreeLimits},
 };
 use crate::{
     capability::Capability,
@@ -223,6 +225,17 @@ methods! { Meta:
     CorrectCounter = 88, "meta.correct_counter", Correction => (), by ADMINS;
     /// Sums up a part of what is below a directory. It recalls no lease.
     SumUsage = 89, "meta.sum_usage", UsageRequest => UsageReply, by ADMINS;
+    /// The quota or the cache that was set on this very directory.
+    GetLimits = 97, "meta.get_limits", LimitId => Option<LimitedDirectory>, by ADMINS;
+    /// Makes a tree with limits inside of a tree, or returns the one that has the name (protocol KU2). This and the following methods are for
+    /// root in the outer tree (protocol KU4). Their changes are durable when they return.
+    ProvideTree = 98, "meta.provide_tree", ProvideTreeRequest => InnerTree, by CLIENTS;
+    /// The inner tree with this name, if there is one.
+    FindInnerTree = 99, "meta.find_inner_tree", NameRequest => Option<InnerTree>, by CLIENTS;
+    /// Raises the limits of an inner tree, and never lowers one (protocol KU5).
+    RaiseLimits = 100, "meta.raise_limits", RaiseLimitsRequest => Option<InnerTree>, by CLIENTS;
+    /// Like `RemoveTree`. Returns false and changes nothing if no inner tree has this name.
+    RemoveInnerTree = 101, "meta.remove_inner_tree", NameRequest => bool, by CLIENTS;
 }
 
 /// The most names in a request of `LookupAll`.

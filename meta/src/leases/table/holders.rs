@@ -175,7 +175,16 @@ impl Table {
             if let Fact::File(inode) = fact {
                 // Never replaced by the end of the lease, because the client has to answer it.
                 if !is_author || author.is_some_and(|author| author.expected != Some(*inode)) {
-                    notified.push((*id, term.notify(fact.clone(), now)));
+                    // An earlier term of the author may be that of a dead process, and would never answer. The present one knows the same open files.
+                    let present = self.current.get(&term.client).filter(|_| is_author);
+                    let is_alive =
+                        |id: &&TermId| self.terms.get(id).is_some_and(|term| term.until > now);
+                    let id = *present.filter(is_alive).unwrap_or(id);
+                    notified.extend(
+                        self.terms
+                            .get_mut(&id)
+                            .map(|term| (id, term.notify(fact.clone(), now))),
+                    );
                 }
                 return true;
             }

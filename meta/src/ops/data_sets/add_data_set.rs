@@ -67,6 +67,7 @@ impl Operation for AddDataSet {
             mode: directory_mode(set.options.mode),
             acls: types::acl::Acls::default(),
             tree: above.tree,
+            extensions: above.inherited(),
         };
         let mut directory = Inode {
             nlink: 0,

@@ -58,7 +58,7 @@ impl Operation for ImportObjects {
         for object in objects {
             steps.extend(compare(txn, &set, object, request.listed_ns).await?);
         }
-        let mut import = Import::new(ctx, set.clone(), directory.tree, request.applies, &steps)?;
+        let mut import = Import::new(ctx, set.clone(), &directory, request.applies, &steps)?;
         let (fork, before) = (&ctx.fork(), &import);
         kv::rehearse(txn, &steps, |txn, step| {
             let mut import = Import {
@@ -175,6 +175,8 @@ struct Import<'a> {
     listing: Listing,
     /// The tree of its directory.
     tree: Option<InodeId>,
+    /// What its inodes inherit from that directory.
+    extensions: Extensions,
     /// The changes are made, and not only counted.
     applies: bool,
     /// The layout of the files, with the widest stripe.
@@ -195,7 +197,7 @@ impl<'a> Import<'a> {
     fn new(
         ctx: &'a Context<'a>,
         set: DataSet,
-        tree: Option<InodeId>,
+        directory: &Inode,
         applies: bool,
         steps: &[Step<'_>],
     ) -> Result<Self, MetaError> {
@@ -216,7 +218,8 @@ impl<'a> Import<'a> {
             ctx,
             set,
             listing: Listing::default(),
-            tree,
+            tree: directory.tree,
+            extensions: directory.inherited(),
             applies,
             layout: layout.ok_or(MetaError::NoChains)?,
             ids: ctx.more_inodes.iter(),
@@ -401,7 +404,7 @@ impl<'a> Import<'a> {
             data_set: Some(self.set.directory),
             data,
             tree: self.tree,
-            extensions: Extensions::NONE,
+            extensions: self.extensions.clone(),
         })
     }
 

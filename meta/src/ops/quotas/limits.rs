@@ -8,8 +8,8 @@ use types::{
     inode::{FileKind, Inode, InodeData},
     limit::{LimitId, LimitKind, LimitedDirectory, Limits},
     rpc::meta::{
-        GetQuota, InodeRequest, ListLimits, Recount, RecountReply, RecountRequest, SetCache,
-        SetLimitsRequest, SetQuota,
+        GetLimits, GetQuota, InodeRequest, ListLimits, Recount, RecountReply, RecountRequest,
+        SetCache, SetLimitsRequest, SetQuota,
     },
 };
 
@@ -76,7 +76,7 @@ fn check(kind: LimitKind, top: &Inode, limits: &Limits) -> Result<(), MetaError>
 }
 
 /// Returns whether everything below the directory is counted rightly now.
-async fn set(
+pub(crate) async fn set(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
     kind: LimitKind,
@@ -259,6 +259,22 @@ impl Operation for GetQuota {
         // The caller may not be allowed to see the directories above.
         limits.path.clear();
         shown(txn, ctx, id, limits).await.map(Some)
+    }
+}
+
+#[async_trait]
+impl Operation for GetLimits {
+    const RECORDED: bool = false;
+
+    async fn run(
+        txn: &mut dyn Transaction,
+        ctx: &Context<'_>,
+        id: &LimitId,
+    ) -> Result<Option<LimitedDirectory>, MetaError> {
+        match limit::load(txn, *id).await? {
+            Some(limits) => shown(txn, ctx, *id, limits).await.map(Some),
+            None => Ok(None),
+        }
     }
 }
 

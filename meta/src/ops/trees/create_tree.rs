@@ -1,4 +1,4 @@
-//! Makes an empty directory the top of a tree (protocol AU21). This conflicts with every transaction that creates a name in the directory, so
+//! Makes an empty directory the top of a tree (protocol AU21, KU3). This conflicts with every transaction that creates a name in the directory, so
 //! all inodes below the top belong to the tree.
 
 use async_trait::async_trait;
@@ -32,22 +32,23 @@ impl Operation for CreateTree {
         }
         let (inode, mode) = (request.inode, ReadMode::Serializable);
         let mut top = resolve::directory(txn, ctx.identity(), inode, mode).await?;
-        match top.tree {
-            Some(tree) if tree == inode => return shown(txn, top).await,
-            Some(_) => return refused("the directory is in a tree, and trees cannot be nested"),
-            None if inode == ROOT_INODE => return refused("the root directory cannot be a tree"),
-            None if top.data_set.is_some() => {
-                return refused("the directory belongs to a data set");
-            }
-            None => {}
+        if top.is_top_of_tree() {
+            return shown(txn, top).await;
         }
+        if inode == ROOT_INODE {
+            return refused("the root directory cannot be a tree");
+        }
+        if top.data_set.is_some() {
+            return refused("the directory belongs to a data set");
+        }
+        top.begin_tree()
+            .map_err(|reason| MetaError::InvalidArgument { reason })?;
         let sets = store::data_set::all(txn).await?;
         // A data set gets its name when it is listed.
         let is_coming = sets.iter().any(|set| !set.is_named && set.parent == inode);
         if is_coming || !store::dentry::is_empty(txn, inode).await? {
             return Err(MetaError::NotEmpty { inode });
         }
-        top.tree = Some(inode);
         top.times.changed(ctx.now_ns);
         store::inode::store(txn, &top);
         shown(txn, top).await

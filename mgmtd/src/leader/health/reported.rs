@@ -30,6 +30,7 @@ impl Judge<'_> {
         self.stores();
         self.settings();
         self.restarts();
+        self.threads();
         self.quotas();
         self.releases();
     }
@@ -235,6 +236,25 @@ impl Judge<'_> {
                 remedy += ". A new disk needs no restart, but `penstock admin disk init DIR` on its machine";
             }
             self.add(Kind::RestartNeeded, format!("node {node}"), text, remedy);
+        }
+    }
+
+    fn threads(&mut self) {
+        let slow = self.facts.details.iter();
+        let slow = slow.filter(|(_, it)| it.disks.iter().any(|disk| disk.uses_threads));
+        let nodes: Vec<String> = slow.map(|(node, _)| node.to_string()).collect();
+        if !nodes.is_empty() {
+            let text = format!(
+                "the disks of these nodes use threads instead of io_uring, which needs more CPU: {}",
+                some_of(nodes.into_iter())
+            );
+            let remedy = "their logs say why. A container needs the seccomp profile Unconfined, and the sysctl kernel.io_uring_disabled must be 0";
+            self.add(
+                Kind::DiskThreads,
+                String::from("disks"),
+                text,
+                remedy.to_owned(),
+            );
         }
     }
 

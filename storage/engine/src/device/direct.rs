@@ -60,6 +60,10 @@ impl DirectDevice {
 
 #[async_trait]
 impl Device for DirectDevice {
+    fn uses_threads(&self) -> bool {
+        true
+    }
+
     async fn list(&self) -> io::Result<Vec<(FileId, u64)>> {
         self.with_files(Files::list).await
     }

@@ -250,6 +250,10 @@ impl Device for WatchedDevice {
         self.inner.release();
     }
 
+    fn uses_threads(&self) -> bool {
+        self.inner.uses_threads()
+    }
+
     async fn available_bytes(&self) -> io::Result<u64> {
         self.inner.available_bytes().await
     }

@@ -1,0 +1,230 @@
+//! Provides, limits and removes the trees inside of a tree (protocol KU2 to KU5). Each is one transaction.
+//!
+//! The requests name a directory of the outer tree. So the key of an inner tree reaches none of this, and no key can change its own tree.
+
+use async_trait::async_trait;
+use kv::{ReadMode, Transaction};
+use types::{
+    acl::Acls,
+    id::InodeId,
+    inode::Inode,
+    limit::{LimitId, LimitKind, Limits},
+    rpc::meta::{
+        FindInnerTree, InnerTree, Mkdir, MkdirRequest, NameRequest, ProvideTree,
+        ProvideTreeRequest, RaiseLimits, RaiseLimitsRequest, RemoveInnerTree, RemoveTree,
+        SetLimitsRequest, TreeLimits,
+    },
+};
+
+use crate::{
+    error::MetaError,
+    ops::{Context, Operation, quotas::limits, resolve, resolve::NameLookup},
+    rules::permission::TREE_NOTE,
+    store,
+    store::limit,
+};
+
+/// The longest note. It is part of each reply.
+const NOTE_BYTES_MAX: usize = 1024;
+
+#[async_trait]
+impl Operation for ProvideTree {
+    /// Otherwise a late copy of the request could bring a removed tree back.
+    const RECORDED: bool = true;
+    const MAKES_INODE: bool = true;
+    const DURABLE: bool = true;
+
+    fn first_reads(request: &ProvideTreeRequest) -> Vec<Vec<u8>> {
+        resolve::keys_to_change(request.parent, &request.name)
+    }
+
+    async fn run(
+        txn: &mut dyn Transaction,
+        ctx: &Context<'_>,
+        request: &ProvideTreeRequest,
+    ) -> Result<InnerTree, MetaError> {
+        let parent = request.parent;
+        if let Some(top) = find(txn, ctx, parent, &request.name).await? {
+            return describe(txn, top.id).await;
+        }
+        if request.note.len() > NOTE_BYTES_MAX {
+            return Err(MetaError::InvalidArgument {
+                reason: "the note is too long",
+            });
+        }
+        check_unlimited(txn, parent).await?;
+        let top = make_top(txn, ctx, request).await?;
+        let wanted = request.limits;
+        let labelled = |bytes, files| Limits {
+            bytes,
+            files,
+            path: request.label.clone(),
+            ..Limits::default()
+        };
+        let quota = labelled(wanted.bytes, wanted.files);
+        set(txn, ctx, LimitKind::Quota, top, quota).await?;
+        if wanted.cache_bytes.is_some() {
+            let cache = labelled(wanted.cache_bytes, None);
+            set(txn, ctx, LimitKind::Cache, top, cache).await?;
+        }
+        describe(txn, top).await
+    }
+}
+
+async fn make_top(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    request: &ProvideTreeRequest,
+) -> Result<InodeId, MetaError> {
+    let directory = MkdirRequest {
+        parent: request.parent,
+        name: request.name.clone(),
+        mode: request.mode,
+        umask: 0,
+    };
+    let made = Mkdir::run(txn, ctx, &directory).await?.inode.id;
+    let mut top = store::inode::require(txn, made, ReadMode::Serializable).await?;
+    (top.mode, top.acls) = (request.mode & 0o7777, Acls::default());
+    top.begin_tree()
+        .map_err(|reason| MetaError::InvalidArgument { reason })?;
+    top.note_extras();
+    store::xattr::store(txn, made, TREE_NOTE, request.note.as_bytes());
+    store::inode::store(txn, &top);
+    Ok(made)
+}
+
+#[async_trait]
+impl Operation for FindInnerTree {
+    const RECORDED: bool = false;
+
+    async fn run(
+        txn: &mut dyn Transaction,
+        ctx: &Context<'_>,
+        request: &NameRequest,
+    ) -> Result<Option<InnerTree>, MetaError> {
+        match find(txn, ctx, request.parent, &request.name).await? {
+            Some(top) => describe(txn, top.id).await.map(Some),
+            None => Ok(None),
+        }
+    }
+}
+
+#[async_trait]
+impl Operation for RaiseLimits {
+    const RECORDED: bool = false;
+    const DURABLE: bool = true;
+
+    async fn run(
+        txn: &mut dyn Transaction,
+        ctx: &Context<'_>,
+        request: &RaiseLimitsRequest,
+    ) -> Result<Option<InnerTree>, MetaError> {
+        let Some(Inode { id: top, .. }) = find(txn, ctx, request.parent, &request.name).await?
+        else {
+            return Ok(None);
+        };
+        check_unlimited(txn, request.parent).await?;
+        let wanted = request.limits;
+        for (kind, bytes, files) in [
+            (LimitKind::Quota, wanted.bytes, wanted.files),
+            (LimitKind::Cache, wanted.cache_bytes, None),
+        ] {
+            if let Some(old) = limit::load(txn, LimitId { kind, top }).await? {
+                let raised = Limits {
+                    bytes: old.bytes.map(|old| old.max(bytes.unwrap_or(0))),
+                    files: old.files.map(|old| old.max(files.unwrap_or(0))),
+                    ..old
+                };
+                set(txn, ctx, kind, top, raised).await?;
+            }
+        }
+        describe(txn, top).await.map(Some)
+    }
+}
+
+#[async_trait]
+impl Operation for RemoveInnerTree {
+    const RECORDED: bool = true;
+    const DURABLE: bool = true;
+
+    async fn run(
+        txn: &mut dyn Transaction,
+        ctx: &Context<'_>,
+        request: &NameRequest,
+    ) -> Result<bool, MetaError> {
+        if find(txn, ctx, request.parent, &request.name)
+            .await?
+            .is_none()
+        {
+            return Ok(false);
+        }
+        RemoveTree::run(txn, ctx, request).await.map(|()| true)
+    }
+}
+
+/// Checks that the caller may manage the trees in a directory. Returns the top of the one with this name.
+async fn find(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    parent: InodeId,
+    name: &[u8],
+) -> Result<Option<Inode>, MetaError> {
+    let refused = |reason| Err(MetaError::NotPermitted { reason });
+    if ctx.identity().uid != 0 {
+        return refused("only the superuser can manage the trees inside of a tree");
+    }
+    let (directory, named) = match resolve::lookup_name(txn, ctx.identity(), parent, name).await? {
+        NameLookup::Free(directory) => (directory, None),
+        NameLookup::Taken(found) => (found.directory, Some(found.inode)),
+    };
+    if directory.tree.is_none() || directory.outer_tree().is_some() {
+        return refused("the directory must be in a tree, and not in an inner one");
+    }
+    Ok(named.filter(Inode::is_top_of_tree))
+}
+
+/// An inner tree counts only for its own quota, so a client could escape the one that an operator has given to the outer tree.
+async fn check_unlimited(txn: &mut dyn Transaction, parent: InodeId) -> Result<(), MetaError> {
+    let tops = limit::load_member(txn, parent).await?.tops;
+    match (tops.quota, tops.cache) {
+        (None, None) => Ok(()),
+        _ => Err(MetaError::NotPermitted {
+            reason: "the outer tree has a quota or is a cache, and an inner tree would escape these limits",
+        }),
+    }
+}
+
+async fn set(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    kind: LimitKind,
+    top: InodeId,
+    limits: Limits,
+) -> Result<(), MetaError> {
+    let request = SetLimitsRequest {
+        top,
+        limits: Some(limits),
+        includes_content: false,
+    };
+    limits::set(txn, ctx, kind, &request).await.map(drop)
+}
+
+async fn describe(txn: &mut dyn Transaction, top: InodeId) -> Result<InnerTree, MetaError> {
+    let id = |kind| LimitId { kind, top };
+    let quota = limit::load(txn, id(LimitKind::Quota))
+        .await?
+        .unwrap_or_default();
+    let cache = limit::load(txn, id(LimitKind::Cache))
+        .await?
+        .unwrap_or_default();
+    let note = store::xattr::load(txn, top, TREE_NOTE).await?;
+    Ok(InnerTree {
+        top,
+        limits: TreeLimits {
+            bytes: quota.bytes,
+            files: quota.files,
+            cache_bytes: cache.bytes,
+        },
+        note: String::from_utf8_lossy(&note.unwrap_or_default()).into_owned(),
+    })
+}
