@@ -29,7 +29,7 @@ use common::{
     trace::{self, Subject},
 };
 use discovery::OPERATION_LIMIT;
-use files::{FileSystem, HandleId, Needs, WriteOptions};
+use files::{FileSystem, HandleId, Needs, Tenant, WriteOptions};
 use fuse_session::{Entry, Header, Limits, Message, Offer, Reply};
 use tokio::runtime::Handle;
 use types::{
@@ -209,6 +209,14 @@ impl Adapter {
         self.core.top.inode(number)
     }
 
+    /// The tenant for which a request counts.
+    fn tenant(&self, header: Header) -> Tenant {
+        self.core
+            .files
+            .cache()
+            .tenant(header.uid, self.inode(header.inode))
+    }
+
     /// Who makes a request about a name in a directory, and which name.
     fn named(&self, header: Header, name: &[u8]) -> (Identity, InodeId, Vec<u8>) {
         let directory = self.inode(header.inode);
@@ -237,7 +245,7 @@ impl Adapter {
         W: FnOnce(Arc<Core>) -> F + Send + 'static,
         F: Future<Output = ()> + Send + 'static,
     {
-        let user = header.uid;
+        let user = self.tenant(header);
         self.start(origin, operation, move |core| async move {
             let waiting = trace::step("limit of requests", Subject::None);
             // If this fails, the time limit of the operation has passed, and its first step returns the error.

@@ -221,7 +221,7 @@ impl Core {
         name: &[u8],
     ) -> Option<Option<(Inode, Since)>> {
         // No server lists the virtual files.
-        if self.rings_of(directory, name).is_some() {
+        if virtual_files::may_be_virtual(directory, name) {
             return None;
         }
         let found = self.files.cached_name(directory, name)?;
@@ -370,7 +370,7 @@ impl Core {
         let inodes = &self.cache.inodes;
         match listed.await {
             Ok(mut listing) => {
-                self.hide_namesake(inode, &mut listing);
+                self.hide_namesake(inode, &mut listing).await;
                 inodes.saw_directory(inode, listing.since.asked);
                 Ok(listing)
             }

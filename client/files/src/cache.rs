@@ -29,6 +29,7 @@ use self::{
     inode::{Attributes, InodeState},
     record::SharedState,
 };
+use crate::tables::user_limits::{Scope, Tenant};
 
 /// An inode that is neither open nor pinned is dropped after so many others were added. About 4 MB, or more with ACLs.
 const UNUSED_MAX: usize = 8192;
@@ -178,7 +179,14 @@ impl Cache {
         Some(known.with(|known| question(&known.inode, known.since)))
     }
 
-    /// The same if they are valid. They do not include the writes of this client that are not reported.
+    /// The tenant for which a request of this user about an inode counts.
+    pub fn tenant(&self, user: u32, inode: InodeId) -> Tenant {
+        let tree = self.last_known(inode, |known, _| known.tree).flatten();
+        let scope = tree.map_or(Scope::Host, Scope::Tree);
+        Tenant { user, scope }
+    }
+
+    /// The same as `last_known` if the attributes are valid. They do not include the writes of this client that are not reported.
     pub fn valid<T>(&self, inode: InodeId, question: impl FnOnce(&Inode, Since) -> T) -> Option<T> {
         self.last_known(inode, |known, since| {
             let since = since.filter(|it| !self.leases.left(&Fact::Inode(inode), *it).is_zero())?;

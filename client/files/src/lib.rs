@@ -96,7 +96,7 @@ pub use self::{
     page_cache::PageCache,
     tables::{
         handles::{Access, HandleId},
-        user_limits::{Needs, Permit, UserPermits},
+        user_limits::{Needs, Permit, Scope, Tenant, UserPermits},
     },
     takeover::Resumed,
 };
@@ -398,7 +398,7 @@ impl FileSystem {
     ///
     /// # Errors
     /// `DeadlineExceeded` when the operation reaches its time limit first.
-    pub async fn admit(&self, user: u32, needs: Needs) -> Result<Permit, Status> {
+    pub async fn admit(&self, user: Tenant, needs: Needs) -> Result<Permit, Status> {
         let permit = self.ctx.user_limits.permit(user, needs);
         operation::wait(self.env(), permit).await
     }
@@ -413,7 +413,7 @@ impl FileSystem {
     ///
     /// # Errors
     /// `DeadlineExceeded` when the operation reaches its time limit first.
-    pub async fn reserve_read(&self, user: u32, bytes: usize) -> Result<Permit, Status> {
+    pub async fn reserve_read(&self, user: Tenant, bytes: usize) -> Result<Permit, Status> {
         let permit = self.ctx.user_limits.read_memory(user, bytes);
         operation::wait(self.env(), permit).await
     }

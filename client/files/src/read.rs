@@ -261,7 +261,8 @@ impl Reads {
                 return Ok((kept, Found::All));
             }
             let range = offset..offset + length as u64;
-            let may_fetch = !self.ctx.user_limits.is_short(handle.identity.uid);
+            let tenant = ctx.cache.tenant(handle.identity.uid, file.inode);
+            let may_fetch = !ctx.user_limits.is_short(tenant);
             let fetched = self.ctx.read_ahead.read(file, &range, may_fetch);
             if let Some(fetched) = fetched.await? {
                 return Ok((fetched, Found::All));

@@ -6,7 +6,7 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-/// A name that exists only in the root of a Penstock mount.
+/// A name that exists in the root of a Penstock mount, and in the tops of its trees and data sets.
 const MARK: &str = "3fs-virt/socket";
 
 /// The directory at or above `path` where a Penstock file system is mounted. `None` if there is none.
@@ -24,19 +24,20 @@ pub fn above(path: &Path) -> Option<PathBuf> {
     let is_plain = !absolute
         .components()
         .any(|part| part == Component::ParentDir);
-    let named = is_plain.then(|| nearest_root(&absolute, device)).flatten();
-    named.or_else(|| nearest_root(&fs::canonicalize(existing).ok()?, device))
+    let named = is_plain.then(|| highest_root(&absolute, device)).flatten();
+    named.or_else(|| highest_root(&fs::canonicalize(existing).ok()?, device))
 }
 
-/// The nearest directory at or above `path` that is the root of a mount on this device.
-fn nearest_root(path: &Path, device: u64) -> Option<PathBuf> {
+/// The highest directory at or above `path` that has the mark on this device.
+fn highest_root(path: &Path, device: u64) -> Option<PathBuf> {
     let is_root = |directory: &&Path| {
         let mark = fs::symlink_metadata(directory.join(MARK));
         mark.is_ok_and(|mark| mark.is_symlink() && mark.dev() == device)
     };
     // The components are without a slash at the end.
     path.ancestors()
-        .find(is_root)
+        .filter(is_root)
+        .last()
         .map(|root| root.components().collect())
 }
 
@@ -61,9 +62,10 @@ mod tests {
         let directory = fs::canonicalize(env::temp_dir()).unwrap().join(name);
         let root = directory.join("mnt");
         fs::create_dir_all(root.join("3fs-virt")).unwrap();
-        fs::create_dir(root.join("data")).unwrap();
+        fs::create_dir_all(root.join("data/3fs-virt")).unwrap();
         for (target, link) in [
             ("/nowhere", root.join(MARK)),
+            ("/nowhere", root.join("data").join(MARK)),
             ("/proc", root.join("other-device")),
             ("mnt", directory.join("alias")),
             ("mnt/data", directory.join("inside")),

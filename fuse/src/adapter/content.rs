@@ -42,7 +42,7 @@ impl Adapter {
         let flags = arguments.flags.cast_signed();
         // Only reads that go past the page cache have an owner (fuse_direct_io in Linux).
         let fills_pages = arguments.read_flags & abi::FUSE_READ_LOCKOWNER == 0;
-        let user = header.uid;
+        let user = self.tenant(header);
         let work = move |core: Arc<Core>| async move {
             let bytes = usize::try_from(size).unwrap_or(usize::MAX);
             // If this fails, the time limit of the operation has passed, and the read returns the error.

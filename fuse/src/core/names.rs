@@ -142,7 +142,7 @@ impl Core {
             name,
         }: Name<'_>,
     ) -> Result<(Inode, Since), Status> {
-        if let Some(found) = self.find_virtual(parent, name) {
+        if let Some(found) = self.find_virtual(parent, name).await {
             return found.map(|inode| (inode, self.files.leases().asks()));
         }
         // The kernel looks these names up only in inodes that it has forgotten, for an NFS client or open_by_handle_at(2).
@@ -223,7 +223,10 @@ impl Core {
             name,
         }: Name<'_>,
     ) -> Result<(), Status> {
-        if let Some(removed) = self.unlink_memory(identity.uid, Name::new(parent, name)) {
+        if let Some(removed) = self
+            .unlink_memory(identity.uid, Name::new(parent, name))
+            .await
+        {
             return removed;
         }
         let removed = self.files.unlink(identity, parent, name);
@@ -267,13 +270,10 @@ impl Core {
         to: Name<'_>,
         mode: RenameMode,
     ) -> Result<(), Status> {
-        if [from, to].iter().any(
-            |Name {
-                 directory: parent,
-                 name,
-             }| self.rings_of(*parent, name).is_some(),
-        ) {
-            return Err(read_only());
+        for Name { directory, name } in [from, to] {
+            if self.rings_of(directory, name).await.is_some() {
+                return Err(read_only());
+            }
         }
         let inodes = &self.cache.inodes;
         let changed = self.files.rename(identity, from, to, mode);

@@ -1,9 +1,10 @@
-//! The directory `3fs-virt` at the top of the mount, through which programs find the interface for rings. Programs that
-//! were written for 3FS expect it. It exists only on this machine, and listings of the top do not show it.
+//! The directory `3fs-virt`, through which programs find the interface for rings. Programs that were written for 3FS expect it at the top
+//! of the mount. A container may see only a tree or a data set, so their tops have one too (protocol KU12). It exists only on this machine,
+//! and listings do not show it.
 //!
 //! ```text
-//! 3fs-virt/socket      a link to the socket of `ring_server` 3fs-virt/iovs/<id>   links to shared memory
-//! (`ring_server::Links`); the directory looks empty, as the ids are secrets
+//! 3fs-virt/socket      a link to the socket of `ring_server`
+//! 3fs-virt/iovs/<id>   links to shared memory (`ring_server::Links`); the directory looks empty, as the ids are secrets
 //! ```
 
 use files::{DirEntry, Listing};
@@ -15,6 +16,7 @@ use types::{
     id::InodeId,
     inode::{FileKind, Inode, InodeData, InodeFlags, Times},
     status::{Status, StatusCode},
+    user::Identity,
 };
 
 use super::Core;
@@ -23,16 +25,32 @@ const NAME: &[u8] = b"3fs-virt";
 const SOCKET_NAME: &[u8] = b"socket";
 const LINKS_NAME: &[u8] = b"iovs";
 
-/// The numbers of these files. Inode ids count up from 0 and will not get here.
-const FIRST: u64 = u64::MAX << 48;
-const DIRECTORY: InodeId = InodeId(FIRST);
-const SOCKET: InodeId = InodeId(FIRST + 1);
-const LINKS: InodeId = InodeId(FIRST + 2);
-const FIRST_LINK: u64 = FIRST + 3;
+/// The numbers of these files begin here. Inode ids have 53 bits.
+const FIRST: u64 = 1 << 63;
+/// The kernel gives a directory one parent. So the number of each virtual directory is one of these plus the id of its top.
+const DIRECTORY: u64 = FIRST;
+const LINKS: u64 = FIRST + TOPS;
+const TOPS: u64 = 1 << 56;
+const SOCKET: InodeId = InodeId((u64::MAX << 48) + 1);
+const FIRST_LINK: u64 = SOCKET.0 + 2;
 
-/// Whether an inode belongs to the virtual directory.
+/// Whether an inode belongs to a virtual directory.
 pub(crate) fn is_virtual(inode: InodeId) -> bool {
     inode.0 >= FIRST
+}
+
+/// Whether a name can lead to a virtual file. `Core::rings_of` knows it.
+pub(super) fn may_be_virtual(parent: InodeId, name: &[u8]) -> bool {
+    is_virtual(parent) || name == NAME
+}
+
+/// Splits the number of a virtual directory into `DIRECTORY` or `LINKS`, and its top.
+fn split(id: InodeId) -> (u64, InodeId) {
+    (id.0 - id.0 % TOPS, InodeId(id.0 % TOPS))
+}
+
+fn joined(kind: u64, top: InodeId) -> InodeId {
+    InodeId(kind + top.0)
 }
 
 fn inode(id: InodeId, mode: u32, data: InodeData) -> Inode {
@@ -97,24 +115,47 @@ pub(super) fn read_only() -> Status {
 }
 
 impl Core {
-    /// The servers of rings, for a name or an inode of the virtual directory.
-    pub(super) fn rings_of(&self, parent: InodeId, name: &[u8]) -> Option<&RingServer> {
-        let is_its = is_virtual(parent) || (parent == self.top.0 && name == NAME);
-        self.rings.as_ref().filter(|_| is_its)
+    /// The server of rings, if a name is virtual.
+    pub(super) async fn rings_of(&self, parent: InodeId, name: &[u8]) -> Option<&RingServer> {
+        let rings = self
+            .rings
+            .as_ref()
+            .filter(|_| may_be_virtual(parent, name))?;
+        // In a box, because it is rare and large.
+        let is_its =
+            is_virtual(parent) || parent == self.top.0 || Box::pin(self.is_top(parent)).await;
+        is_its.then_some(rings)
+    }
+
+    /// Whether a directory is the top of a tree or of a data set.
+    async fn is_top(&self, directory: InodeId) -> bool {
+        let is_top = |it: &Inode| it.is_top_of_tree() || it.data_set == Some(it.id);
+        // A top stays one, so no server is needed.
+        if self
+            .files
+            .cache()
+            .last_known(directory, |known, _| is_top(known))
+            == Some(true)
+        {
+            return true;
+        }
+        // If no server answers, the request that follows fails too.
+        let found = self.files.stat(&Identity::of_client(), directory).await;
+        found.is_ok_and(|found| is_top(&found.value))
     }
 
     /// Looks up a name. Returns `None` if it is not a virtual file.
-    pub(super) fn find_virtual(
+    pub(super) async fn find_virtual(
         &self,
         parent: InodeId,
         name: &[u8],
     ) -> Option<Result<Inode, Status>> {
-        let rings = self.rings_of(parent, name)?;
-        let found = match (parent, name) {
-            _ if parent == self.top.0 => self.virtual_inode(DIRECTORY),
-            (DIRECTORY, SOCKET_NAME) => self.virtual_inode(SOCKET),
-            (DIRECTORY, LINKS_NAME) => self.virtual_inode(LINKS),
-            (LINKS, name) => rings.links().find(name).map(link),
+        let rings = self.rings_of(parent, name).await?;
+        let found = match (split(parent), name) {
+            _ if !is_virtual(parent) => self.virtual_inode(joined(DIRECTORY, parent)),
+            ((DIRECTORY, _), SOCKET_NAME) => self.virtual_inode(SOCKET),
+            ((DIRECTORY, top), LINKS_NAME) => self.virtual_inode(joined(LINKS, top)),
+            ((LINKS, _), name) => rings.links().find(name).map(link),
             _ => None,
         };
         Some(found.ok_or_else(not_found))
@@ -123,11 +164,11 @@ impl Core {
     /// The attributes of a virtual file. `None` if it is none, or does not exist any more.
     pub(super) fn virtual_inode(&self, id: InodeId) -> Option<Inode> {
         let rings = self.rings.as_ref()?;
-        match id {
-            DIRECTORY => Some(directory(id, self.top.0, 0o555)),
+        match split(id) {
+            (DIRECTORY, top) => Some(directory(id, top, 0o555)),
             // Like /tmp: all users can make links, and remove their own.
-            LINKS => Some(directory(id, DIRECTORY, 0o1777)),
-            SOCKET => {
+            (LINKS, top) => Some(directory(id, joined(DIRECTORY, top), 0o1777)),
+            _ if id == SOCKET => {
                 let target = rings.socket().as_os_str().as_encoded_bytes().to_vec();
                 Some(inode(id, 0o777, InodeData::Symlink { target }))
             }
@@ -148,8 +189,8 @@ impl Core {
         }: Name<'_>,
         target: &[u8],
     ) -> Option<Result<Inode, Status>> {
-        let rings = self.rings_of(parent, name)?;
-        if parent != LINKS {
+        let rings = self.rings_of(parent, name).await?;
+        if split(parent).0 != LINKS {
             return Some(Err(read_only()));
         }
         let added = rings.links().add(owner, name, target).await;
@@ -157,7 +198,7 @@ impl Core {
     }
 
     /// Removes registered memory. Returns `None` if the name is not in the virtual directory.
-    pub(super) fn unlink_memory(
+    pub(super) async fn unlink_memory(
         &self,
         user: u32,
         Name {
@@ -165,8 +206,8 @@ impl Core {
             name,
         }: Name<'_>,
     ) -> Option<Result<(), Status>> {
-        let rings = self.rings_of(parent, name)?;
-        Some(match parent {
+        let rings = self.rings_of(parent, name).await?;
+        Some(match split(parent).0 {
             LINKS => rings.links().remove(user, name),
             _ => Err(read_only()),
         })
@@ -174,29 +215,26 @@ impl Core {
 
     /// A program that does not use the mount can make a real file with the name of the virtual directory. The file
     /// cannot be reached here, so the listing of the top must not lead the kernel to it.
-    pub(super) fn hide_namesake(&self, directory: InodeId, listing: &mut Listing) {
-        for entry in &mut listing.entries {
-            if self.rings_of(directory, &entry.name).is_some() {
-                entry.inode = DIRECTORY;
-                entry.kind = FileKind::Directory;
-                let known = entry.attributes.take();
-                entry.attributes = known.and_then(|_| self.virtual_inode(DIRECTORY));
-            }
+    pub(super) async fn hide_namesake(&self, directory: InodeId, listing: &mut Listing) {
+        if let Some(entry) = listing.entries.iter_mut().find(|entry| entry.name == NAME)
+            && self.rings_of(directory, NAME).await.is_some()
+        {
+            entry.inode = joined(DIRECTORY, directory);
+            entry.kind = FileKind::Directory;
+            let known = entry.attributes.take();
+            entry.attributes = known.and_then(|_| self.virtual_inode(entry.inode));
         }
     }
 
     /// Lists a virtual directory from the entry `number` on. Returns `None` if it is none.
     pub(super) fn list_virtual(&self, directory: InodeId, number: u64) -> Option<Listing> {
         self.rings.as_ref().filter(|_| is_virtual(directory))?;
-        let (parent, files) = match directory {
-            DIRECTORY => {
-                let files = [(SOCKET_NAME, SOCKET), (LINKS_NAME, LINKS)];
-                (
-                    self.top.0,
-                    files.map(|(name, id)| (name.to_vec(), id)).to_vec(),
-                )
+        let (parent, files) = match split(directory) {
+            (DIRECTORY, top) => {
+                let files = [(SOCKET_NAME, SOCKET), (LINKS_NAME, joined(LINKS, top))];
+                (top, files.map(|(name, id)| (name.to_vec(), id)).to_vec())
             }
-            _ => (DIRECTORY, Vec::new()),
+            (_, top) => (joined(DIRECTORY, top), Vec::new()),
         };
         let dots = [(b".".to_vec(), directory), (b"..".to_vec(), parent)];
         let all = dots.into_iter().chain(files).enumerate();

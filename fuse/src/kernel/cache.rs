@@ -236,7 +236,7 @@ impl PageCache for KernelCache {
     fn write_back(&self, user: u32, inode: InodeId) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             if self.images.can_be_mapped(inode) {
-                let permit = self.waiting.acquire(user).await;
+                let permit = self.waiting.acquire(self.known.tenant(user, inode)).await;
                 self.notify(inode, Stale::ChangedPages, Some(permit)).await;
             }
         })
@@ -494,7 +494,7 @@ impl KernelCache {
 
     /// Makes the kernel drop the pages and the attributes of a file.
     async fn drop_pages(&self, user: u32, inode: InodeId) {
-        let permit = self.waiting.acquire(user).await;
+        let permit = self.waiting.acquire(self.known.tenant(user, inode)).await;
         self.notify(inode, Stale::Pages, Some(permit)).await;
     }
 

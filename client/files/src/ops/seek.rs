@@ -43,7 +43,9 @@ impl FileSystem {
                 self.parts.writes.write_back(&file).await?;
             }
             // After that, because the write-back must not wait for an operation that waits for it.
-            let _permit = self.admit(identity.uid, Needs::Storage).await?;
+            let _permit = self
+                .admit(self.cache().tenant(identity.uid, inode), Needs::Storage)
+                .await?;
             let file = self.stat(identity, inode).await?.value;
             let length = file.length();
             if offset >= length {

@@ -1,6 +1,6 @@
-//! UserLimits control: no user can stop the operations of the others.
+//! Admission control: no user can stop the operations of the others.
 //!
-//! Each user has a number of permits for operations that need storage nodes, and as many for those that need metadata
+//! Each user (`Tenant`) has a number of permits for operations that need storage nodes, and as many for those that need metadata
 //! servers only. An operation without a permit waits in memory, and others continue.
 
 use std::{
@@ -13,6 +13,7 @@ use std::{
 
 use common::sync::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use types::id::InodeId;
 
 use super::background::{Background, Counted};
 
@@ -25,6 +26,33 @@ const READ_BYTES_MAX: usize = 512 << 20;
 const READ_BYTES_OWN: usize = 8 << 20;
 /// The unit in which this memory is counted.
 const PAGE_BYTES: usize = 4096;
+
+/// What the limits of a mount count for. Most containers run as the same few users, so the id of the user is not enough (protocol KU12).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Tenant {
+    /// The user.
+    pub user: u32,
+    /// What sets it apart from other programs of this user.
+    pub scope: Scope,
+}
+
+/// See `Tenant`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Scope {
+    /// Nothing.
+    Host,
+    /// For requests about files: their tree, by its top.
+    Tree(InodeId),
+    /// For rings and their memory, which belong to no tree: the PID namespace of the program, by its inode number.
+    Container(u64),
+}
+
+impl From<u32> for Tenant {
+    fn from(user: u32) -> Self {
+        let scope = Scope::Host;
+        Self { user, scope }
+    }
+}
 
 /// Which servers an operation waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,7 +104,7 @@ impl UserLimits {
     }
 
     /// Waits for a permit of a user.
-    pub(crate) async fn permit(&self, user: u32, needs: Needs) -> Permit {
+    pub(crate) async fn permit(&self, user: Tenant, needs: Needs) -> Permit {
         match needs {
             Needs::Metadata => self.metadata.acquire(user).await,
             Needs::Storage => self.storage.acquire(user).await,
@@ -84,7 +112,7 @@ impl UserLimits {
     }
 
     /// Whether operations of a user that need storage nodes have to wait for a permit.
-    pub(crate) fn is_short(&self, user: u32) -> bool {
+    pub(crate) fn is_short(&self, user: Tenant) -> bool {
         let users = self.storage.users.lock();
         let permits = users.get(&user);
         permits.is_some_and(|permits| permits.available_permits() == 0)
@@ -96,7 +124,7 @@ impl UserLimits {
     }
 
     /// Waits for memory for `bytes` that a program of this user reads.
-    pub(crate) async fn read_memory(&self, user: u32, bytes: usize) -> Permit {
+    pub(crate) async fn read_memory(&self, user: Tenant, bytes: usize) -> Permit {
         let pages = pages(bytes, READ_BYTES_OWN);
         let shared = Permit::of(self.reads.clone(), pages);
         let own = Permit::of(self.own_reads.of(user), pages);
@@ -129,7 +157,7 @@ fn pages(bytes: usize, max: usize) -> u32 {
 #[derive(Debug)]
 pub struct UserPermits {
     max: usize,
-    users: Mutex<BTreeMap<u32, Arc<Semaphore>>>,
+    users: Mutex<BTreeMap<Tenant, Arc<Semaphore>>>,
 }
 
 impl UserPermits {
@@ -142,11 +170,11 @@ impl UserPermits {
     }
 
     /// Waits for a permit.
-    pub async fn acquire(&self, user: u32) -> Permit {
+    pub async fn acquire(&self, user: Tenant) -> Permit {
         Permit::of(self.of(user), 1).await
     }
 
-    fn of(&self, user: u32) -> Arc<Semaphore> {
+    fn of(&self, user: Tenant) -> Arc<Semaphore> {
         let mut users = self.users.lock();
         if let Some(permits) = users.get(&user) {
             return permits.clone();
@@ -169,11 +197,11 @@ mod tests {
     #[tokio::test]
     async fn a_user_without_permits_leaves_those_of_others_and_of_the_other_kind() {
         let admission = UserLimits::new(2);
-        let take = |user, needs| admission.permit(user, needs).now_or_never();
+        let take = |user: u32, needs| admission.permit(user.into(), needs).now_or_never();
         let permits = [take(7, Needs::Storage), take(7, Needs::Storage)];
         assert!(permits.iter().all(Option::is_some));
         assert!(take(7, Needs::Storage).is_none());
-        assert!(admission.is_short(7) && !admission.is_short(8));
+        assert!(admission.is_short(7.into()) && !admission.is_short(8.into()));
         assert!(take(7, Needs::Metadata).is_some());
         assert!(take(8, Needs::Storage).is_some());
         // The permits of a user stay counted while other users come and go.
@@ -199,7 +227,8 @@ mod tests {
     async fn reads_have_a_limit_and_each_user_has_a_part_of_its_own() {
         let admission = UserLimits::new(1);
         // Without this, tokio interrupts a task that takes many permits.
-        let take = |user| unconstrained(admission.read_memory(user, 1 << 20)).now_or_never();
+        let take =
+            |user: u32| unconstrained(admission.read_memory(user.into(), 1 << 20)).now_or_never();
         let count = |user| std::iter::from_fn(|| take(user)).collect::<Vec<_>>();
         let first = count(7);
         assert_eq!(first.len(), (READ_BYTES_MAX + READ_BYTES_OWN) >> 20);

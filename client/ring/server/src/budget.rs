@@ -6,6 +6,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use common::sync::Mutex;
+use files::Tenant;
 use tokio::sync::oneshot;
 
 /// The bytes of all I/Os together. One user can use half of it, which is several times what a fast network link needs
@@ -19,7 +20,7 @@ pub(crate) struct Budget(Mutex<BudgetUse>);
 #[derive(Debug, Default)]
 struct BudgetUse {
     used: usize,
-    users: BTreeMap<u32, User>,
+    users: BTreeMap<Tenant, User>,
     /// The number of the last I/O that had to wait.
     last: u64,
 }
@@ -41,7 +42,7 @@ struct Waiting {
 #[derive(Debug)]
 pub(crate) struct Grant {
     budget: Arc<Budget>,
-    user: u32,
+    user: Tenant,
     bytes: usize,
 }
 
@@ -50,13 +51,13 @@ impl BudgetUse {
         user.used + bytes <= BYTES_MAX - self.used
     }
 
-    fn use_bytes(&mut self, user: u32, bytes: usize) {
+    fn use_bytes(&mut self, user: Tenant, bytes: usize) {
         self.used += bytes;
         self.users.entry(user).or_default().used += bytes;
     }
 
     /// Takes the next I/O that fits out of its queue.
-    fn next(&mut self) -> Option<(u32, Waiting)> {
+    fn next(&mut self) -> Option<(Tenant, Waiting)> {
         let heads = self.users.iter().filter_map(|(id, user)| {
             let (order, waiting) = user.waiting.first_key_value()?;
             self.fits(user, waiting.bytes).then_some((*order, *id))
@@ -70,7 +71,13 @@ impl BudgetUse {
 
 impl Budget {
     /// Waits for memory for `bytes`, which must be much less than `BYTES_MAX`.
-    pub(crate) async fn take(self: &Arc<Self>, user: u32, priority: i32, bytes: usize) -> Grant {
+    pub(crate) async fn take(
+        self: &Arc<Self>,
+        user: impl Into<Tenant>,
+        priority: i32,
+        bytes: usize,
+    ) -> Grant {
+        let user = user.into();
         let granted = {
             let mut state = self.0.lock();
             let known = state.users.entry(user).or_default();
@@ -97,7 +104,7 @@ impl Budget {
             .expect("an I/O leaves its queue only when it is granted")
     }
 
-    fn grant(self: &Arc<Self>, user: u32, bytes: usize) -> Grant {
+    fn grant(self: &Arc<Self>, user: Tenant, bytes: usize) -> Grant {
         Grant {
             budget: self.clone(),
             user,

@@ -18,7 +18,7 @@ use std::{
 use client::Found;
 use common::{buf::Loan, sync::Mutex, trace};
 use discovery::OPERATION_LIMIT;
-use files::{Landed, Needs, WriteOptions};
+use files::{Landed, Needs, Tenant, WriteOptions};
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use handover::HandoverRecord;
 use ring::{Completion, Direction, protocol::layout::COPIED_MAX};
@@ -46,7 +46,7 @@ const PIECES_MAX: usize = 16;
 /// What all I/Os of a ring have in common.
 #[derive(Debug)]
 pub(crate) struct Kind {
-    pub(crate) user: u32,
+    pub(crate) tenant: Tenant,
     /// The process that has connected; 0 if it is not known.
     pub(crate) process: u32,
     pub(crate) stalls: Arc<UserStalls>,
@@ -67,7 +67,7 @@ impl Kind {
             Direction::Read => Load::read(bytes),
             Direction::Write => Load::write(bytes),
         };
-        let (user, thread) = (self.user, self.process);
+        let (user, thread) = (self.tenant.user, self.process);
         shared.files.usage().count(
             files::Asker { user, thread },
             io.file.open.inode,
@@ -274,7 +274,7 @@ impl SingleIo {
 
     async fn run_in_budget(&self, piece: Range<u64>) -> Result<Done, Failure> {
         let bytes = usize::try_from(piece.end - piece.start).map_err(|_| Errno::INVAL)?;
-        let (user, priority) = (self.kind.user, self.kind.priority);
+        let (user, priority) = (self.kind.tenant, self.kind.priority);
         let _memory = self.shared.budget.take(user, priority, bytes).await;
         Box::pin(self.run(piece)).await
     }
@@ -284,7 +284,7 @@ impl SingleIo {
     async fn run(&self, part: Range<u64>) -> Result<Done, Failure> {
         let files = &self.shared.files;
         // The time limit begins after this. Otherwise I/Os would fail only because there are many.
-        let _permit = files.admit(self.kind.user, Needs::Storage).await?;
+        let _permit = files.admit(self.kind.tenant, Needs::Storage).await?;
         let work = async {
             match self.kind.direction {
                 Direction::Read => self.read(part).await,

@@ -27,7 +27,7 @@ use types::status::{Status, StatusCode};
 
 use crate::{
     memory::{Memory, ids::Memories},
-    process::Process,
+    process::{self, Process},
     quota::{Quotas, Resource},
     records::{Left, LinkRecord, Taken},
 };
@@ -128,7 +128,8 @@ impl Links {
                 continue;
             };
             let file = link.files.pop().ok_or(Errno::BADF);
-            let memory = file.and_then(|file| Memory::open(&self.env, &self.quotas, user, file));
+            let tenant = process::tenant(user, process.id.unsigned_abs());
+            let memory = file.and_then(|file| Memory::open(&self.env, &self.quotas, tenant, file));
             let (Ok(memory), Ok(id)) = (memory.map(Arc::new), id_in(&link.content.name)) else {
                 continue;
             };
@@ -184,9 +185,10 @@ impl Links {
             Status::new(StatusCode::InvalidArgument, message)
         })?;
         let file = file.to_vec();
+        let tenant = process::tenant(owner.user, owner.thread);
         let opened = async {
-            let permit = self.opening.acquire(owner.user).await;
-            let share = self.quotas.take(owner.user, Resource::Openings, 1)?;
+            let permit = self.opening.acquire(tenant).await;
+            let share = self.quotas.take(tenant, Resource::Openings, 1)?;
             let open = move || -> Result<_, Errno> {
                 let _held = (permit, share);
                 let process = Process::of_thread(owner.thread).ok_or(Errno::SRCH)?;
@@ -198,7 +200,7 @@ impl Links {
         let opened = self.env.timeout(OPEN_LIMIT, opened).await;
         let opened = opened.unwrap_or(Err(Errno::TIMEDOUT));
         let (process, file) = opened.map_err(|errno| refused("open", errno))?;
-        let memory = Memory::open(&self.env, &self.quotas, owner.user, file);
+        let memory = Memory::open(&self.env, &self.quotas, tenant, file);
         let memory = Arc::new(memory.map_err(|errno| refused("use", errno))?);
         let known = Known {
             link: Link {

@@ -17,6 +17,7 @@ use common::{
     buf::{Loan, ProgramMemory, Watch},
     env::Env,
 };
+use files::Tenant;
 use rustix::{
     fs::{MemfdFlags, SealFlags, fcntl_add_seals, fstat, ftruncate, memfd_create},
     io::Errno,
@@ -55,7 +56,7 @@ struct Pages {
     touched: AtomicU64,
     /// The part of the quota for the pages that the program has not used. Set by the first I/O.
     unused: OnceLock<Share>,
-    owner: (Arc<Quotas>, u32),
+    owner: (Arc<Quotas>, Tenant),
     _share: Share,
 }
 
@@ -71,7 +72,7 @@ impl Pages {
         let share = quotas.take(*user, Resource::UnusedBytes, unused);
         let share = share.map_err(|_| {
             tracing::warn!(
-                user,
+                user = user.user,
                 unused,
                 "refused an I/O: the program has to write to its memory before it uses it for I/Os"
             );
@@ -112,7 +113,7 @@ impl Memory {
     pub(crate) fn create(
         env: &Env,
         quotas: &Arc<Quotas>,
-        user: u32,
+        user: impl Into<Tenant>,
         size: u64,
     ) -> Result<Self, Errno> {
         let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
@@ -129,9 +130,10 @@ impl Memory {
     pub(crate) fn open(
         env: &Env,
         quotas: &Arc<Quotas>,
-        user: u32,
+        user: impl Into<Tenant>,
         file: OwnedFd,
     ) -> Result<Self, Errno> {
+        let user = user.into();
         let size = u64::try_from(fstat(&file)?.st_size).unwrap_or_default();
         let share = quotas.take(user, Resource::Memories, 1)?;
         let bytes = quotas.take(user, Resource::MemoryBytes, size);

@@ -1,11 +1,16 @@
-//! The end of a program. A child process can keep copies of its descriptors, so their end does not show it.
+//! The process of a program: its container, and its end. A child process can keep copies of its descriptors, so their end does not show it.
 
 use std::{
     future::pending,
-    os::fd::{AsFd as _, BorrowedFd, OwnedFd},
+    io::ErrorKind,
+    os::{
+        fd::{AsFd as _, BorrowedFd, OwnedFd},
+        unix::fs::MetadataExt as _,
+    },
 };
 
-use rustix::process::{Pid, PidfdFlags, getppid, pidfd_open};
+use files::{Scope, Tenant};
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use tokio::net::unix::pipe::Receiver;
 
 /// A process that can be watched.
@@ -25,17 +30,13 @@ impl Process {
 
     /// The process of a thread.
     pub(crate) fn of_thread(thread: u32) -> Option<Self> {
-        Self::find(status_of(thread, "Tgid:")?)
+        Self::find(status_of(thread, "Tgid:")?.parse().ok()?)
     }
 
-    /// Another child of the parent of this process. `None` when it has ended, also if its id is in use again.
+    /// An earlier serving process, whose main thread has ended. `None` when all of it has, also if its id is in use again.
     pub(crate) fn predecessor(id: u32) -> Option<Self> {
-        let process = Self::find(
-            i32::try_from(id)
-                .ok()
-                .filter(|_| id != std::process::id())?,
-        )?;
-        (status_of(id, "PPid:").and_then(Pid::from_raw) == getppid()).then_some(process)
+        let process = Self::find(i32::try_from(id).ok()?)?;
+        status_of(id, "State:")?.starts_with('Z').then_some(process)
     }
 
     /// Its pidfd.
@@ -58,15 +59,35 @@ impl Process {
     }
 }
 
-/// A number in proc_pid_status(5).
-fn status_of(thread: u32, name: &str) -> Option<i32> {
+/// A value in proc_pid_status(5).
+fn status_of(thread: u32, name: &str) -> Option<String> {
     let status = std::fs::read_to_string(format!("/proc/{thread}/status")).ok()?;
-    status
-        .lines()
-        .find_map(|line| line.strip_prefix(name))?
-        .trim()
-        .parse()
-        .ok()
+    let value = status.lines().find_map(|line| line.strip_prefix(name))?;
+    Some(value.trim().to_owned())
+}
+
+/// The tenant for which the rings of a thread count (protocol KU12). `thread` is 0 if it is outside of the PID namespace of the mount.
+///
+/// A container counts only if it has the user namespace of the mount, because every user can make any number of the others.
+pub(crate) fn tenant(user: u32, thread: u32) -> Tenant {
+    let namespaces = |process: &str| -> std::io::Result<[u64; 2]> {
+        let number =
+            |kind| std::fs::metadata(format!("/proc/{process}/ns/{kind}")).map(|it| it.ino());
+        Ok([number("user")?, number("pid")?])
+    };
+    let scope = match (namespaces("self"), namespaces(&thread.to_string())) {
+        (Ok([own_users, own_pids]), Ok([users, pids]))
+            if users == own_users && pids != own_pids =>
+        {
+            Scope::Container(pids)
+        }
+        // It has left its connection to a child. That must not lead to the reserve of root.
+        (Ok(_), Err(error)) if thread != 0 && error.kind() == ErrorKind::NotFound => {
+            Scope::Container(0)
+        }
+        _ => Scope::Host,
+    };
+    Tenant { user, scope }
 }
 
 #[cfg(test)]

@@ -1,13 +1,16 @@
-//! Bounds for what the daemon keeps for programs. Many containers run as root, so one user can be a whole machine full
+//! Bounds for what the daemon keeps for programs. One user can be a whole machine full
 //! of programs, and the bounds are far above what these need.
 //!
 //! They are for all users together, and a user can never have more than is left for all others. So one user cannot use
 //! up what others need, and many users cannot use up what the daemon needs. A user can have many ids, so a part is
 //! reserved for root and the user who has mounted the file system.
+//!
+//! A user counts separately in each container, and has no reserve there (`process::tenant`).
 
 use std::{collections::BTreeMap, fs, sync::Arc};
 
 use common::sync::Mutex;
+use files::Tenant;
 use rustix::{
     io::Errno,
     process::{Resource as Limit, geteuid, getrlimit},
@@ -63,7 +66,7 @@ pub(crate) struct Quotas {
 #[derive(Debug, Default)]
 struct Used {
     by_all: [u64; RESOURCES],
-    by_user: BTreeMap<u32, [u64; RESOURCES]>,
+    by_user: BTreeMap<Tenant, [u64; RESOURCES]>,
 }
 
 impl Default for Quotas {
@@ -89,7 +92,7 @@ fn total_memory(text: &str) -> Option<u64> {
 #[derive(Debug)]
 pub(crate) struct Share {
     quotas: Arc<Quotas>,
-    user: u32,
+    user: Tenant,
     resource: Resource,
     amount: u64,
 }
@@ -123,17 +126,19 @@ impl Quotas {
     /// `MFILE` when the user has too much already.
     pub(crate) fn take(
         self: &Arc<Self>,
-        user: u32,
+        user: impl Into<Tenant>,
         resource: Resource,
         amount: u64,
     ) -> Result<Share, Errno> {
+        let user = user.into();
         let mut used = self.used.lock();
         let by_all = used.by_all[resource as usize].saturating_add(amount);
         let known = used.by_user.get(&user);
         let by_user = known.map_or(0, |used| used[resource as usize]);
         let by_user = by_user.saturating_add(amount);
         let max = self.max(resource);
-        let is_reserved = (user == 0 || user == self.owner) && by_user <= max / RESERVED_PARTS;
+        let is_reserved =
+            [0, self.owner].map(Tenant::from).contains(&user) && by_user <= max / RESERVED_PARTS;
         if by_user > max.saturating_sub(by_all) && !is_reserved {
             return Err(Errno::MFILE);
         }
@@ -181,7 +186,7 @@ mod tests {
     #[test]
     fn a_user_leaves_as_much_as_it_has() {
         let quotas = Arc::new(Quotas::default());
-        let take = |user, resource, amount| quotas.take(user, resource, amount);
+        let take = |user: u32, resource, amount| quotas.take(user, resource, amount);
         let half = quotas.max(Resource::Rings) / 2;
         let first = take(1, Resource::Rings, half).unwrap();
         assert_eq!(take(1, Resource::Rings, 1).err(), Some(Errno::MFILE));
@@ -215,6 +220,19 @@ mod tests {
         let others: Vec<_> = (1..100).map(take).collect();
         assert!(others[98].is_empty());
         assert!([1000, 0].map(take).iter().all(|taken| !taken.is_empty()));
+    }
+
+    #[test]
+    fn root_in_a_container_leaves_something_for_other_containers_and_has_no_reserve() {
+        let quotas = Arc::new(Quotas::default());
+        let take = |namespace| {
+            let scope = files::Scope::Container(namespace);
+            let one = || quotas.take(Tenant { user: 0, scope }, Resource::Sessions, 1);
+            Vec::from_iter(std::iter::from_fn(|| one().ok()))
+        };
+        let containers: Vec<_> = (1..100).map(take).collect();
+        assert!(!containers[1].is_empty() && containers[98].is_empty());
+        assert!(!take_all(&quotas, 0, Resource::Sessions).is_empty());
     }
 
     #[test]

@@ -150,7 +150,7 @@ impl RingTask {
                     Next::End => break,
                     Next::GiveUp => {
                         let reason = "a ring has more requests than entries";
-                        self.shared.log_offence(self.kind.user, None, reason);
+                        self.shared.log_offence(self.kind.tenant.user, None, reason);
                         break;
                     }
                 }
@@ -223,7 +223,7 @@ impl RingTask {
             match self
                 .shared
                 .quotas
-                .take(self.kind.user, Resource::Ios, (count - free).into())
+                .take(self.kind.tenant, Resource::Ios, (count - free).into())
             {
                 Ok(share) => return (count, Some(share)),
                 Err(_) => count /= 2,
@@ -454,7 +454,7 @@ mod tests {
             socket: there.into_std().unwrap(),
         };
         let kind = Kind {
-            user: USER,
+            tenant: USER.into(),
             process: 0,
             stalls: stalls.clone(),
             direction: Direction::Read,

@@ -16,6 +16,7 @@ use common::{
     shutdown::{Shutdown, ShutdownSignal},
     sync::Mutex,
 };
+use files::Tenant;
 use handover::{Found, HandoverRecord, Kind};
 use ring::{
     FORBID_HOLES, RingOptions,
@@ -33,7 +34,7 @@ use crate::{
     io::Kind as IoKind,
     memory::Memory,
     open_file::OpenFile,
-    process::Process,
+    process::{self, Process},
     queue::Queue,
     quota::{Resource, Share},
     records::{
@@ -54,7 +55,9 @@ pub(crate) type Alive = mpsc::Sender<()>;
 pub(crate) struct Session {
     shared: Arc<RingSessions>,
     tables: Arc<Tables>,
+    /// Processes of the same user can share memory, also in other containers.
     user: u32,
+    tenant: Tenant,
     stalls: Arc<UserStalls>,
     process: Option<i32>,
     /// Identifies the session for `RingServer::control`.
@@ -155,15 +158,17 @@ impl Session {
     ) -> Option<Self> {
         let peer = connection.peer_cred().ok()?;
         let user = peer.uid();
-        let Ok(share) = shared.quotas.take(user, Resource::Sessions, 1) else {
+        let tenant = process::tenant(user, peer.pid().map_or(0, i32::unsigned_abs));
+        let Ok(share) = shared.quotas.take(tenant, Resource::Sessions, 1) else {
             shared.log_offence(user, peer.pid(), "the user has too many sessions");
             return None;
         };
         Some(Self {
-            stalls: shared.stalls.of(shared.files.env(), user),
+            stalls: shared.stalls.of(shared.files.env(), tenant),
             shared,
             tables: Arc::default(),
             user,
+            tenant,
             process: peer.pid(),
             id,
             ids: Mutex::default(),
@@ -265,7 +270,8 @@ impl Session {
         for mut memory in left.memories {
             let MemoryRecord { number, id, .. } = memory.content;
             let opened = memory.files.pop().ok_or(Errno::BADF);
-            let opened = opened.and_then(|file| Memory::open(files.env(), quotas, self.user, file));
+            let opened =
+                opened.and_then(|file| Memory::open(files.env(), quotas, self.tenant, file));
             let Ok(opened) = opened.map(Arc::new) else {
                 continue;
             };
@@ -283,7 +289,7 @@ impl Session {
         for file in left.files {
             let (open, share) = (
                 files.resumed_duplicate(file.content.handle),
-                quotas.take(self.user, Resource::Files, 1),
+                quotas.take(self.tenant, Resource::Files, 1),
             );
             if let (Ok(open), Ok(share)) = (open, share) {
                 let is_synchronous = file.content.is_synchronous;
@@ -336,7 +342,7 @@ impl Session {
     }
 
     fn greet(&self) -> Reply {
-        let known = (self.user, self.tables.clone());
+        let known = (self.tenant, self.tables.clone());
         self.shared.sessions.lock().insert(self.id, known);
         let answer = Answer {
             id: self.id,
@@ -357,7 +363,7 @@ impl Session {
                     return Ok((about_memory(number, *size), vec![memory.file()]));
                 }
                 let (env, quotas) = (self.shared.files.env(), &self.shared.quotas);
-                let memory = Arc::new(Memory::create(env, quotas, self.user, *size)?);
+                let memory = Arc::new(Memory::create(env, quotas, self.tenant, *size)?);
                 let file = memory.file();
                 self.shared.memories.add(self.user, *id, &memory)?;
                 let number = self.remember(*id, true, memory)?;
@@ -365,7 +371,10 @@ impl Session {
             }
             Command::OpenMemory { id } => {
                 let known = self.shared.memories.find(self.user, *id);
-                let share = self.shared.quotas.take(self.user, Resource::Memories, 1)?;
+                let share = self
+                    .shared
+                    .quotas
+                    .take(self.tenant, Resource::Memories, 1)?;
                 let memory = known.ok_or(Errno::NOENT)?.duplicate(share);
                 let (size, file) = (memory.size(), memory.file());
                 let number = self.remember(*id, false, Arc::new(memory))?;
@@ -465,15 +474,15 @@ impl Session {
     ) -> Result<(), Errno> {
         let (quotas, size) = (&self.shared.quotas, size_for(options.entries)?);
         let shares = [
-            quotas.take(self.user, Resource::Rings, 1)?,
-            quotas.take(self.user, Resource::RingBytes, size as u64)?,
+            quotas.take(self.tenant, Resource::Rings, 1)?,
+            quotas.take(self.tenant, Resource::RingBytes, size as u64)?,
         ];
         let task = RingTask {
             rest: queue.rest(left.kept.get(RingRecord::BEGUN)),
             shared: self.shared.clone(),
             tables: self.tables.clone(),
             kind: Arc::new(IoKind {
-                user: self.user,
+                tenant: self.tenant,
                 process: self.process.map_or(0, i32::unsigned_abs),
                 stalls: self.stalls.clone(),
                 direction: options.direction,

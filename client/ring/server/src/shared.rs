@@ -7,7 +7,7 @@ use common::{
     line_limit::{LineDecision, LineLimit},
     sync::Mutex,
 };
-use files::FileSystem;
+use files::{FileSystem, Tenant};
 
 use crate::{budget::Budget, memory::ids::Memories, quota::Quotas, stalls::Stalls, tables::Tables};
 
@@ -16,7 +16,7 @@ const LINES_MAX: u32 = 10;
 const LINES_PERIOD: Duration = Duration::from_secs(10);
 
 /// For the id of each session: its user, and what it has registered.
-type Sessions = BTreeMap<[u8; 16], (u32, Arc<Tables>)>;
+type Sessions = BTreeMap<[u8; 16], (Tenant, Arc<Tables>)>;
 
 /// See the module documentation.
 #[derive(Debug)]

@@ -24,6 +24,7 @@ use common::{
     shutdown::Shutdown,
     sync::Mutex,
 };
+use files::Tenant;
 use mapping::thread_sleeps;
 
 /// An access that takes this long is slow. Copying the largest piece of an I/O takes about 1 ms.
@@ -44,7 +45,7 @@ const COPIED_AFTER_DAMAGE: Duration = Duration::from_secs(1);
 /// The accounts of all users.
 #[derive(Debug, Default)]
 pub(crate) struct Stalls {
-    users: Mutex<BTreeMap<u32, Arc<UserStalls>>>,
+    users: Mutex<BTreeMap<Tenant, Arc<UserStalls>>>,
     ended: Shutdown,
 }
 
@@ -52,7 +53,7 @@ pub(crate) struct Stalls {
 #[derive(Debug)]
 pub(crate) struct UserStalls {
     env: Env,
-    user: u32,
+    user: Tenant,
     began: Instant,
     /// All are nanoseconds since `began`.
     watched_until: AtomicU64,
@@ -66,7 +67,8 @@ pub(crate) struct UserStalls {
 
 impl Stalls {
     /// The account of a user. It outlasts the sessions of the user while it has an effect.
-    pub(crate) fn of(&self, env: &Env, user: u32) -> Arc<UserStalls> {
+    pub(crate) fn of(&self, env: &Env, user: impl Into<Tenant>) -> Arc<UserStalls> {
+        let user = user.into();
         let mut users = self.users.lock();
         if let Some(known) = users.get(&user) {
             return known.clone();
@@ -139,7 +141,7 @@ impl UserStalls {
             self.copied_until.fetch_max(after(WATCHED), Relaxed);
             crate::metrics::paused();
             tracing::info!(
-                user = self.user,
+                user = self.user.user,
                 ?took,
                 "shared memory has blocked a thread, so the rings of its user pause"
             );

@@ -208,7 +208,7 @@ impl KernelCache {
 
     /// The notification makes the kernel ignore the length in the answer, so it brings the length itself.
     async fn grow(&self, inode: InodeId) {
-        let permit = self.waiting.acquire(GROWING_USER).await;
+        let permit = self.waiting.acquire(GROWING_USER.into()).await;
         let begun = self.env.now();
         let Some(Some(growth)) = self.with_length(inode, |length, _| length.growth()) else {
             return;

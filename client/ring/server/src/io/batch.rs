@@ -40,9 +40,9 @@ impl Batch {
         if let Some((first, ..)) = self.reads.iter().flatten().next() {
             kind.count(&shared, first, bytes as u64, self.reads.len() as u64);
         }
-        let memory = shared.budget.take(kind.user, kind.priority, bytes).await;
+        let memory = shared.budget.take(kind.tenant, kind.priority, bytes).await;
         // The time limit begins after this. Otherwise I/Os would fail only because there are many.
-        let errno = match files.admit(kind.user, Needs::Storage).await {
+        let errno = match files.admit(kind.tenant, Needs::Storage).await {
             Ok(_permit) => match files.operation(self.read(&shared, results, memory, started)) {
                 Some(limited) => {
                     let request = trace::Request {
