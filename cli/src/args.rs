@@ -135,6 +135,13 @@ pub(crate) struct MountArgs {
     /// Stay in the foreground. Ctrl-C unmounts.
     #[arg(long)]
     pub(crate) foreground: bool,
+    /// With --foreground, for containers: share the mount with the other processes that use this directory, so that it outlives each of
+    /// them. The newest one serves it. SIGTERM unmounts only if there is no other one.
+    #[arg(long, value_name = "DIR", conflicts_with = "replace")]
+    pub(crate) holders: Option<PathBuf>,
+    /// With --foreground: create this file when the mount answers, for a readiness probe.
+    #[arg(long, value_name = "FILE", requires = "foreground")]
+    pub(crate) ready_file: Option<PathBuf>,
     /// Serve the mount for the process that has started this one.
     #[arg(long, hide = true)]
     pub(crate) serve: bool,

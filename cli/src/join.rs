@@ -13,9 +13,9 @@ use std::{
 };
 
 use anyhow::{Context as _, bail};
-use common::{buf::BufPool, env::Env, private};
+use common::{env::Env, private};
 use discovery::{ClusterConfig, MgmtdClient};
-use net::{Endpoint, NetConfig, Transports, protection::SecretKey};
+use net::protection::SecretKey;
 use role::KeyStore;
 use toml::{Table, Value};
 use types::{
@@ -314,10 +314,7 @@ fn managers(env: &Env, key: &SecretKey, invitation: &Invitation) -> anyhow::Resu
         mgmtd: invitation.managers.clone(),
         key: Some(key.clone()).into(),
     };
-    let transports = Transports::default().protected(config.protection()?);
-    let endpoint = Endpoint::new(env, transports, BufPool::new(0), NetConfig::default());
-    let id = endpoint.new_client_id();
-    Ok(MgmtdClient::new(env, endpoint, config.mgmtd, id))
+    Ok(MgmtdClient::of_file(env, config)?)
 }
 
 /// The address of this machine that the managers can probably reach, with the usual port if that is free now.

@@ -91,8 +91,8 @@ fn main() -> ExitCode {
 fn end_with(parent: u32, command: &Command) -> anyhow::Result<()> {
     use rustix::process::{Signal, getppid, set_parent_process_death_signal};
     let signal = match command {
-        // It has data that programs have written (protocol DU12).
-        Command::Mount(args) if args.serve => Signal::TERM,
+        // It has data that programs have written (protocol DU12). With other holders, it must not unmount, and they have that data.
+        Command::Mount(args) if args.serve && args.holders.is_none() => Signal::TERM,
         _ => Signal::KILL,
     };
     set_parent_process_death_signal(Some(signal)).context("tie this process to its caller")?;

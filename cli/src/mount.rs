@@ -5,7 +5,7 @@
 //! when the file system answers. The process logs to a file (`mount_log`).
 //!
 //! In the foreground, two processes run: one serves the mount (`serving`), and the other one replaces it if it dies
-//! (`holder`).
+//! (`holder`). With `--holders`, holders in several containers do that for each other (`shared`).
 
 use std::{
     ffi::OsStr,
@@ -21,7 +21,7 @@ use common::{
 };
 use fuse::{MountOptions, OptionError};
 
-use self::waiters::Waiter;
+use self::{holder::Holder, waiters::Waiter};
 use crate::{
     args::{MountArgs, UmountArgs},
     cluster,
@@ -34,6 +34,7 @@ use crate::{
 mod holder;
 mod replace;
 mod serving;
+mod shared;
 pub(crate) mod waiters;
 
 /// The line that the serving process prints once the file system answers.
@@ -71,7 +72,14 @@ pub(crate) async fn mount(env: &Env, args: MountArgs) -> anyhow::Result<()> {
     }
     if args.foreground {
         let cluster = std::path::absolute(cluster)?;
-        return holder::run(env, &args, &cluster).await;
+        let mut holder = Holder::new(env, &args, &cluster)?;
+        return match &args.holders {
+            Some(directory) => shared::run(env, &mut holder, directory, &cluster).await,
+            None => holder.run(None).await.map(drop),
+        };
+    }
+    if args.holders.is_some() {
+        bail!(Usage(String::from("--holders needs --foreground")));
     }
     // Reports errors in the cluster file before it starts a process.
     cluster::load(&cluster)?;

@@ -5,7 +5,7 @@
 //! one and passes them on. Programs that use the mount wait meanwhile, and notice nothing else.
 //!
 //! The holder itself does very little, so there is little that can fail. If it is killed, the serving process gets SIGTERM,
-//! writes its data, and ends the mount (protocol DU12).
+//! writes its data, and ends the mount (protocol DU12). With other holders (`shared`), it gets SIGKILL, and they continue.
 
 use std::{
     ffi::OsStr,
@@ -22,20 +22,27 @@ use std::{
         },
     },
     path::{Path, PathBuf},
-    pin::Pin,
     process::{Command, ExitStatus, Stdio},
+    sync::Arc,
     time::Duration,
 };
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, anyhow, bail};
 use common::{backoff::Backoff, descriptors, env::Env, shutdown};
-use handover::store::{Channel, Descriptors, Message};
+use futures::{FutureExt as _, future::BoxFuture};
+use handover::{
+    Kept,
+    holders::{Lead, Successor},
+    is_dying,
+    store::{Channel, Wish},
+};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::sync::mpsc;
 
 use super::{
     replace::{self, Request},
     serving::{DATA_LOST, DEVICES},
+    waiters::{self, Waiter},
 };
 use crate::{
     args::MountArgs,
@@ -43,12 +50,18 @@ use crate::{
     mount_table,
 };
 
+/// The file in the directory of several holders that has the number of the device of their mount.
+pub(super) const DEVICE_FILE: &str = "device";
 /// How often the holder looks whether the serving process is dying. Usually the kernel tells it earlier.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// How often the holder looks whether a process has ended that it has killed.
 const KILL_TIME: Duration = Duration::from_millis(1);
 /// How long a new program may take until it serves.
 const TRIAL_LIMIT: Duration = Duration::from_secs(60);
+/// The same if another holder can continue. After 20 s, the mount would lose its write leases (protocol LE12).
+const SHARED_TRIAL_LIMIT: Duration = Duration::from_secs(15);
+/// How long the mount writes its buffers before it leaves them to another holder. Kubernetes waits for 30 s by default.
+const WRITE_LIMIT: Duration = Duration::from_secs(20);
 /// Pauses before a serving process is started that could not serve.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
@@ -94,106 +107,176 @@ enum End {
     Died(String),
     /// Another program takes its place.
     Replaced(Request),
+    /// It was killed, because other holders continue.
+    Left(Outcome),
 }
 
-/// Mounts, and keeps the mount until it is unmounted or this process is asked to end.
-pub(super) async fn run(env: &Env, args: &MountArgs, cluster: &Path) -> anyhow::Result<()> {
-    descriptors::raise_limit();
-    let point = std::path::absolute(&args.dir)
-        .with_context(|| format!("cannot use the mount point {}", args.dir.display()))?;
-    let (sender, requests) = mpsc::unbounded_channel();
-    let mut holder = Holder {
-        env: env.clone(),
-        // Later, the path cannot be resolved without the serving process.
-        point: std::fs::canonicalize(&point).unwrap_or(point),
-        program: Program::own()?,
-        trial: None,
-        kept: Descriptors::new(),
-        device: None,
-        sender: Some(sender),
-        requests,
-        was_asked: false,
-    };
-    let mut asked = std::pin::pin!(shutdown::termination());
-    let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
-    loop {
-        let mut command = holder.program.command();
-        serving_args(&mut command, args, &holder.point, cluster);
-        if holder.is_mounted() {
-            command.stdout(Stdio::null());
-        }
-        let mut has_worked = false;
-        let end = match Serving::start(env, command, &holder.kept) {
-            Ok(mut serving) => {
-                let end = holder.hold(&mut serving, asked.as_mut()).await?;
-                has_worked = serving.was_ready;
-                end
-            }
-            Err(error) if holder.is_mounted() => End::Died(error::text(&error)),
-            Err(error) => return Err(error),
-        };
-        if !holder.is_mounted() {
-            return not_mounted(&end);
-        }
-        let why = match end {
-            End::Exited(status) if status.success() && (has_worked || holder.is_released()) => {
-                return Ok(());
-            }
-            End::Exited(status) if status.code() == Some(DATA_LOST.into()) => {
-                bail!("the mount has ended, and could not write all data; its log names the files");
-            }
-            End::Exited(status) => format!("it has ended with {status}"),
-            End::Died(how) => how,
-            End::Replaced(request) => {
-                holder.try_program(request)?;
-                continue;
-            }
-        };
-        if holder.was_asked {
-            holder.release(&why)?;
-            bail!(
-                "data that programs have not synced may be lost, because the serving process has died while the mount ended: {why}"
-            );
-        }
-        tracing::error!(why, "the serving process has died");
-        holder.end_trial(&why);
-        match has_worked {
-            true => backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX),
-            false => tokio::select! {
-                () = backoff.wait(env) => {}
-                _ = asked.as_mut() => return holder.release(&why),
-            },
-        }
-        tracing::warn!("starting another process for the mount; programs wait for it");
-    }
+/// Why a holder does not serve any more.
+pub(super) enum Outcome {
+    /// The mount has ended, or this process is to end.
+    Ended,
+    /// Another holder is to serve.
+    Passed(Successor),
+}
+
+/// What a holder needs while it leads others.
+pub(super) struct Leading {
+    pub(super) lead: Arc<Lead>,
+    pub(super) wishes: mpsc::UnboundedReceiver<(Wish, Successor)>,
+    /// The previous holder still runs, and continues if the first process here cannot serve.
+    pub(super) is_trial: bool,
 }
 
 /// What outlives the serving processes.
-struct Holder {
+pub(super) struct Holder<'a> {
     env: Env,
-    point: PathBuf,
+    args: &'a MountArgs,
+    cluster: &'a Path,
+    pub(super) point: PathBuf,
     program: Program,
     /// While a new program has not shown that it works: the one before, and who waits for the answer.
     trial: Option<(Program, Channel)>,
-    kept: Descriptors,
+    pub(super) kept: Kept,
     /// The number of the mount's device, once it is mounted.
     device: Option<String>,
     /// Taken when this process begins to listen for requests.
     sender: Option<mpsc::UnboundedSender<Request>>,
     requests: mpsc::UnboundedReceiver<Request>,
-    /// This process was asked to end.
+    leading: Option<Leading>,
+    /// The holder that waits for the end of the mount.
+    successor: Option<Successor>,
+    /// Ready when this process is asked to end.
+    pub(super) asked: BoxFuture<'static, io::Result<()>>,
     was_asked: bool,
 }
 
-impl Holder {
-    fn is_mounted(&self) -> bool {
-        self.kept.contains_key(DEVICES)
+impl<'a> Holder<'a> {
+    pub(super) fn new(env: &Env, args: &'a MountArgs, cluster: &'a Path) -> anyhow::Result<Self> {
+        descriptors::raise_limit();
+        if let Some(file) = args.ready_file.as_ref().filter(|file| file.exists()) {
+            std::fs::remove_file(file)
+                .with_context(|| format!("cannot remove {}", file.display()))?;
+        }
+        let point = std::path::absolute(&args.dir)
+            .with_context(|| format!("cannot use the mount point {}", args.dir.display()))?;
+        // Later, the path cannot be resolved without the serving process. With other holders, that may be so now.
+        let resolved = match args.holders {
+            Some(_) => mount_table::absolute(&point),
+            None => std::fs::canonicalize(&point),
+        };
+        let (sender, requests) = mpsc::unbounded_channel();
+        Ok(Self {
+            env: env.clone(),
+            args,
+            cluster,
+            point: resolved.unwrap_or(point),
+            program: Program::own()?,
+            trial: None,
+            kept: Kept::default(),
+            device: None,
+            // Among several holders, a new version is a new holder.
+            sender: args.holders.is_none().then_some(sender),
+            requests,
+            leading: None,
+            successor: None,
+            asked: shutdown::termination().boxed(),
+            was_asked: false,
+        })
+    }
+
+    /// Mounts or continues the mount, and keeps it until it is unmounted, this process is asked to end, or another holder wants it.
+    pub(super) async fn run(&mut self, leading: Option<Leading>) -> anyhow::Result<Outcome> {
+        self.leading = leading;
+        self.device = self.mounted_device().filter(|_| self.is_mounted());
+        let outcome = self.serve_again_and_again().await;
+        self.leading = None;
+        outcome
+    }
+
+    async fn serve_again_and_again(&mut self) -> anyhow::Result<Outcome> {
+        let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
+        loop {
+            let (end, has_worked) = self.serve_once().await?;
+            let why = match end {
+                End::Left(outcome) => return Ok(outcome),
+                end if !self.is_mounted() => return Err(not_mounted(&end)),
+                End::Exited(status) if status.success() && (has_worked || self.is_released()) => {
+                    self.kept.clear();
+                    let successor = self.successor.take().filter(|_| !self.was_asked);
+                    return Ok(successor.map_or(Outcome::Ended, Outcome::Passed));
+                }
+                End::Exited(status) if status.code() == Some(DATA_LOST.into()) => {
+                    self.kept.clear();
+                    bail!(
+                        "the mount has ended, and could not write all data; its log names the files"
+                    );
+                }
+                End::Exited(status) => format!("it has ended with {status}"),
+                End::Died(how) => how,
+                End::Replaced(request) => {
+                    self.try_program(request)?;
+                    continue;
+                }
+            };
+            if self.was_asked {
+                self.release(&why)?;
+                bail!(
+                    "data that programs have not synced may be lost, because the serving process has died while the mount ended: {why}"
+                );
+            }
+            if self.is_shared_trial() {
+                bail!("this version cannot serve the mount, so the previous one continues: {why}");
+            }
+            tracing::error!(why, "the serving process has died");
+            self.end_trial(&why);
+            match has_worked {
+                true => backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX),
+                false => tokio::select! {
+                    () = backoff.wait(&self.env) => {}
+                    _ = &mut self.asked => {
+                        if !self.has_followers().await {
+                            self.release(&why)?;
+                        }
+                        return Ok(Outcome::Ended);
+                    }
+                },
+            }
+            tracing::warn!("starting another process for the mount; programs wait for it");
+        }
+    }
+
+    /// Runs one serving process. Also returns whether it has begun to serve.
+    async fn serve_once(&mut self) -> anyhow::Result<(End, bool)> {
+        let mut command = self.program.command();
+        serving_args(&mut command, self.args, &self.point, self.cluster);
+        if self.is_mounted() {
+            command.stdout(Stdio::null());
+        }
+        match Serving::start(&self.env, command, &self.kept) {
+            Ok(mut serving) => Ok((self.hold(&mut serving).await?, serving.was_ready)),
+            Err(error) if self.is_mounted() => Ok((End::Died(error::text(&error)), false)),
+            Err(error) => Err(error),
+        }
+    }
+
+    pub(super) fn is_mounted(&self) -> bool {
+        self.kept.has(DEVICES)
+    }
+
+    fn is_shared_trial(&self) -> bool {
+        self.leading
+            .as_ref()
+            .is_some_and(|leading| leading.is_trial)
+    }
+
+    fn mounted_device(&self) -> Option<String> {
+        let now = mount_table::mounted_at(&self.point).ok().flatten();
+        now.map(|mounted| mounted.device)
     }
 
     /// Whether the directory does not belong to this mount any more.
     fn is_released(&self) -> bool {
-        let now = mount_table::mounted_at(&self.point).ok().flatten();
-        now.map(|mounted| mounted.device) != self.device
+        self.mounted_device() != self.device || self.device.is_none()
     }
 
     /// Ends the mount without a serving process.
@@ -202,23 +285,26 @@ impl Holder {
             why,
             "the mount ends without a serving process; programs that use it get errors"
         );
+        self.kept.clear();
         match self.is_released() {
             true => Ok(()),
             false => fuse::unmount_lazy(&self.point).context("unmount"),
         }
     }
 
-    /// Keeps what the process sends, until it ends. `asked` is ready when this process is asked to end.
-    async fn hold(
-        &mut self,
-        serving: &mut Serving,
-        mut asked: Pin<&mut impl Future<Output = io::Result<()>>>,
-    ) -> anyhow::Result<End> {
-        let trial_end = self.env.now() + TRIAL_LIMIT;
+    /// Waits until the process ends, or ends it.
+    async fn hold(&mut self, serving: &mut Serving) -> anyhow::Result<End> {
+        let limit = if self.leading.is_some() {
+            SHARED_TRIAL_LIMIT
+        } else {
+            TRIAL_LIMIT
+        };
+        let trial_end = self.env.now() + limit;
         loop {
+            let is_trial = self.trial.is_some() || self.is_shared_trial();
             tokio::select! {
                 biased;
-                Some(message) = serving.messages.recv() => self.apply(serving, message),
+                Some(()) = serving.ready.recv() => self.began_to_serve(serving),
                 status = serving.child.wait() => {
                     let status = status.context("wait for the serving process")?;
                     self.drain(serving).await;
@@ -227,9 +313,13 @@ impl Holder {
                         _ => End::Died(status.to_string()),
                     });
                 }
-                ended = &mut asked, if !self.was_asked => {
+                ended = &mut self.asked, if !self.was_asked => {
                     ended.context("listen for SIGTERM and SIGINT")?;
                     self.was_asked = true;
+                    if self.can_leave(serving).await {
+                        self.kill(serving).await;
+                        return Ok(End::Left(Outcome::Ended));
+                    }
                     serving.signal(Signal::TERM);
                 }
                 Some(request) = self.requests.recv(), if !self.was_asked => {
@@ -241,7 +331,15 @@ impl Holder {
                     self.kill(serving).await;
                     return Ok(End::Replaced(request));
                 }
-                () = self.env.sleep_until(trial_end), if self.trial.is_some() => {
+                Some((wish, successor)) = next_wish(&mut self.leading), if !self.was_asked => {
+                    if wish == Wish::TakeOver {
+                        self.kill(serving).await;
+                        return Ok(End::Left(Outcome::Passed(successor)));
+                    }
+                    self.successor = Some(successor);
+                    serving.signal(Signal::TERM);
+                }
+                () = self.env.sleep_until(trial_end), if is_trial => {
                     self.kill(serving).await;
                     return Ok(End::Died(String::from("it does not begin to serve")));
                 }
@@ -256,6 +354,40 @@ impl Holder {
         }
     }
 
+    async fn has_followers(&self) -> bool {
+        let Some(lead) = self.leading.as_ref().map(|leading| leading.lead.clone()) else {
+            return false;
+        };
+        self.env.blocking(move || lead.has_followers()).await
+    }
+
+    /// Whether this process can end without unmounting. The other holders may end too, so the buffers are written first (protocol KU15).
+    async fn can_leave(&self, serving: &Serving) -> bool {
+        if !self.is_mounted() || !self.has_followers().await {
+            return false;
+        }
+        let point = self.point.clone();
+        let written = self.env.blocking(move || {
+            let mounted = mount_table::mounted_at(&point)?.context("it is not mounted")?;
+            waiters::check(Waiter::connect(&mounted)?.ask())
+        });
+        let limit = if serving.was_ready {
+            WRITE_LIMIT
+        } else {
+            Duration::ZERO
+        };
+        match self.env.timeout(limit, written).await {
+            Ok(Ok(())) => tracing::info!("all buffers are written"),
+            Ok(Err(error)) => {
+                tracing::warn!(error = error::text(&error), "not all buffers are written")
+            }
+            Err(_) => tracing::warn!(
+                "not all buffers are written; the next process of the mount continues with them"
+            ),
+        }
+        self.has_followers().await
+    }
+
     async fn kill(&mut self, serving: &mut Serving) {
         serving.signal(Signal::KILL);
         while !is_dying(serving.pid) && matches!(serving.child.try_wait(), Ok(None)) {
@@ -264,41 +396,47 @@ impl Holder {
         self.drain(serving).await;
     }
 
-    /// Takes what a dead process has sent before its end.
+    /// Waits until everything is kept that a dead process has sent before its end.
     async fn drain(&mut self, serving: &mut Serving) {
         serving.channel.stop_receiving();
-        while let Some(message) = serving.messages.recv().await {
-            self.apply(serving, message);
+        while let Some(()) = serving.ready.recv().await {
+            self.began_to_serve(serving);
         }
     }
 
-    fn apply(&mut self, serving: &mut Serving, message: Message) {
-        match message {
-            Message::Keep(name, descriptors) => drop(self.kept.insert(name, descriptors)),
-            Message::Forget(name) => drop(self.kept.remove(&name)),
-            Message::Ready => {
-                serving.was_ready = true;
-                if let Some((_, asker)) = self.trial.take() {
-                    // The command may have ended.
-                    let _told = asker.ready().is_ok();
-                }
-                if let Some(sender) = self.sender.take() {
-                    if let Err(error) = self.listen(sender) {
-                        tracing::warn!(%error, "the program of this mount cannot be replaced");
-                    }
-                    if let Err(error) = tell_systemd("READY=1") {
-                        tracing::warn!(%error, "cannot tell systemd that the mount is ready");
-                    }
-                }
+    fn began_to_serve(&mut self, serving: &mut Serving) {
+        serving.was_ready = true;
+        if let Some((_, asker)) = self.trial.take() {
+            // The command may have ended.
+            let _told = asker.ready().is_ok();
+        }
+        if let Some(leading) = &mut self.leading {
+            leading.is_trial = false;
+        }
+        if self.device.is_none() {
+            self.device = self.mounted_device();
+        }
+        if let Some(sender) = self.sender.take() {
+            if let Err(error) = self.listen(sender) {
+                tracing::warn!(%error, "the program of this mount cannot be replaced");
             }
-            Message::Begin | Message::Refused(_) => {}
+            if let Err(error) = tell_systemd("READY=1") {
+                tracing::warn!(%error, "cannot tell systemd that the mount is ready");
+            }
+        }
+        let own_device = self.args.holders.as_ref().map(|dir| dir.join(DEVICE_FILE));
+        for file in own_device.iter().chain(&self.args.ready_file) {
+            if let Err(error) = std::fs::write(file, self.device.as_deref().unwrap_or_default()) {
+                tracing::warn!(%error, file = %file.display(), "cannot note that the mount is ready");
+            }
         }
     }
 
-    fn listen(&mut self, sender: mpsc::UnboundedSender<Request>) -> anyhow::Result<()> {
-        let mounted = mount_table::mounted_at(&self.point)?;
-        let mounted = mounted.context("the mount is not in the list of mounts")?;
-        let device = self.device.insert(mounted.device);
+    fn listen(&self, sender: mpsc::UnboundedSender<Request>) -> anyhow::Result<()> {
+        let device = self
+            .device
+            .as_ref()
+            .context("the mount is not in the list of mounts")?;
         Ok(replace::listen_for(&self.env, device, sender)?)
     }
 
@@ -321,16 +459,20 @@ impl Holder {
     }
 }
 
+async fn next_wish(leading: &mut Option<Leading>) -> Option<(Wish, Successor)> {
+    leading.as_mut()?.wishes.recv().await
+}
+
 /// The first process has ended before it could mount.
-fn not_mounted(end: &End) -> anyhow::Result<()> {
+fn not_mounted(end: &End) -> anyhow::Error {
     match end {
         End::Exited(status) => {
             let code = status.code().and_then(|code| u8::try_from(code).ok());
             // The process has said why.
-            Err(SaidElsewhere(code.unwrap_or(FAILED)).into())
+            SaidElsewhere(code.unwrap_or(FAILED)).into()
         }
-        End::Died(how) => bail!("the process has ended before it could mount ({how})"),
-        End::Replaced(_) => bail!("the mount was replaced before it was ready"),
+        End::Died(how) => anyhow!("the process has ended before it could mount ({how})"),
+        End::Replaced(_) | End::Left(_) => anyhow!("the mount was replaced before it was ready"),
     }
 }
 
@@ -348,6 +490,9 @@ fn serving_args(command: &mut Command, args: &MountArgs, point: &Path, cluster: 
     if let Some(log) = &args.log_file {
         command.arg("--log-file").arg(log);
     }
+    if let Some(directory) = &args.holders {
+        command.arg("--holders").arg(directory);
+    }
 }
 
 /// A serving process.
@@ -355,43 +500,35 @@ struct Serving {
     child: tokio::process::Child,
     channel: Channel,
     pid: u32,
-    messages: mpsc::UnboundedReceiver<Message>,
+    /// Gets a message when the process serves, and is closed when all that it has sent is kept.
+    ready: mpsc::UnboundedReceiver<()>,
     was_ready: bool,
 }
 
 impl Serving {
     /// Must be called on the main thread: the kernel signals the process when the thread ends that has started it.
-    fn start(env: &Env, mut command: Command, kept: &Descriptors) -> anyhow::Result<Self> {
+    fn start(env: &Env, mut command: Command, kept: &Kept) -> anyhow::Result<Self> {
         let (own, its) = Channel::pair().context("make a socket")?;
         command.stdin(Stdio::from(OwnedFd::from(its)));
         let child = tokio::process::Command::from(command).spawn();
         let child = child.context("cannot start a process")?;
         let pid = child.id().context("the process has no id")?;
         // If the process is dead already, this is noticed below.
-        if let Err(error) = own.hand_over(kept) {
+        if let Err(error) = kept.begin_process(pid, &own) {
             tracing::warn!(%error, "cannot pass the mount on");
         }
-        let (sender, messages) = mpsc::unbounded_channel();
+        let ((sender, ready), kept) = (mpsc::unbounded_channel(), kept.clone());
         let channel = own.try_clone().context("use the socket to the process")?;
+        // If the send fails, the holder is about to end.
         env.spawn_thread("holder", move || {
-            loop {
-                match own.receive() {
-                    // If this fails, the holder is about to end.
-                    Ok(Some(message)) => drop(sender.send(message)),
-                    // A message that cannot be used.
-                    Err(error) if error.raw_os_error().is_none() => {
-                        tracing::error!(%error, "the next process will miss something");
-                    }
-                    _ => return,
-                }
-            }
+            kept.relay(&own, || sender.send(()).unwrap_or_default())
         })
         .context("cannot start a thread")?;
         Ok(Self {
             channel,
             child,
             pid,
-            messages,
+            ready,
             was_ready: false,
         })
     }
@@ -422,22 +559,3 @@ fn tell_systemd(state: &str) -> io::Result<()> {
 
 /// The exit code of a Rust program after a panic.
 const PANICKED: i32 = 101;
-
-/// Whether a process was killed, although some of its threads cannot end: they wait in the kernel for requests that only a
-/// next process can answer.
-fn is_dying(pid: u32) -> bool {
-    let state = |path: String| -> Option<char> {
-        let stat = std::fs::read_to_string(path).ok()?;
-        // The name in parentheses may contain any characters.
-        stat.rsplit_once(") ")?.1.chars().next()
-    };
-    if state(format!("/proc/{pid}/stat")) != Some('Z') {
-        return false;
-    }
-    let threads = std::fs::read_dir(format!("/proc/{pid}/task"));
-    let threads = threads.into_iter().flatten().flatten();
-    let mut states =
-        threads.filter_map(|thread| state(thread.path().join("stat").display().to_string()));
-    // Others are still running, and may be reading a request.
-    states.all(|state| matches!(state, 'Z' | 'X' | 'D'))
-}

@@ -14,12 +14,11 @@ use anyhow::{Context as _, bail, ensure};
 use common::env::Env;
 use handover::{
     FORMAT,
-    store::{Channel, Message},
+    store::{Channel, Message, new_socket},
 };
 use rustix::{
     net::{
-        AddressFamily, SocketAddrUnix, SocketFlags, SocketType, accept_with, bind, connect, listen,
-        socket_with, sockopt::socket_peercred,
+        SocketAddrUnix, SocketFlags, accept_with, bind, connect, listen, sockopt::socket_peercred,
     },
     process::geteuid,
 };
@@ -39,18 +38,13 @@ fn address(device: &str) -> io::Result<SocketAddrUnix> {
     Ok(SocketAddrUnix::new_abstract_name(name.as_bytes())?)
 }
 
-fn socket() -> io::Result<OwnedFd> {
-    let (kind, flags) = (SocketType::SEQPACKET, SocketFlags::CLOEXEC);
-    Ok(socket_with(AddressFamily::UNIX, kind, flags, None)?)
-}
-
 /// Passes requests for the mount with this device on.
 pub(super) fn listen_for(
     env: &Env,
     device: &str,
     requests: mpsc::UnboundedSender<Request>,
 ) -> io::Result<()> {
-    let socket = socket()?;
+    let socket = new_socket()?;
     bind(&socket, &address(device)?)?;
     listen(&socket, 1)?;
     let _thread = env.spawn_thread("replace", move || {
@@ -99,7 +93,7 @@ pub(super) fn replace(dir: &Path) -> anyhow::Result<()> {
         "{shown} is a mount of {}, not of Penstock",
         mounted.kind
     );
-    let socket = socket()?;
+    let socket = new_socket()?;
     if connect(&socket, &address(&mounted.device)?).is_err() {
         bail!(
             "the process of {shown} does not answer; it has ended, or is in another network namespace"

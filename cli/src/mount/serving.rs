@@ -1,6 +1,12 @@
 //! The process that serves a mount. Its standard input is a socket to the holder (`holder`).
 
-use std::{net::SocketAddr, os::fd::AsFd as _, path::Path, time::Duration};
+use std::{
+    fs::File,
+    net::SocketAddr,
+    os::{fd::AsFd as _, unix::fs::FileExt as _},
+    path::Path,
+    time::Duration,
+};
 
 use anyhow::{Context as _, ensure};
 use client::{Client, ClientOptions};
@@ -10,11 +16,13 @@ use common::{
     http::{self, Readiness},
     shutdown::{self, Shutdown},
 };
+use discovery::ClusterConfig;
 use fuse::{Mount, MountOptions, Unwritten};
 use handover::{
     Handover,
     store::{Channel, Descriptors},
 };
+use rustix::fs::{MemfdFlags, memfd_create};
 
 use super::{READY, waiters};
 use crate::{
@@ -29,6 +37,8 @@ use crate::{
 pub(crate) const DEVICES: &str = "devices";
 const MEMORY: &str = "memory";
 const BUFFERS: &str = "buffers ";
+/// With several holders: a file in memory that has the key of the client.
+const KEY: &str = "key";
 
 /// The exit code of a process that has ended the mount, and could not write all data.
 pub(super) const DATA_LOST: u8 = 3;
@@ -61,9 +71,13 @@ pub(crate) async fn run(
     }
     let earlier: Vec<String> = left.keys().cloned().collect();
     let handover = take_over(&holder, &mut left, devices.is_none())?;
+    let mut config = cluster::load(cluster)?;
+    if args.holders.is_some() {
+        keep_key(&holder, &mut left, &mut config).context("keep the key of the mount")?;
+    }
     let other = holder.try_clone().context("use the socket to the holder")?;
     handover.attach(other, left);
-    let client = connect(env, args, cluster, &handover, &shutdown).await?;
+    let client = connect(env, args, cluster, config, &handover, &shutdown).await?;
     if let Some((number, memory)) = handover.buffers() {
         let kept = holder.keep(&format!("{BUFFERS}{number}"), &[memory.as_fd()]);
         kept.context("leave the buffers to the next process")?;
@@ -105,6 +119,7 @@ async fn connect(
     env: &Env,
     args: &MountArgs,
     cluster: &Path,
+    config: ClusterConfig,
     handover: &Handover,
     shutdown: &Shutdown,
 ) -> anyhow::Result<Client> {
@@ -117,9 +132,31 @@ async fn connect(
         cluster_file: Some(cluster.to_owned()),
         ..ClientOptions::default()
     };
-    let config = cluster::load(cluster)?;
     let client = Client::connect(env, config, options, shutdown.signal());
     client.await.context("connect to the cluster")
+}
+
+/// Kubernetes replaces the cluster file when its Secret changes. But the id of a client belongs to its key (protocol AU9), so all processes
+/// of a mount use the key of the first one.
+fn keep_key(
+    holder: &Channel,
+    left: &mut Descriptors,
+    config: &mut ClusterConfig,
+) -> anyhow::Result<()> {
+    if let Some(file) = left
+        .remove(KEY)
+        .and_then(|mut set| set.pop())
+        .map(File::from)
+    {
+        let mut text = vec![0; usize::try_from(file.metadata()?.len())?];
+        file.read_exact_at(&mut text, 0)?;
+        config.key = str::from_utf8(&text)?.parse()?;
+    } else if let Some(key) = &config.key.0 {
+        let file = File::from(memfd_create("penstock-key", MemfdFlags::CLOEXEC)?);
+        file.write_all_at(key.to_secret_text().as_bytes(), 0)?;
+        holder.keep(KEY, &[file.as_fd()])?;
+    }
+    Ok(())
 }
 
 /// Serves /healthz and /metrics.

@@ -17,11 +17,12 @@ use std::{
 use bytes::Bytes;
 use common::{
     backoff::Backoff,
+    buf::BufPool,
     env::{Env, Instant},
     sync::Mutex,
 };
 use futures::future::BoxFuture;
-use net::{Bulk, EncodedRequest, Endpoint};
+use net::{Bulk, EncodedRequest, Endpoint, NetConfig, Transports};
 use tokio::sync::watch;
 use types::{
     access::{PublicKey, has_key, split_address},
@@ -34,7 +35,7 @@ use types::{
     user::Identity,
 };
 
-use crate::{metrics, session_clock::SessionClock};
+use crate::{cluster_config::ClusterConfig, metrics, session_clock::SessionClock};
 
 /// How long a server that does not accept the key of this process may take to get the newest list of keys.
 pub(crate) const LISTED_LIMIT: Duration = Duration::from_secs(3);
@@ -72,6 +73,17 @@ struct Choice {
 }
 
 impl MgmtdClient {
+    /// A client with an endpoint of its own, for a process that only talks to the managers of a cluster file.
+    ///
+    /// # Errors
+    /// When the key of the file cannot be used.
+    pub fn of_file(env: &Env, config: ClusterConfig) -> Result<Self, Status> {
+        let transports = Transports::default().protected(config.protection()?);
+        let endpoint = Endpoint::new(env, transports, BufPool::new(0), NetConfig::default());
+        let id = endpoint.new_client_id();
+        Ok(Self::new(env, endpoint, config.mgmtd, id))
+    }
+
     /// A client of the managers at `addresses`.
     pub fn new(env: &Env, endpoint: Endpoint, addresses: Vec<String>, client: ClientId) -> Self {
         let choice = ManagerChoice {

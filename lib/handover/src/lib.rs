@@ -6,10 +6,15 @@
 //!
 //! The memory has records. Each is complete before it becomes valid, so the next process never finds half of one. Only one
 //! process uses the memory at a time.
+//!
+//! Where all processes of a container can end together, holders in several containers copy each other ([`holders`]).
 
 mod fields;
 mod held;
+pub mod holders;
+mod kept;
 mod memory;
+mod process;
 mod records;
 pub mod store;
 
@@ -18,7 +23,9 @@ use rustix::time::{ClockId, clock_gettime};
 pub use self::{
     fields::{Field, Word},
     held::Held,
+    kept::Kept,
     memory::Area,
+    process::is_dying,
     records::{Counter, FORMAT, Found, Handover, HandoverRecord, Kind, Location},
 };
 

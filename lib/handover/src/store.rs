@@ -3,6 +3,8 @@
 //! A mount ends when the last descriptor of its device is closed, and the memory of a `Handover` as well. So the process
 //! sends its descriptors to the holder over a socket, each set under a name. The holder sends all of them to the next process
 //! before anything else.
+//!
+//! Holders of different releases talk to each other, so a message never changes its meaning.
 
 use std::{
     collections::BTreeMap,
@@ -13,10 +15,11 @@ use std::{
 
 use rustix::{
     cmsg_space,
+    io::retry_on_intr,
     net::{
         AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, ReturnFlags,
         SendAncillaryBuffer, SendAncillaryMessage, SendFlags, Shutdown, SocketFlags, SocketType,
-        recvmsg, sendmsg, shutdown, socketpair,
+        recv, recvmsg, sendmsg, shutdown, socket_with, socketpair,
     },
 };
 
@@ -45,6 +48,21 @@ pub enum Message {
     Ready,
     /// What was asked for is not possible, and why.
     Refused(String),
+    /// Between holders: how new the descriptors are that follow. A higher number is newer.
+    Version(u64),
+    /// Between holders: the sender wants to serve the mount.
+    Wish(Wish),
+    /// Between holders: the receiver serves from now on, and has this lock.
+    Lock(Vec<OwnedFd>),
+}
+
+/// How a holder wants to get the mount from the one that serves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Wish {
+    /// While programs use it.
+    TakeOver,
+    /// After it was unmounted.
+    MountAnew,
 }
 
 impl From<OwnedFd> for Channel {
@@ -63,6 +81,15 @@ impl AsFd for Channel {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()
     }
+}
+
+/// A socket that can become a `Channel` once it is connected.
+///
+/// # Errors
+/// When the system refuses.
+pub fn new_socket() -> io::Result<OwnedFd> {
+    let (kind, flags) = (SocketType::SEQPACKET, SocketFlags::CLOEXEC);
+    Ok(socket_with(AddressFamily::UNIX, kind, flags, None)?)
 }
 
 impl Channel {
@@ -126,6 +153,27 @@ impl Channel {
         self.send('x', &reason[..end], &[])
     }
 
+    /// Sends a copy of a message.
+    ///
+    /// # Errors
+    /// When the other end is closed.
+    pub fn tell(&self, message: &Message) -> io::Result<()> {
+        let with = |kind, name, set: &[OwnedFd]| {
+            self.send(kind, name, &Vec::from_iter(set.iter().map(AsFd::as_fd)))
+        };
+        match message {
+            Message::Keep(name, set) => with('+', name, set),
+            Message::Forget(name) => self.forget(name),
+            Message::Begin => self.send('.', "", &[]),
+            Message::Ready => self.ready(),
+            Message::Refused(reason) => self.refuse(reason),
+            Message::Version(version) => self.send('v', &version.to_string(), &[]),
+            Message::Wish(Wish::TakeOver) => self.send('t', "", &[]),
+            Message::Wish(Wish::MountAnew) => self.send('m', "", &[]),
+            Message::Lock(lock) => with('l', "", lock),
+        }
+    }
+
     /// Sends everything that the holder keeps to the next process.
     ///
     /// # Errors
@@ -135,7 +183,7 @@ impl Channel {
             let set: Vec<_> = set.iter().map(AsFd::as_fd).collect();
             self.keep(name, &set)?;
         }
-        self.send('.', "", &[])
+        self.tell(&Message::Begin)
     }
 
     /// Receives what the holder keeps. Empty for the first process.
@@ -148,7 +196,7 @@ impl Channel {
             match self.receive()? {
                 Some(Message::Keep(name, set)) => drop(descriptors.insert(name, set)),
                 Some(Message::Begin) => return Ok(descriptors),
-                Some(Message::Forget(_) | Message::Ready | Message::Refused(_)) => {}
+                Some(_) => {}
                 None => return Err(io::ErrorKind::UnexpectedEof.into()),
             }
         }
@@ -163,7 +211,7 @@ impl Channel {
             return Err(io::Error::other(message));
         }
         let content = [IoSlice::new(text.as_bytes())];
-        sendmsg(&self.0, &content, &mut control, SendFlags::NOSIGNAL)?;
+        retry_on_intr(|| sendmsg(&self.0, &content, &mut control, SendFlags::NOSIGNAL))?;
         Ok(())
     }
 
@@ -172,13 +220,24 @@ impl Channel {
     /// # Errors
     /// When a message cannot be read.
     pub fn receive(&self) -> io::Result<Option<Message>> {
+        self.receive_with(RecvFlags::empty())
+    }
+
+    /// Removes the next message without reading it.
+    pub(crate) fn skip(&self) {
+        // If this fails, there is none.
+        let _skipped = recv(&self.0, &mut [0; 1], RecvFlags::DONTWAIT).is_ok();
+    }
+
+    /// `receive` with flags of recv(2).
+    pub(crate) fn receive_with(&self, flags: RecvFlags) -> io::Result<Option<Message>> {
         let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(SET_MAX))];
         let mut control = RecvAncillaryBuffer::new(&mut space);
         let mut text = [0; MESSAGE_MAX];
         let received = {
             let mut content = [IoSliceMut::new(&mut text)];
-            let flags = RecvFlags::CMSG_CLOEXEC;
-            recvmsg(&self.0, &mut content, &mut control, flags)?
+            let flags = flags | RecvFlags::CMSG_CLOEXEC;
+            retry_on_intr(|| recvmsg(&self.0, &mut content, &mut control, flags))?
         };
         if received.flags.contains(ReturnFlags::CTRUNC) {
             let message = "this process has too many open files; raise the limit (ulimit -n)";
@@ -203,6 +262,10 @@ impl Channel {
             '.' => Message::Begin,
             '!' => Message::Ready,
             'x' => Message::Refused(name),
+            'v' => Message::Version(name.parse().map_err(io::Error::other)?),
+            't' => Message::Wish(Wish::TakeOver),
+            'm' => Message::Wish(Wish::MountAnew),
+            'l' => Message::Lock(descriptors),
             _ => return Err(io::Error::other(format!("unknown message {text:?}"))),
         }))
     }

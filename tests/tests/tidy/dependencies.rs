@@ -12,7 +12,7 @@ use super::files;
 
 /// For each crate, the crates of this workspace that it may use. All crates may use `types` and `common`, except these
 /// two themselves.
-const ALLOWED: [(&str, &[&str]); 33] = [
+const ALLOWED: [(&str, &[&str]); 34] = [
     ("types", &[]),
     // Memory that is shared with other processes. `ring` uses it too.
     ("mapping", &[]),
@@ -66,6 +66,11 @@ const ALLOWED: [(&str, &[&str]); 33] = [
     (
         "mover",
         &["types", "common", "client", "discovery", "net", "role"],
+    ),
+    // The driver for Kubernetes: a client, and a holder of the mount.
+    (
+        "csi",
+        &["types", "common", "client", "discovery", "handover", "ring"],
     ),
     // Loaded into programs of other people, which share memory with the mount.
     ("ring", &["mapping"]),
@@ -183,13 +188,14 @@ const ALLOWED: [(&str, &[&str]); 33] = [
 ];
 
 /// External crates that only one of our crates may use, so that they can be replaced.
-const CONFINED: [(&str, &[&str]); 7] = [
+const CONFINED: [(&str, &[&str]); 8] = [
     ("foundationdb", &["kv-fdb"]),
     ("openraft", &["mgmtd"]),
     ("fuse-abi", &["fuse-session"]),
     ("io-uring", &["engine"]),
     ("object_store", &["mover"]),
-    ("clap", &["cli"]),
+    ("clap", &["cli", "csi"]),
+    ("bpfman-csi", &["csi"]),
     ("pyo3", &["python"]),
 ];
 

@@ -3,7 +3,7 @@
 use super::files::{self, TextFile};
 
 /// The files that may contain `unsafe`. Clippy checks that each block has a SAFETY comment.
-const UNSAFE_ALLOWED: [&str; 19] = [
+const UNSAFE_ALLOWED: [&str; 20] = [
     "lib/common/src/buf.rs",
     "lib/common/src/buf/",
     "lib/common/src/counts.rs",
@@ -16,6 +16,7 @@ const UNSAFE_ALLOWED: [&str; 19] = [
     "lib/mapping/src/",
     "client/ring/src/",
     "lib/handover/src/",
+    "csi/src/node/bind.rs",
     // A command for /dev/fuse.
     "fuse/session/src/device.rs",
     // The interface to C libraries: calls to FoundationDB's library, and a substitute for it.

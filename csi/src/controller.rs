@@ -1,0 +1,265 @@
+//! The service `Controller`: a claim is a tree with a quota, in the tree of the driver's key (protocol KU1 to KU6).
+
+mod claims;
+
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use bpfman_csi::v1::{
+    self as csi,
+    controller_server::{self, ControllerServer},
+    controller_service_capability::{self, rpc},
+    validate_volume_capabilities_response::Confirmed,
+};
+use common::env::Env;
+use tonic::{Request, Response, Status};
+
+use self::claims::Claims;
+use crate::{
+    grpc::{self, Reply, unannounced},
+    identity,
+    volume::{self, Capability, KUBERNETES, Parameters, Sizes, Volume, missing},
+};
+
+struct Controller(Arc<Claims>);
+
+/// Serves until this process is asked to end.
+pub(crate) async fn run(
+    env: &Env,
+    endpoint: &Path,
+    name: String,
+    cluster: PathBuf,
+) -> anyhow::Result<()> {
+    let claims = Arc::new(Claims::new(env, cluster));
+    let controller = ControllerServer::new(Controller(claims.clone()));
+    let served = grpc::serve(
+        env,
+        endpoint,
+        identity::service(name, claims.clone()),
+        controller,
+    )
+    .await;
+    claims.disconnect().await;
+    served
+}
+
+/// The size of a claim in a reply. 0 means that it is not known.
+fn capacity(bytes: Option<u64>) -> i64 {
+    bytes.map_or(0, |bytes| i64::try_from(bytes).unwrap_or(i64::MAX))
+}
+
+fn check_all(capabilities: &[csi::VolumeCapability]) -> Result<(), Status> {
+    capabilities
+        .iter()
+        .try_for_each(|it| Capability::parse(it).map(drop))
+}
+
+/// Checks all but the parameters and the size.
+fn check_new(request: &csi::CreateVolumeRequest) -> Result<(), Status> {
+    if request.name.is_empty() {
+        return Err(missing("name"));
+    }
+    if request.volume_capabilities.is_empty() {
+        return Err(missing("volume_capabilities"));
+    }
+    if request.volume_content_source.is_some() {
+        return Err(Status::invalid_argument(
+            "snapshots and clones are not built yet; remove the dataSource of the claim",
+        ));
+    }
+    if !request.mutable_parameters.is_empty() {
+        return Err(Status::invalid_argument(
+            "mutable_parameters are not supported; use the parameters of the storage class",
+        ));
+    }
+    check_all(&request.volume_capabilities)
+}
+
+#[tonic::async_trait]
+impl controller_server::Controller for Controller {
+    async fn create_volume(
+        &self,
+        request: Request<csi::CreateVolumeRequest>,
+    ) -> Reply<csi::CreateVolumeResponse> {
+        let request = request.into_inner();
+        check_new(&request)?;
+        let (parameters, sizes) = (
+            Parameters::parse(&request.parameters)?,
+            Sizes::parse(request.capacity_range.as_ref())?,
+        );
+        let volume_id = volume::id_of(&request.name);
+        let label = match ["pvc/namespace", "pvc/name"]
+            .map(|key| request.parameters.get(&format!("{KUBERNETES}{key}")))
+        {
+            [Some(namespace), Some(claim)] => format!("{namespace}/{claim}"),
+            _ => volume_id.clone(),
+        };
+        let claim = self
+            .0
+            .provide(&volume_id, label, parameters, sizes.wanted())
+            .await?;
+        let capacity_bytes = capacity(claim.limits.bytes);
+        if !sizes.contain(claim.limits.bytes) || Parameters::of_note(&claim.note) != parameters {
+            let message = format!(
+                "the volume {volume_id} exists with another size or other parameters: {capacity_bytes} bytes, {}",
+                claim.note
+            );
+            return Err(Status::already_exists(message));
+        }
+        let volume = Some(csi::Volume {
+            capacity_bytes,
+            volume_id,
+            ..Default::default()
+        });
+        Ok(Response::new(csi::CreateVolumeResponse { volume }))
+    }
+
+    async fn delete_volume(
+        &self,
+        request: Request<csi::DeleteVolumeRequest>,
+    ) -> Reply<csi::DeleteVolumeResponse> {
+        if let Volume::Claim(name) = Volume::parse(&request.get_ref().volume_id)? {
+            self.0.remove(&name).await?;
+        }
+        Ok(Response::new(csi::DeleteVolumeResponse {}))
+    }
+
+    async fn controller_expand_volume(
+        &self,
+        request: Request<csi::ControllerExpandVolumeRequest>,
+    ) -> Reply<csi::ControllerExpandVolumeResponse> {
+        let request = request.into_inner();
+        let volume = Volume::parse(&request.volume_id)?;
+        let bytes = Sizes::parse(request.capacity_range.as_ref())?.wanted();
+        let bytes = bytes.ok_or_else(|| missing("capacity_range"))?;
+        check_all(request.volume_capability.as_slice())?;
+        let Volume::Claim(name) = &volume else {
+            return Err(Status::invalid_argument(
+                "a static volume cannot be expanded; use `penstock admin quota set`",
+            ));
+        };
+        let claim = self
+            .0
+            .expand(name, bytes)
+            .await?
+            .ok_or_else(|| volume.not_found())?;
+        Ok(Response::new(csi::ControllerExpandVolumeResponse {
+            capacity_bytes: capacity(claim.limits.bytes.or(Some(bytes))),
+            node_expansion_required: false,
+        }))
+    }
+
+    async fn validate_volume_capabilities(
+        &self,
+        request: Request<csi::ValidateVolumeCapabilitiesRequest>,
+    ) -> Reply<csi::ValidateVolumeCapabilitiesResponse> {
+        let request = request.into_inner();
+        let volume = Volume::parse(&request.volume_id)?;
+        if request.volume_capabilities.is_empty() {
+            return Err(missing("volume_capabilities"));
+        }
+        let stored = self.0.parameters(&volume).await?;
+        let checked = check_all(&request.volume_capabilities)
+            .and_then(|()| Parameters::parse(&request.parameters));
+        let message = match checked {
+            Err(status) => status.message().to_owned(),
+            Ok(given) if !request.parameters.is_empty() && given != stored => {
+                format!("the volume has other parameters: {}", stored.note())
+            }
+            Ok(_) => String::new(),
+        };
+        let confirmed = message.is_empty().then(|| Confirmed {
+            volume_context: request.volume_context,
+            volume_capabilities: request.volume_capabilities,
+            parameters: request.parameters,
+            ..Default::default()
+        });
+        Ok(Response::new(csi::ValidateVolumeCapabilitiesResponse {
+            confirmed,
+            message,
+        }))
+    }
+
+    async fn controller_get_capabilities(
+        &self,
+        _: Request<csi::ControllerGetCapabilitiesRequest>,
+    ) -> Reply<csi::ControllerGetCapabilitiesResponse> {
+        let all = [
+            rpc::Type::CreateDeleteVolume,
+            rpc::Type::ExpandVolume,
+            rpc::Type::SingleNodeMultiWriter,
+        ];
+        let all = all.map(|it| controller_service_capability::Rpc { r#type: it.into() });
+        let capabilities = all.map(|it| csi::ControllerServiceCapability {
+            r#type: Some(controller_service_capability::Type::Rpc(it)),
+        });
+        Ok(Response::new(csi::ControllerGetCapabilitiesResponse {
+            capabilities: capabilities.into(),
+        }))
+    }
+
+    async fn controller_publish_volume(
+        &self,
+        _: Request<csi::ControllerPublishVolumeRequest>,
+    ) -> Reply<csi::ControllerPublishVolumeResponse> {
+        unannounced()
+    }
+
+    async fn controller_unpublish_volume(
+        &self,
+        _: Request<csi::ControllerUnpublishVolumeRequest>,
+    ) -> Reply<csi::ControllerUnpublishVolumeResponse> {
+        unannounced()
+    }
+
+    async fn list_volumes(
+        &self,
+        _: Request<csi::ListVolumesRequest>,
+    ) -> Reply<csi::ListVolumesResponse> {
+        unannounced()
+    }
+
+    async fn get_capacity(
+        &self,
+        _: Request<csi::GetCapacityRequest>,
+    ) -> Reply<csi::GetCapacityResponse> {
+        unannounced()
+    }
+
+    async fn create_snapshot(
+        &self,
+        _: Request<csi::CreateSnapshotRequest>,
+    ) -> Reply<csi::CreateSnapshotResponse> {
+        unannounced()
+    }
+
+    async fn delete_snapshot(
+        &self,
+        _: Request<csi::DeleteSnapshotRequest>,
+    ) -> Reply<csi::DeleteSnapshotResponse> {
+        unannounced()
+    }
+
+    async fn list_snapshots(
+        &self,
+        _: Request<csi::ListSnapshotsRequest>,
+    ) -> Reply<csi::ListSnapshotsResponse> {
+        unannounced()
+    }
+
+    async fn controller_get_volume(
+        &self,
+        _: Request<csi::ControllerGetVolumeRequest>,
+    ) -> Reply<csi::ControllerGetVolumeResponse> {
+        unannounced()
+    }
+
+    async fn controller_modify_volume(
+        &self,
+        _: Request<csi::ControllerModifyVolumeRequest>,
+    ) -> Reply<csi::ControllerModifyVolumeResponse> {
+        unannounced()
+    }
+}

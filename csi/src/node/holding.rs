@@ -1,0 +1,105 @@
+//! The driver as a holder that never serves: it keeps the mount alive while the pod of the mount is away (protocol KU14, KU17).
+
+use std::{
+    convert::Infallible,
+    fs::File,
+    io,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use common::env::Env;
+use handover::{
+    Kept,
+    holders::{Holders, abort_mount},
+};
+use tonic::Status;
+
+/// How often it looks whether the mount is served.
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// How long it waits at its end for another holder, if it is the only one. Kubernetes waits for 30 s by default.
+const LEAVE_LIMIT: Duration = Duration::from_secs(20);
+
+/// See the module documentation.
+pub(super) struct Holding {
+    env: Env,
+    point: PathBuf,
+    kept: Kept,
+    holders: Holders,
+}
+
+impl Holding {
+    pub(super) fn new(env: &Env, directory: &Path, point: PathBuf) -> io::Result<Self> {
+        let kept = Kept::default();
+        Ok(Self {
+            env: env.clone(),
+            point,
+            holders: Holders::join(env, directory, &kept)?,
+            kept,
+        })
+    }
+
+    /// Succeeds if a process serves the mount, and this one has a copy.
+    pub(super) fn check(&self) -> Result<(), Status> {
+        self.kept
+            .is_served()
+            .then_some(())
+            .ok_or_else(|| self.silence())
+    }
+
+    /// Explains why the mount does not answer.
+    pub(super) fn silence(&self) -> Status {
+        Status::unavailable(match self.kept.is_served() {
+            true => "the mount does not answer in time, and programs wait; see `penstock status`",
+            false => {
+                "no process serves the mount of this node, and programs wait; see the pod of the mount"
+            }
+        })
+    }
+
+    /// Keeps the mount from being replaced until the file is closed.
+    pub(super) fn begin_publishing(&self) -> Result<File, Status> {
+        let lock = self.holders.begin_publishing();
+        let lock = lock.map_err(|error| {
+            Status::internal(format!("cannot lock the directory of the holders: {error}"))
+        })?;
+        lock.ok_or_else(|| Status::unavailable("another version is mounting the file system anew"))
+    }
+
+    /// Ends the mount whenever nothing has served it for `limit`.
+    pub(super) async fn watch(&self, limit: Duration) -> Infallible {
+        let mut served = self.env.now();
+        loop {
+            self.env.sleep(LOOK_EVERY).await;
+            if self.kept.is_served() || self.kept.is_empty() {
+                served = self.env.now();
+            } else if self.env.now() >= served + limit {
+                self.give_up();
+            }
+        }
+    }
+
+    /// Returns when this process can end.
+    pub(super) async fn leave(&self) {
+        let until = self.env.now() + LEAVE_LIMIT;
+        while !self.kept.is_empty() && !self.holders.has_leader() {
+            if self.env.now() >= until {
+                return self.give_up();
+            }
+            self.env.sleep(LOOK_EVERY).await;
+        }
+    }
+
+    /// Does nothing while another holder tries to serve, because that may still have data to write.
+    fn give_up(&self) {
+        if let Ok(Some(_lead)) = self.holders.try_lead() {
+            tracing::error!(
+                "no process serves the mount, so it ends; pods that use it get errors, and must be restarted"
+            );
+            if let Err(error) = abort_mount(&self.point) {
+                tracing::warn!(%error, "cannot unmount");
+            }
+            self.kept.clear();
+        }
+    }
+}

@@ -1,0 +1,89 @@
+# docs/operate/kubernetes.md explains how to use these.
+
+# The image that you have built with deploy/Containerfile. Required.
+image: ""
+imagePullPolicy: IfNotPresent
+imagePullSecrets: []
+
+# Each installation in a cluster of Kubernetes needs another one.
+driverName: csi.penstock.io
+kubeletDir: /var/lib/kubelet
+
+# With false, only the driver is installed, and keySecret names a Secret with the file cluster.toml.
+servers: true
+keySecret: ""
+
+# Give pods the socket for rings also before Linux 6.16. WARNING: root in such a pod can then block the mount of all pods of its node.
+ringsOnOldKernels: false
+
+storageClass:
+  # By default, the name of the release.
+  name: ""
+  reclaimPolicy: Delete
+  # mode, bytesPerFile and cache
+  parameters: {}
+  # ro, noexec, nosuid, nodev and noatime
+  mountOptions: []
+
+# The two pods on each node.
+mount:
+  # See `penstock mount -o help`.
+  options: ""
+  # There is no limit of memory, because the rings of pods can add to it.
+  requests: {cpu: 250m, memory: 512Mi}
+  nodeSelector: {}
+  tolerations: [{operator: Exists}]
+
+controller:
+  nodeSelector: {}
+  tolerations: []
+
+sidecars:
+  provisioner: registry.k8s.io/sig-storage/csi-provisioner:v5.2.0
+  resizer: registry.k8s.io/sig-storage/csi-resizer:v1.13.2
+  registrar: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.13.0
+
+# The rest applies only with servers. Classes, sizes and the number of disks cannot be changed later.
+
+clusterDomain: cluster.local
+# The class of the volumes with the keys and the state of all servers. By default, the default class of Kubernetes.
+stateClass: ""
+# Gives the storage nodes /dev/infiniband. That makes them privileged.
+rdma: false
+
+mgmtd:
+  replicas: 3
+  stateSize: 10Gi
+  resources: {}
+  nodeSelector: {}
+  tolerations: []
+
+# One serves, and the others stand by.
+meta:
+  replicas: 2
+  stateSize: 50Gi
+  resources: {}
+  nodeSelector: {}
+  tolerations: []
+
+storage:
+  # Run `penstock admin node remove` before you lower this.
+  nodes: 3
+  # The replicas of each chunk. It counts only when the chains are created.
+  replicas: 3
+  # The volumes for data of each node, usually of a class for local NVMe disks.
+  disks: 1
+  class: ""
+  diskSize: 100Gi
+  stateSize: 1Gi
+  # The port on the machine. The admin port is 10 higher.
+  port: 7402
+  resources: {}
+  nodeSelector: {}
+  tolerations: []
+
+backup:
+  # A claim in this namespace, of another class, for backups of the namespace. WARNING: this puts the key of an admin into a Secret.
+  claim: ""
+  schedule: "0 3 * * *"
+  keepDays: 14
