@@ -32,6 +32,7 @@ use crate::{
 };
 
 mod holder;
+mod key;
 mod replace;
 mod serving;
 mod shared;

@@ -59,6 +59,11 @@ pub(crate) fn mounted_at(point: &Path) -> io::Result<Option<MountEntry>> {
     Ok(all()?.into_iter().rfind(|entry| entry.point == point))
 }
 
+/// Whether a directory of the file system at `point` is mounted elsewhere too.
+pub(crate) fn is_bound_elsewhere(point: &Path) -> io::Result<bool> {
+    mounted_at(point)?.map_or(Ok(false), |mounted| mounted.has_other_mounts())
+}
+
 fn all() -> io::Result<Vec<MountEntry>> {
     Ok(parse(&std::fs::read_to_string("/proc/self/mountinfo")?))
 }

@@ -41,7 +41,7 @@ use tokio::sync::mpsc;
 
 use super::{
     replace::{self, Request},
-    serving::{DATA_LOST, DEVICES},
+    serving::{DATA_LOST, DEVICES, KEY_REPLACED},
     waiters::{self, Waiter},
 };
 use crate::{
@@ -50,8 +50,6 @@ use crate::{
     mount_table,
 };
 
-/// The file in the directory of several holders that has the number of the device of their mount.
-pub(super) const DEVICE_FILE: &str = "device";
 /// How often the holder looks whether the serving process is dying. Usually the kernel tells it earlier.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// How often the holder looks whether a process has ended that it has killed.
@@ -60,7 +58,9 @@ const KILL_TIME: Duration = Duration::from_millis(1);
 const TRIAL_LIMIT: Duration = Duration::from_secs(60);
 /// The same if another holder can continue. After 20 s, the mount would lose its write leases (protocol LE12).
 const SHARED_TRIAL_LIMIT: Duration = Duration::from_secs(15);
-/// How long the mount writes its buffers before it leaves them to another holder. Kubernetes waits for 30 s by default.
+/// How long the last holder waits for another one before it unmounts what pods still use.
+const FOLLOWER_LIMIT: Duration = Duration::from_secs(15);
+/// How long the mount writes its buffers before it leaves them to another holder.
 const WRITE_LIMIT: Duration = Duration::from_secs(20);
 /// Pauses before a serving process is started that could not serve.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
@@ -117,6 +117,8 @@ pub(super) enum Outcome {
     Ended,
     /// Another holder is to serve.
     Passed(Successor),
+    /// The mount cannot continue, but a new one can be made.
+    Lost,
 }
 
 /// What a holder needs while it leads others.
@@ -211,6 +213,15 @@ impl<'a> Holder<'a> {
                         "the mount has ended, and could not write all data; its log names the files"
                     );
                 }
+                End::Exited(status)
+                    if status.code() == Some(KEY_REPLACED.into()) && !self.was_asked =>
+                {
+                    tracing::error!(
+                        "the key of the mount was removed; data that programs have not synced may be lost"
+                    );
+                    self.kept.clear();
+                    return Ok(Outcome::Lost);
+                }
                 End::Exited(status) => format!("it has ended with {status}"),
                 End::Died(how) => how,
                 End::Replaced(request) => {
@@ -294,10 +305,9 @@ impl<'a> Holder<'a> {
 
     /// Waits until the process ends, or ends it.
     async fn hold(&mut self, serving: &mut Serving) -> anyhow::Result<End> {
-        let limit = if self.leading.is_some() {
-            SHARED_TRIAL_LIMIT
-        } else {
-            TRIAL_LIMIT
+        let (limit, order_to_end) = match self.leading {
+            Some(_) => (SHARED_TRIAL_LIMIT, Signal::USR1),
+            None => (TRIAL_LIMIT, Signal::TERM),
         };
         let trial_end = self.env.now() + limit;
         loop {
@@ -320,7 +330,7 @@ impl<'a> Holder<'a> {
                         self.kill(serving).await;
                         return Ok(End::Left(Outcome::Ended));
                     }
-                    serving.signal(Signal::TERM);
+                    serving.signal(order_to_end);
                 }
                 Some(request) = self.requests.recv(), if !self.was_asked => {
                     if self.trial.is_some() {
@@ -331,13 +341,13 @@ impl<'a> Holder<'a> {
                     self.kill(serving).await;
                     return Ok(End::Replaced(request));
                 }
-                Some((wish, successor)) = next_wish(&mut self.leading), if !self.was_asked => {
+                Some((wish, successor)) = next_wish(&mut self.leading), if !self.was_asked && !is_trial => {
                     if wish == Wish::TakeOver {
                         self.kill(serving).await;
                         return Ok(End::Left(Outcome::Passed(successor)));
                     }
                     self.successor = Some(successor);
-                    serving.signal(Signal::TERM);
+                    serving.signal(order_to_end);
                 }
                 () = self.env.sleep_until(trial_end), if is_trial => {
                     self.kill(serving).await;
@@ -363,7 +373,17 @@ impl<'a> Holder<'a> {
 
     /// Whether this process can end without unmounting. The other holders may end too, so the buffers are written first (protocol KU15).
     async fn can_leave(&self, serving: &Serving) -> bool {
-        if !self.is_mounted() || !self.has_followers().await {
+        let until = self.env.now() + FOLLOWER_LIMIT;
+        while !self.has_followers().await {
+            // The driver may just be restarting.
+            let is_awaited = self.leading.is_some()
+                && mount_table::is_bound_elsewhere(&self.point).unwrap_or(false);
+            if !is_awaited || self.env.now() >= until {
+                return false;
+            }
+            self.env.sleep(LOOK_EVERY).await;
+        }
+        if !self.is_mounted() {
             return false;
         }
         let point = self.point.clone();
@@ -379,7 +399,7 @@ impl<'a> Holder<'a> {
         match self.env.timeout(limit, written).await {
             Ok(Ok(())) => tracing::info!("all buffers are written"),
             Ok(Err(error)) => {
-                tracing::warn!(error = error::text(&error), "not all buffers are written")
+                tracing::warn!(error = error::text(&error), "not all buffers are written");
             }
             Err(_) => tracing::warn!(
                 "not all buffers are written; the next process of the mount continues with them"
@@ -424,11 +444,8 @@ impl<'a> Holder<'a> {
                 tracing::warn!(%error, "cannot tell systemd that the mount is ready");
             }
         }
-        let own_device = self.args.holders.as_ref().map(|dir| dir.join(DEVICE_FILE));
-        for file in own_device.iter().chain(&self.args.ready_file) {
-            if let Err(error) = std::fs::write(file, self.device.as_deref().unwrap_or_default()) {
-                tracing::warn!(%error, file = %file.display(), "cannot note that the mount is ready");
-            }
+        if let Some(Err(error)) = self.args.ready_file.as_ref().map(File::create) {
+            tracing::warn!(%error, "cannot note that the mount is ready");
         }
     }
 

@@ -1,12 +1,6 @@
 //! The process that serves a mount. Its standard input is a socket to the holder (`holder`).
 
-use std::{
-    fs::File,
-    net::SocketAddr,
-    os::{fd::AsFd as _, unix::fs::FileExt as _},
-    path::Path,
-    time::Duration,
-};
+use std::{io, net::SocketAddr, os::fd::AsFd as _, path::Path, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use client::{Client, ClientOptions};
@@ -18,13 +12,15 @@ use common::{
 };
 use discovery::ClusterConfig;
 use fuse::{Mount, MountOptions, Unwritten};
+use futures::{FutureExt as _, future::BoxFuture};
 use handover::{
     Handover,
     store::{Channel, Descriptors},
 };
-use rustix::fs::{MemfdFlags, memfd_create};
+use tokio::signal::unix::{SignalKind, signal};
+use types::status::{Status, StatusCode};
 
-use super::{READY, waiters};
+use super::{READY, key, waiters};
 use crate::{
     args::MountArgs,
     cluster,
@@ -37,11 +33,11 @@ use crate::{
 pub(crate) const DEVICES: &str = "devices";
 const MEMORY: &str = "memory";
 const BUFFERS: &str = "buffers ";
-/// With several holders: a file in memory that has the key of the client.
-const KEY: &str = "key";
 
 /// The exit code of a process that has ended the mount, and could not write all data.
 pub(super) const DATA_LOST: u8 = 3;
+/// The exit code of a process that cannot continue, because the key of the mount was removed, while its cluster file has a new one.
+pub(super) const KEY_REPLACED: u8 = 4;
 
 /// How long a new process tries to listen at the address of the previous one, which may not have ended completely.
 const LISTEN_LIMIT: Duration = Duration::from_secs(60);
@@ -63,7 +59,7 @@ pub(crate) async fn run(
     let mut left = left.context("receive the descriptors of the previous process")?;
     let devices = left.remove(DEVICES);
     // The next process has data to write, so the signal must not kill it while it starts.
-    let asked = devices.is_some().then(shutdown::termination);
+    let asked = devices.is_some().then(|| order_to_end(args));
     match &devices {
         None => listen(env, args.admin_listen, &readiness, &shutdown).await?,
         // The mount is more important.
@@ -72,12 +68,17 @@ pub(crate) async fn run(
     let earlier: Vec<String> = left.keys().cloned().collect();
     let handover = take_over(&holder, &mut left, devices.is_none())?;
     let mut config = cluster::load(cluster)?;
-    if args.holders.is_some() {
-        keep_key(&holder, &mut left, &mut config).context("keep the key of the mount")?;
-    }
+    let has_new_key = args.holders.is_some()
+        && key::use_first(&holder, &mut left, &mut config).context("keep the key of the mount")?;
     let other = holder.try_clone().context("use the socket to the holder")?;
     handover.attach(other, left);
-    let client = connect(env, args, cluster, config, &handover, &shutdown).await?;
+    let client = connect(env, args, cluster, config, &handover, &shutdown).await;
+    let client = client.map_err(|error| match error.downcast_ref::<Status>() {
+        Some(status) if has_new_key && status.code == StatusCode::NotListed => {
+            SaidElsewhere(KEY_REPLACED).into()
+        }
+        _ => error,
+    })?;
     if let Some((number, memory)) = handover.buffers() {
         let kept = holder.keep(&format!("{BUFFERS}{number}"), &[memory.as_fd()]);
         kept.context("leave the buffers to the next process")?;
@@ -93,7 +94,7 @@ pub(crate) async fn run(
             mount
         }
     };
-    let asked = asked.unwrap_or_else(shutdown::termination);
+    let asked = asked.unwrap_or_else(|| order_to_end(args));
     // If the holder is dead, this process has got SIGTERM.
     let _told = holder.ready().is_ok();
     readiness.ready("mount");
@@ -115,6 +116,21 @@ pub(crate) async fn run(
     Ok(())
 }
 
+/// Completes when this process is to unmount. All processes of a container can get SIGTERM at once, so with several holders, only its own
+/// holder gives this order.
+fn order_to_end(args: &MountArgs) -> BoxFuture<'static, io::Result<()>> {
+    // Also if it is dropped, these signals do not kill the process any more.
+    let termination = shutdown::termination();
+    if args.holders.is_none() {
+        return termination.boxed();
+    }
+    let order = signal(SignalKind::user_defined1());
+    Box::pin(async move {
+        order?.recv().await;
+        Ok(())
+    })
+}
+
 async fn connect(
     env: &Env,
     args: &MountArgs,
@@ -134,29 +150,6 @@ async fn connect(
     };
     let client = Client::connect(env, config, options, shutdown.signal());
     client.await.context("connect to the cluster")
-}
-
-/// Kubernetes replaces the cluster file when its Secret changes. But the id of a client belongs to its key (protocol AU9), so all processes
-/// of a mount use the key of the first one.
-fn keep_key(
-    holder: &Channel,
-    left: &mut Descriptors,
-    config: &mut ClusterConfig,
-) -> anyhow::Result<()> {
-    if let Some(file) = left
-        .remove(KEY)
-        .and_then(|mut set| set.pop())
-        .map(File::from)
-    {
-        let mut text = vec![0; usize::try_from(file.metadata()?.len())?];
-        file.read_exact_at(&mut text, 0)?;
-        config.key = str::from_utf8(&text)?.parse()?;
-    } else if let Some(key) = &config.key.0 {
-        let file = File::from(memfd_create("penstock-key", MemfdFlags::CLOEXEC)?);
-        file.write_all_at(key.to_secret_text().as_bytes(), 0)?;
-        holder.keep(KEY, &[file.as_fd()])?;
-    }
-    Ok(())
 }
 
 /// Serves /healthz and /metrics.
@@ -194,7 +187,7 @@ fn listen_later(env: &Env, address: SocketAddr, readiness: &Readiness, shutdown:
 /// `asked` is ready when this process is asked to end. Returns the files of which data is lost.
 async fn until_end(
     mount: &Mount,
-    asked: impl Future<Output = std::io::Result<()>>,
+    asked: impl Future<Output = io::Result<()>>,
 ) -> anyhow::Result<Vec<Unwritten>> {
     // A signal must not interrupt `wait`, which writes the last data.
     tokio::select! {

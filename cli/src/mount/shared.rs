@@ -1,36 +1,47 @@
 //! `penstock mount --holders DIR`: one mount that holders in several containers keep for each other (protocol KU14 to KU17).
 //!
-//! A new holder asks the one that serves for the lock, once. Afterwards it only takes the lock when that is free. So the previous holder
-//! continues if the new one fails, and until then it keeps a copy.
+//! A new holder asks the one that serves for the lock, until it has had it. Afterwards it only takes the lock when that is free. So the
+//! previous holder continues if the new one fails, and until then it keeps a copy.
 
-use std::{fs::File, path::Path, sync::Arc, time::Duration};
+use std::{convert::Infallible, fs::File, path::Path, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use common::env::Env;
 use handover::{
     Kept,
-    holders::{Holders, Lead, abort_mount},
+    holders::{Holders, Lead, Successor, abort_mount},
     store::Wish,
 };
+use rustix::io::Errno;
 use tokio::sync::mpsc;
 
-use super::holder::{DEVICE_FILE, Holder, Leading, Outcome};
+use super::{
+    holder::{Holder, Leading, Outcome},
+    key,
+};
 use crate::{cluster, mount_table};
 
 /// How often a holder tries the lock. Programs wait for this long after the end of the previous holder.
 const TRY_EVERY: Duration = Duration::from_millis(10);
 /// How often it looks again if it cannot continue the mount.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// A mount that is served answers statfs(2) sooner, also without servers (protocol HD5).
+const DEAD_LIMIT: Duration = Duration::from_secs(5);
 
-/// A holder that does not serve.
+const OTHER_FORMAT: &str = "this version cannot take the mount over, because its format differs; drain this node. It mounts anew when no volume is published";
+const OTHER_KEY: &str = "the cluster file has a new key, but the mount keeps the old one; drain this node. It mounts anew when no volume is published";
+const DETACHED: &str = "the mount was detached from its directory, so no volume can be published; drain this node. It mounts anew when no program uses it";
+
+type Wishes = mpsc::UnboundedSender<(Wish, Successor)>;
+
+/// What a holder does besides serving.
 struct Standby<'a> {
     env: &'a Env,
     holders: Holders,
     kept: Kept,
     point: &'a Path,
-    directory: &'a Path,
     cluster: &'a Path,
-    /// It has not asked for the lock yet.
+    /// It has not had the lock yet.
     is_new: bool,
     /// What it has logged last, so that each reason appears once.
     logged: &'static str,
@@ -51,7 +62,6 @@ pub(super) async fn run(
             .with_context(|| format!("cannot use the directory {}", directory.display()))?,
         kept,
         point: &point,
-        directory,
         cluster,
         is_new: true,
         logged: "",
@@ -59,18 +69,28 @@ pub(super) async fn run(
     // If this fails, it exists, or the serving process says why it cannot mount.
     let _made = std::fs::create_dir(&point).is_ok();
     loop {
-        let leading = tokio::select! {
-            leading = standby.until_leading() => leading?,
+        let (wishes, received) = mpsc::unbounded_channel();
+        let (lead, is_trial) = tokio::select! {
+            lead = standby.until_leading(wishes.clone()) => lead?,
             asked = &mut holder.asked => return asked.context("listen for SIGTERM and SIGINT"),
         };
-        let lead = leading.lead.clone();
         if !holder.is_mounted() {
-            standby.remove_lost_mount()?;
+            standby.remove_lost_mount().await?;
         }
-        match holder.run(Some(leading)).await? {
+        let leading = Leading {
+            lead: lead.clone(),
+            wishes: received,
+            is_trial,
+        };
+        let outcome = tokio::select! {
+            outcome = holder.run(Some(leading)) => outcome?,
+            never = standby.watch(wishes) => match never {},
+        };
+        match outcome {
+            Outcome::Lost => abort_mount(&point).context("remove the mount")?,
             Outcome::Ended => return Ok(()),
             Outcome::Passed(successor) => {
-                tracing::info!("another holder serves the mount from now on");
+                tracing::info!("gave the lock of the mount up");
                 lead.pass(&successor);
             }
         }
@@ -78,9 +98,9 @@ pub(super) async fn run(
 }
 
 impl Standby<'_> {
-    /// Waits for the lock, and for the end of the previous serving process.
-    async fn until_leading(&mut self) -> anyhow::Result<Leading> {
-        let (mut is_trial, mut drained) = (false, None);
+    /// Waits for the lock, and for the end of the previous serving process. Also returns whether it has asked another holder for it.
+    async fn until_leading(&mut self, wishes: Wishes) -> anyhow::Result<(Arc<Lead>, bool)> {
+        let (mut asked, mut drained) = (None, None);
         let lead = loop {
             let mut pause = TRY_EVERY;
             if let Some(lead) = self
@@ -95,9 +115,18 @@ impl Standby<'_> {
                 pause = LOOK_EVERY;
             } else if self.is_new && self.holders.has_leader() {
                 if self.kept.has_own_format() && drained.is_none() {
-                    is_trial = self.ask_for_lock().await?;
+                    if asked.is_none() {
+                        self.connect().await.context(
+                            "the previous holder continues, because this one cannot connect",
+                        )?;
+                    }
+                    // Again, because a third holder may have got the lock first.
+                    if asked.is_none_or(|asked| self.env.now() >= asked + LOOK_EVERY) {
+                        self.holders.wish(Wish::TakeOver);
+                        asked = Some(self.env.now());
+                    }
                 } else {
-                    if self.is_drained(&mut drained)? {
+                    if self.is_drained(&mut drained, OTHER_FORMAT)? {
                         self.holders.wish(Wish::MountAnew);
                     }
                     pause = LOOK_EVERY;
@@ -106,30 +135,44 @@ impl Standby<'_> {
             self.env.sleep(pause).await;
         };
         self.is_new = false;
-        let (sender, wishes) = mpsc::unbounded_channel();
         let (leader, kept) = (lead.clone(), self.kept.clone());
         let begun = self.env.blocking(move || {
             // If the send fails, this holder is about to give the lock up.
-            leader.begin(move |wish, successor| drop(sender.send((wish, successor))))?;
+            leader.begin(move |wish, successor| drop(wishes.send((wish, successor))))?;
             kept.end_earlier_process()
         });
         begun.await.context("take the mount over")?;
-        Ok(Leading {
-            lead,
-            wishes,
-            is_trial,
-        })
+        Ok((lead, asked.is_some()))
     }
 
-    /// Programs must not wait for a version that cannot even connect.
-    async fn ask_for_lock(&mut self) -> anyhow::Result<bool> {
-        let connected = cluster::connect(self.env, self.cluster).await;
-        let (client, end) =
-            connected.context("the previous holder continues, because this one cannot connect")?;
-        client.end_session().await;
+    /// Tries the cluster file. Programs must not wait for a version or a key that cannot even connect.
+    async fn connect(&self) -> anyhow::Result<()> {
+        let (_client, end) = cluster::connect_viewer(self.env, self.cluster).await?;
         end.trigger();
-        self.is_new = !self.holders.wish(Wish::TakeOver);
-        Ok(!self.is_new)
+        Ok(())
+    }
+
+    /// While this holder leads: lets it mount anew for a new key, and logs if the mount is not at its directory.
+    async fn watch(&mut self, wishes: Wishes) -> Infallible {
+        let mut drained = None;
+        loop {
+            self.env.sleep(LOOK_EVERY).await;
+            if !self.kept.is_served() {
+                continue;
+            }
+            if key::is_outdated(&self.kept, self.cluster) {
+                if self.is_drained(&mut drained, OTHER_KEY).unwrap_or(false)
+                    && self.connect().await.is_ok()
+                {
+                    // If this fails, the mount has ended.
+                    drop(wishes.send((Wish::MountAnew, self.holders.own())));
+                    continue;
+                }
+            } else if matches!(mount_table::mounted_at(self.point), Ok(None)) {
+                self.log(DETACHED);
+            }
+            drained = None;
+        }
     }
 
     /// Takes the newest copy. If it has another format and no program uses the mount, ends that.
@@ -144,7 +187,7 @@ impl Standby<'_> {
             return Ok(false);
         }
         if !self.kept.has_own_format() {
-            if !self.is_drained(drained)? {
+            if !self.is_drained(drained, OTHER_FORMAT)? {
                 return Ok(false);
             }
             self.kept.clear();
@@ -152,30 +195,37 @@ impl Standby<'_> {
         Ok(true)
     }
 
-    /// Whether no directory of the mount is bound elsewhere. Then that stays so until `drained` is closed.
-    fn is_drained(&mut self, drained: &mut Option<File>) -> anyhow::Result<bool> {
-        let is_used = || -> std::io::Result<bool> {
-            mount_table::mounted_at(self.point)?
-                .map_or(Ok(false), |mounted| mounted.has_other_mounts())
-        };
+    /// Whether no directory of the mount is bound elsewhere. Then that stays so until `drained` is closed. Otherwise logs the `reason`.
+    fn is_drained(
+        &mut self,
+        drained: &mut Option<File>,
+        reason: &'static str,
+    ) -> anyhow::Result<bool> {
+        let is_used = || mount_table::is_bound_elsewhere(self.point);
         if drained.is_none() && !is_used()? {
             let lock = self.holders.stop_publishing()?;
             // Again, because something may have been published before the lock was taken.
             *drained = if is_used()? { None } else { lock };
         }
         if drained.is_none() {
-            self.log("this version cannot take the mount over, because its format differs; drain this node. It mounts anew when no volume is published");
+            self.log(reason);
         }
         Ok(drained.is_some())
     }
 
     /// Removes a mount whose holders have all ended. Killed processes that wait for it may still keep it open.
-    fn remove_lost_mount(&self) -> anyhow::Result<()> {
+    async fn remove_lost_mount(&self) -> anyhow::Result<()> {
         self.kept.clear();
-        let own = std::fs::read_to_string(self.directory.join(DEVICE_FILE)).unwrap_or_default();
-        if mount_table::mounted_at(self.point)?
-            .is_some_and(|it| it.is_penstock() && it.device == own)
-        {
+        if !mount_table::mounted_at(self.point)?.is_some_and(|it| it.is_penstock()) {
+            return Ok(());
+        }
+        // One that answers belongs to other processes. Then the serving process says that the directory is busy.
+        let point = self.point.to_owned();
+        let asked = self.env.blocking(move || rustix::fs::statfs(&point));
+        if matches!(
+            self.env.timeout(DEAD_LIMIT, asked).await,
+            Err(_) | Ok(Err(Errno::NOTCONN))
+        ) {
             tracing::warn!(
                 "the previous mount is replaced; programs that still use it get errors until they are started again"
             );

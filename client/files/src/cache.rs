@@ -11,6 +11,7 @@ pub(crate) mod deferred;
 pub(crate) mod inode;
 mod names;
 pub(crate) mod record;
+mod tenant;
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -23,13 +24,15 @@ use common::sync::Mutex;
 use handover::Handover;
 use types::{dentry::Name, id::InodeId, inode::Inode, lease::Fact};
 
-pub use self::names::NameCache;
 pub(crate) use self::names::{LISTED_MAX, Names};
 use self::{
     inode::{Attributes, InodeState},
     record::SharedState,
 };
-use crate::tables::user_limits::{Scope, Tenant};
+pub use self::{
+    names::NameCache,
+    tenant::{Scope, Tenant},
+};
 
 /// An inode that is neither open nor pinned is dropped after so many others were added. About 4 MB, or more with ACLs.
 const UNUSED_MAX: usize = 8192;

@@ -77,7 +77,7 @@ pub use client::Asker;
 
 pub use self::ops::batch::{BatchRead, BatchResult, Landed, ReadBatch};
 pub use self::{
-    cache::{Cache, NameCache, inode::ContentStamp},
+    cache::{Cache, NameCache, Scope, Tenant, inode::ContentStamp},
     errno::errno,
     locks::{OnConflict, WHOLE_FILE},
     ops::{
@@ -96,7 +96,7 @@ pub use self::{
     page_cache::PageCache,
     tables::{
         handles::{Access, HandleId},
-        user_limits::{Needs, Permit, Scope, Tenant, UserPermits},
+        user_limits::{Needs, Permit, UserPermits},
     },
     takeover::Resumed,
 };

@@ -62,10 +62,11 @@ mod tests {
         let directory = fs::canonicalize(env::temp_dir()).unwrap().join(name);
         let root = directory.join("mnt");
         fs::create_dir_all(root.join("3fs-virt")).unwrap();
-        fs::create_dir_all(root.join("data/3fs-virt")).unwrap();
+        fs::create_dir(root.join("data")).unwrap();
+        fs::create_dir_all(root.join("tree/3fs-virt")).unwrap();
         for (target, link) in [
             ("/nowhere", root.join(MARK)),
-            ("/nowhere", root.join("data").join(MARK)),
+            ("/nowhere", root.join("tree").join(MARK)),
             ("/proc", root.join("other-device")),
             ("mnt", directory.join("alias")),
             ("mnt/data", directory.join("inside")),
@@ -82,6 +83,7 @@ mod tests {
             ("mnt", Some("mnt")),
             ("mnt/", Some("mnt")),
             ("mnt/data/new/file", Some("mnt")),
+            ("mnt/tree/file", Some("mnt")),
             ("alias", Some("alias")),
             ("alias/data", Some("alias")),
             ("inside/new", Some("mnt")),

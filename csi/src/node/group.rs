@@ -23,7 +23,8 @@ const ACL_BYTES_MAX: usize = 4096;
 
 /// Changes nothing if the group has been admitted before. `top` is the top of the mount.
 pub(super) fn admit(top: &OwnedFd, claim: &OwnedFd, group: u32) -> io::Result<()> {
-    if read(claim, ACCESS_ATTRIBUTE)?.is_some_and(|acl| groups(&acl).any(|id| id == group)) {
+    // A chmod(2) of the top can have taken the rights away.
+    if read(claim, ACCESS_ATTRIBUTE)?.is_some_and(|acl| acl == with_group(acl.clone(), group)) {
         return Ok(());
     }
     // Other nodes may add their groups at the same time. No claim has a name with a leading dot.

@@ -15,8 +15,12 @@ use handover::{
 };
 use tonic::Status;
 
+use super::{bind, source};
+
 /// How often it looks whether the mount is served.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// How long it stays in any case when it is asked to end.
+const LEAVE_PAUSE: Duration = Duration::from_secs(1);
 /// How long it waits at its end for another holder, if it is the only one. Kubernetes waits for 30 s by default.
 const LEAVE_LIMIT: Duration = Duration::from_secs(20);
 
@@ -41,10 +45,12 @@ impl Holding {
 
     /// Succeeds if a process serves the mount, and this one has a copy.
     pub(super) fn check(&self) -> Result<(), Status> {
-        self.kept
-            .is_served()
-            .then_some(())
-            .ok_or_else(|| self.silence())
+        let is_attached = bind::mounted_at(&self.point).is_ok_and(|it| it.is_some());
+        match self.kept.is_served() {
+            true if is_attached => Ok(()),
+            true => Err(source::not_mounted()),
+            false => Err(self.silence()),
+        }
     }
 
     /// Explains why the mount does not answer.
@@ -82,6 +88,8 @@ impl Holding {
     /// Returns when this process can end.
     pub(super) async fn leave(&self) {
         let until = self.env.now() + LEAVE_LIMIT;
+        // If both pods are deleted, the other one leaves first, and this one unmounts.
+        self.env.sleep(LEAVE_PAUSE).await;
         while !self.kept.is_empty() && !self.holders.has_leader() {
             if self.env.now() >= until {
                 return self.give_up();
@@ -92,9 +100,11 @@ impl Holding {
 
     /// Does nothing while another holder tries to serve, because that may still have data to write.
     fn give_up(&self) {
-        if let Ok(Some(_lead)) = self.holders.try_lead() {
+        // Without the directory of the holders, no other one can get the mount either.
+        let lead = self.holders.try_lead();
+        if !matches!(lead, Ok(None)) {
             tracing::error!(
-                "no process serves the mount, so it ends; pods that use it get errors, and must be restarted"
+                "no process serves the mount, so it ends; pods that use it get errors, and must be deleted"
             );
             if let Err(error) = abort_mount(&self.point) {
                 tracing::warn!(%error, "cannot unmount");

@@ -36,7 +36,7 @@ pub(super) fn is_safe_for_rings() -> bool {
     UnixDatagram::unbound().is_ok_and(ring::protocol::socket::refuse_descriptors)
 }
 
-fn not_mounted() -> Status {
+pub(super) fn not_mounted() -> Status {
     Status::unavailable(
         "the file system is not mounted on this node; see the log of the pod of the mount",
     )

@@ -28,8 +28,8 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 /// The threads that may wait for the mount.
 const THREADS_MAX: usize = 64;
 
-/// The total and the available amount, of bytes and then of inodes.
-type Usage = [[u64; 2]; 2];
+/// The total, free and available amount, of bytes and then of inodes. Less is available than free if the cluster has less than the quota.
+type Usage = [[u64; 3]; 2];
 /// `None` until the request has ended. Its sender is dropped without a result if it was too late.
 type Answer = watch::Receiver<Option<Result<Usage, Errno>>>;
 
@@ -69,7 +69,7 @@ impl Stats {
         let message = match answer.ok().and_then(|answer| *answer.ok()?) {
             Some(Ok(usage)) => return Ok(response(usage, None)),
             Some(Err(Errno::NOTCONN | Errno::CONNABORTED)) => {
-                "the mount of this node was lost; restart the pod".to_owned()
+                "the mount of this node was lost; delete the pod, because a restart of its containers does not help".to_owned()
             }
             Some(Err(Errno::STALE | Errno::NOENT)) => {
                 "the directory of the volume was removed".to_owned()
@@ -116,8 +116,8 @@ fn usage(path: &Path) -> Result<Usage, Errno> {
     // The volume for rings has no files.
     Ok(match space.f_type {
         FUSE => [
-            [bytes(space.f_blocks), bytes(space.f_bavail)],
-            [space.f_files, space.f_ffree],
+            [space.f_blocks, space.f_bfree, space.f_bavail].map(bytes),
+            [space.f_files, space.f_ffree, space.f_ffree],
         ],
         _ => Usage::default(),
     })
@@ -129,12 +129,12 @@ fn response(usage: Usage, trouble: Option<String>) -> NodeGetVolumeStatsResponse
         .into_iter()
         .zip(usage)
         .map(|(unit, amounts)| {
-            let [total, available] =
+            let [total, free, available] =
                 amounts.map(|amount| i64::try_from(amount).unwrap_or(i64::MAX));
             VolumeUsage {
                 available,
                 total,
-                used: (total - available).max(0),
+                used: (total - free).max(0),
                 unit: unit.into(),
             }
         });

@@ -224,6 +224,11 @@ impl Holders {
         Ok(Self(member))
     }
 
+    /// This holder as the one to which a leader passes the lock. If it leads itself, the lock becomes free.
+    pub fn own(&self) -> Successor {
+        Successor(self.0.name.clone())
+    }
+
     /// Whether this holder copies a leader now.
     pub fn has_leader(&self) -> bool {
         self.0.leader.lock().is_some()

@@ -71,6 +71,16 @@ impl Kept {
         self.state().copy.descriptors.contains_key(name)
     }
 
+    /// Copies of the descriptors with this name. Empty if there are none.
+    ///
+    /// # Errors
+    /// When this process has no descriptor left.
+    pub fn copies(&self, name: &str) -> io::Result<Vec<OwnedFd>> {
+        let state = self.state();
+        let set = state.copy.descriptors.get(name).into_iter().flatten();
+        set.map(OwnedFd::try_clone).collect()
+    }
+
     /// Whether it has nothing of any mount.
     pub fn is_empty(&self) -> bool {
         self.state().copy.descriptors.is_empty()
@@ -157,12 +167,7 @@ impl Kept {
     /// # Errors
     /// When this process has no descriptor left.
     pub fn end_earlier_process(&self) -> io::Result<()> {
-        let copies: Vec<OwnedFd> = {
-            let state = self.state();
-            let set = state.copy.descriptors.get(PROCESS).into_iter().flatten();
-            set.map(OwnedFd::try_clone).collect::<io::Result<_>>()?
-        };
-        if let Ok([channel, earlier]) = <[OwnedFd; 2]>::try_from(copies) {
+        if let Ok([channel, earlier]) = <[OwnedFd; 2]>::try_from(self.copies(PROCESS)?) {
             process::kill(&earlier);
             let channel = Channel::from(channel);
             channel.stop_receiving();

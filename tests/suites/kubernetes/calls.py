@@ -194,6 +194,8 @@ def test_any_name_and_any_size(world):
         world.csi.delete(volume)
     assert world.csi.create("no-size", capacity_range=None).capacity_bytes == 0
     assert world.csi.create("largest", (1 << 63) - 1).capacity_bytes == (1 << 63) - 1
+    usage = world.node.csi.stats("largest", world.node.publish("largest")).usage[0]
+    assert usage.used < MIB and usage.available < usage.total // 2, usage
 
 
 def test_flags_hold_and_another_mount_is_replaced(world):
@@ -250,6 +252,8 @@ def test_fs_group_changes_one_directory(world):
     assert (claim.stat().st_gid, claim.stat().st_mode & 0o7777) == (2000, 0o2770) and (claim / "old").stat() == before
     assert as_user(1001, 2000, f"mkdir {target}/d; echo a > {target}/d/shared") and as_user(1002, 2000, f"echo b >> {target}/d/shared")
     assert not as_user(1003, 3000, f"ls {target}")
+    target.chmod(0o700)
+    assert as_user(1001, 2000, f"ls {world.node.publish('group', volume_capability=capability(volume_mount_group='2000'))}")
     # Two nodes add groups at the same time.
     nodes, groups = [world.node, Node(world.key)], range(3000, 3016)
     with ThreadPoolExecutor(8) as pool:

@@ -3,6 +3,7 @@
 import errno
 import os
 import signal
+import tempfile
 import time
 from pathlib import Path
 
@@ -94,6 +95,12 @@ def test_rings_work_at_the_top_of_each_tree(world):
     tops = [world.node.publish(name) for name in ["a", "b"]]
     assert len({(top / name).stat().st_ino for top in tops for name in ["3fs-virt", "3fs-virt/iovs"]}) == 4
     assert all("3fs-virt" not in os.listdir(top) and (top / "3fs-virt/..").samefile(top) for top in tops)
+    # Memory that is registered through one volume is known in all, also in one that is read-only.
+    link = f"3fs-virt/iovs/{os.urandom(16).hex()}"
+    with tempfile.NamedTemporaryFile(dir="/dev/shm") as memory:
+        memory.truncate(4096)
+        (tops[0] / link).symlink_to(memory.name)
+    assert (world.node.publish("b", readonly=True) / link).is_symlink()
 
 
 def test_root_in_a_pod_fills_all_that_it_can_and_another_pod_works(world):

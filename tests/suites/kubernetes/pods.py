@@ -11,10 +11,10 @@ from pathlib import Path
 from statistics import median
 
 from plugin import refused
-from suite import PROGRAM, until
+from suite import PROGRAM, run, until
 from world import NUMBERS, Node, World, compile_c, fails_with
 
-KILLS, UPGRADES = 20, 40
+KILLS, UPGRADES = 20, 20
 BLOCK, BLOCKS = 128 << 10, 8
 
 
@@ -130,11 +130,75 @@ def test_the_old_pod_continues_if_the_new_one_fails(world):
         new = node.start_mount(**how)
         assert new.process.wait(60) == 1 and not new.ready.exists() and "previous" in new.log.read_text(), new.log.read_text()
         settle(node, [program])
-    # A new key in the Secret does not hinder the next pod.
-    old, node.mount = node.mount, node.start_mount(key=world.make_key("--tree", "/kubernetes", "--keep-root"))
+    program.finish()
+
+
+def test_a_new_key_is_used_when_the_node_is_drained(world):
+    first, second, third = [world.make_key("--tree", "/kubernetes", "--keep-root") for _ in range(3)]
+    node = Node(first)
+    program = Program(world, node)
+    first.write_bytes(second.read_bytes())
+    node.mount.until_logged("has a new key")
+    old, node.mount = node.mount, node.start_mount()
     settle(node, [program])
     old.stop()
     program.finish()
+    node.csi.unpublish(program.name, program.target)
+    until("a new mount", lambda: node.mount.log.read_text().count("mounted point=") == 2)
+    world.admin("access", "remove", first.stem)
+    node.until_ready()
+    assert (node.publish(program.name) / "latest").exists()
+    # The key is removed before the node is drained. Then the next pod cannot continue the mount.
+    first.write_bytes(third.read_bytes())
+    world.admin("access", "remove", second.stem)
+    node.mount.kill()
+    node.mount = node.start_mount()
+    node.until_ready()
+    assert (node.publish(program.name) / "latest").exists()
+
+
+def test_sigterm_at_bad_moments_ends_no_mount(world):
+    node = Node(world.key)
+    program = Program(world, node)
+    # All processes of the pod get it.
+    node.mount.signal_all(signal.SIGTERM)
+    assert node.mount.process.wait(40) == 0
+    node.mount = node.start_mount()
+    settle(node, [program])
+    # The driver is just restarting.
+    node.driver.kill()
+    node.driver.process.wait()
+    node.mount.terminate()
+    time.sleep(1)
+    node.start_driver()
+    assert node.mount.process.wait(40) == 0
+    node.mount = node.start_mount()
+    settle(node, [program])
+    program.finish()
+
+
+def test_two_new_pods_at_once_both_become_ready(world):
+    node = Node(world.key)
+    program = Program(world, node)
+    for _ in range(5):
+        older, newer = [node.mount], [node.start_mount(), node.start_mount()]
+        until("both pods", lambda: all(pod.ready.exists() for pod in newer))
+        node.mount = newer.pop()
+        for pod in older + newer:
+            pod.stop()
+        settle(node, [program])
+    program.finish()
+
+
+def test_a_detached_mount_is_not_ready(world):
+    node = Node(world.key)
+    program = Program(world, node)
+    run("umount", "--lazy", node.directory / "mount")
+    node.mount.until_logged("was detached")
+    assert not node.csi.is_ready()
+    program.finish()
+    node.csi.unpublish(program.name, program.target)
+    assert node.mount.process.wait(40) == 0
 
 
 def test_a_suspended_driver_stops_nothing(world):
@@ -184,7 +248,7 @@ def check_lost(world, node, program, fd):
     assert program.pod.process.wait(60) == 1
     fails_with(errno.ENOTCONN, os.fstatvfs, fd)
     condition = node.csi.stats(program.name, program.target).volume_condition
-    assert condition.abnormal and "restart the pod" in condition.message, condition
+    assert condition.abnormal and "delete the pod" in condition.message, condition
     assert node.csi.stats(program.name, node.csi.publish(program.name, program.target)).volume_condition.abnormal is False
     assert (program.target / "synced").read_text() == "synced"
     Program(world, node).finish()

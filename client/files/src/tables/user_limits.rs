@@ -13,9 +13,9 @@ use std::{
 
 use common::sync::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use types::id::InodeId;
 
 use super::background::{Background, Counted};
+use crate::cache::Tenant;
 
 /// Memory for data that programs write. Writes that wait for memory continue when others have ended, which they do at
 /// their time limit at the latest.
@@ -26,33 +26,6 @@ const READ_BYTES_MAX: usize = 512 << 20;
 const READ_BYTES_OWN: usize = 8 << 20;
 /// The unit in which this memory is counted.
 const PAGE_BYTES: usize = 4096;
-
-/// What the limits of a mount count for. Most containers run as the same few users, so the id of the user is not enough (protocol KU12).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Tenant {
-    /// The user.
-    pub user: u32,
-    /// What sets it apart from other programs of this user.
-    pub scope: Scope,
-}
-
-/// See `Tenant`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Scope {
-    /// Nothing.
-    Host,
-    /// For requests about files: their tree, by its top.
-    Tree(InodeId),
-    /// For rings and their memory, which belong to no tree: the PID namespace of the program, by its inode number.
-    Container(u64),
-}
-
-impl From<u32> for Tenant {
-    fn from(user: u32) -> Self {
-        let scope = Scope::Host;
-        Self { user, scope }
-    }
-}
 
 /// Which servers an operation waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
