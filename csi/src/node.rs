@@ -90,7 +90,7 @@ pub(crate) async fn run(
     );
     let served = tokio::select! {
         served = grpc::serve(env, endpoint, services.0, services.1) => served,
-        never = node.holding.watch(Duration::from_secs(node.args.give_up_after.into())) => match never {},
+        error = node.holding.watch(Duration::from_secs(node.args.give_up_after.into())) => return Err(error),
     };
     node.holding.leave().await;
     served

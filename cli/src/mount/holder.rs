@@ -42,7 +42,7 @@ use tokio::sync::mpsc;
 use super::{
     replace::{self, Request},
     serving::{DATA_LOST, DEVICES, KEY_REPLACED},
-    waiters::{self, Waiter},
+    waiters,
 };
 use crate::{
     args::MountArgs,
@@ -387,10 +387,9 @@ impl<'a> Holder<'a> {
             return false;
         }
         let point = self.point.clone();
-        let written = self.env.blocking(move || {
-            let mounted = mount_table::mounted_at(&point)?.context("it is not mounted")?;
-            waiters::check(Waiter::connect(&mounted)?.ask())
-        });
+        let written = self
+            .env
+            .blocking(move || waiters::check(waiters::write_all(&point)));
         let limit = if serving.was_ready {
             WRITE_LIMIT
         } else {

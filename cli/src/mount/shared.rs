@@ -17,9 +17,9 @@ use tokio::sync::mpsc;
 
 use super::{
     holder::{Holder, Leading, Outcome},
-    key,
+    key, waiters,
 };
-use crate::{cluster, mount_table};
+use crate::{cluster, error, mount_table};
 
 /// How often a holder tries the lock. Programs wait for this long after the end of the previous holder.
 const TRY_EVERY: Duration = Duration::from_millis(10);
@@ -30,6 +30,8 @@ const DEAD_LIMIT: Duration = Duration::from_secs(5);
 
 const OTHER_FORMAT: &str = "this version cannot take the mount over, because its format differs; drain this node. It mounts anew when no volume is published";
 const OTHER_KEY: &str = "the cluster file has a new key, but the mount keeps the old one; drain this node. It mounts anew when no volume is published";
+const UNWRITTEN: &str =
+    "the mount is made anew when it has written its data; see `penstock status`";
 const DETACHED: &str = "the mount was detached from its directory, so no volume can be published; drain this node. It mounts anew when no program uses it";
 
 type Wishes = mpsc::UnboundedSender<(Wish, Successor)>;
@@ -44,7 +46,7 @@ struct Standby<'a> {
     /// It has not had the lock yet.
     is_new: bool,
     /// What it has logged last, so that each reason appears once.
-    logged: &'static str,
+    logged: String,
 }
 
 /// Serves the mount whenever it has the lock, until this process is asked to end or the mount has ended.
@@ -64,7 +66,7 @@ pub(super) async fn run(
         point: &point,
         cluster,
         is_new: true,
-        logged: "",
+        logged: String::new(),
     };
     // If this fails, it exists, or the serving process says why it cannot mount.
     let _made = std::fs::create_dir(&point).is_ok();
@@ -126,7 +128,7 @@ impl Standby<'_> {
                         asked = Some(self.env.now());
                     }
                 } else {
-                    if self.is_drained(&mut drained, OTHER_FORMAT)? {
+                    if self.is_drained(&mut drained, OTHER_FORMAT).await? {
                         self.holders.wish(Wish::MountAnew);
                     }
                     pause = LOOK_EVERY;
@@ -147,7 +149,8 @@ impl Standby<'_> {
 
     /// Tries the cluster file. Programs must not wait for a version or a key that cannot even connect.
     async fn connect(&self) -> anyhow::Result<()> {
-        let (_client, end) = cluster::connect_viewer(self.env, self.cluster).await?;
+        let (client, end) = cluster::connect(self.env, self.cluster).await?;
+        client.end_session().await;
         end.trigger();
         Ok(())
     }
@@ -158,21 +161,30 @@ impl Standby<'_> {
         loop {
             self.env.sleep(LOOK_EVERY).await;
             if !self.kept.is_served() {
+                drained = None;
                 continue;
             }
             if key::is_outdated(&self.kept, self.cluster) {
-                if self.is_drained(&mut drained, OTHER_KEY).unwrap_or(false)
-                    && self.connect().await.is_ok()
-                {
+                match self.can_change_key(&mut drained).await {
                     // If this fails, the mount has ended.
-                    drop(wishes.send((Wish::MountAnew, self.holders.own())));
-                    continue;
+                    Ok(true) => drop(wishes.send((Wish::MountAnew, self.holders.own()))),
+                    Ok(false) => {}
+                    Err(error) => self.log(&format!(
+                        "the mount keeps its key, because the new one cannot be used: {}",
+                        error::text(&error)
+                    )),
                 }
             } else if matches!(mount_table::mounted_at(self.point), Ok(None)) {
                 self.log(DETACHED);
             }
-            drained = None;
         }
+    }
+
+    async fn can_change_key(&mut self, drained: &mut Option<File>) -> anyhow::Result<bool> {
+        if drained.is_none() && !mount_table::is_bound_elsewhere(self.point)? {
+            self.connect().await?;
+        }
+        self.is_drained(drained, OTHER_KEY).await
     }
 
     /// Takes the newest copy. If it has another format and no program uses the mount, ends that.
@@ -187,7 +199,7 @@ impl Standby<'_> {
             return Ok(false);
         }
         if !self.kept.has_own_format() {
-            if !self.is_drained(drained, OTHER_FORMAT)? {
+            if !self.is_drained(drained, OTHER_FORMAT).await? {
                 return Ok(false);
             }
             self.kept.clear();
@@ -195,22 +207,40 @@ impl Standby<'_> {
         Ok(true)
     }
 
-    /// Whether no directory of the mount is bound elsewhere. Then that stays so until `drained` is closed. Otherwise logs the `reason`.
-    fn is_drained(
+    /// Whether the mount can end without harm. Then nothing is published until `drained` is closed. Logs the `reason` while volumes are.
+    async fn is_drained(
         &mut self,
         drained: &mut Option<File>,
-        reason: &'static str,
+        reason: &str,
     ) -> anyhow::Result<bool> {
-        let is_used = || mount_table::is_bound_elsewhere(self.point);
-        if drained.is_none() && !is_used()? {
+        if drained.is_none() && self.is_idle(reason).await? {
             let lock = self.holders.stop_publishing()?;
             // Again, because something may have been published before the lock was taken.
-            *drained = if is_used()? { None } else { lock };
-        }
-        if drained.is_none() {
-            self.log(reason);
+            *drained = if self.is_idle(reason).await? {
+                lock
+            } else {
+                None
+            };
         }
         Ok(drained.is_some())
+    }
+
+    /// Whether nothing is published, and the serving process has written all data. An unmount would give that up after a minute.
+    async fn is_idle(&mut self, reason: &str) -> anyhow::Result<bool> {
+        if mount_table::is_bound_elsewhere(self.point)? {
+            self.log(reason);
+            return Ok(false);
+        }
+        if !self.kept.is_served() {
+            return Ok(true);
+        }
+        let point = self.point.to_owned();
+        let unwritten = self.env.blocking(move || waiters::write_all(&point)).await;
+        let is_written = unwritten.is_ok_and(|files| files.iter().all(|file| file.is_lost));
+        if !is_written {
+            self.log(UNWRITTEN);
+        }
+        Ok(is_written)
     }
 
     /// Removes a mount whose holders have all ended. Killed processes that wait for it may still keep it open.
@@ -234,9 +264,10 @@ impl Standby<'_> {
         Ok(())
     }
 
-    fn log(&mut self, reason: &'static str) {
-        if std::mem::replace(&mut self.logged, reason) != reason {
+    fn log(&mut self, reason: &str) {
+        if self.logged != reason {
             tracing::warn!("{reason}");
+            reason.clone_into(&mut self.logged);
         }
     }
 }

@@ -10,6 +10,7 @@ use std::{
         linux::net::SocketAddrExt as _,
         unix::net::{self, SocketAddr},
     },
+    path::Path,
     pin::pin,
     time::Duration,
 };
@@ -25,7 +26,7 @@ use tokio::{
     sync::watch,
 };
 
-use crate::mount_table::MountEntry;
+use crate::mount_table::{self, MountEntry};
 
 /// The pause between two attempts to listen or to connect.
 const AGAIN: Duration = Duration::from_millis(50);
@@ -173,6 +174,12 @@ impl Waiter {
         ensure!(!line.is_empty(), "its process has ended without an answer");
         serde_json::from_str(&line).context("its process has another version")
     }
+}
+
+/// Waits until the mount at `point` has written everything. Returns what is not written. Blocks.
+pub(super) fn write_all(point: &Path) -> anyhow::Result<Vec<Unwritten>> {
+    let mounted = mount_table::mounted_at(point)?.context("it is not mounted")?;
+    Waiter::connect(&mounted)?.ask()
 }
 
 /// One line for each file, for an error message.

@@ -1,9 +1,9 @@
 //! The driver as a holder that never serves: it keeps the mount alive while the pod of the mount is away (protocol KU14, KU17).
 
 use std::{
-    convert::Infallible,
     fs::File,
     io,
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -30,6 +30,7 @@ pub(super) struct Holding {
     point: PathBuf,
     kept: Kept,
     holders: Holders,
+    directory: File,
 }
 
 impl Holding {
@@ -39,6 +40,7 @@ impl Holding {
             env: env.clone(),
             point,
             holders: Holders::join(env, directory, &kept)?,
+            directory: File::open(directory)?,
             kept,
         })
     }
@@ -69,13 +71,22 @@ impl Holding {
         let lock = lock.map_err(|error| {
             Status::internal(format!("cannot lock the directory of the holders: {error}"))
         })?;
-        lock.ok_or_else(|| Status::unavailable("another version is mounting the file system anew"))
+        lock.ok_or_else(|| {
+            Status::unavailable(
+                "the file system is being mounted anew, for a new version or a new key",
+            )
+        })
     }
 
-    /// Ends the mount whenever nothing has served it for `limit`.
-    pub(super) async fn watch(&self, limit: Duration) -> Infallible {
+    /// Ends the mount whenever nothing has served it for `limit`. Returns only if no other holder can reach this one any more.
+    pub(super) async fn watch(&self, limit: Duration) -> anyhow::Error {
         let mut served = self.env.now();
         loop {
+            if self.directory.metadata().is_ok_and(|it| it.nlink() == 0) {
+                return anyhow::anyhow!(
+                    "the directory of the holders was removed; the next process makes it again"
+                );
+            }
             self.env.sleep(LOOK_EVERY).await;
             if self.kept.is_served() || self.kept.is_empty() {
                 served = self.env.now();
@@ -100,9 +111,7 @@ impl Holding {
 
     /// Does nothing while another holder tries to serve, because that may still have data to write.
     fn give_up(&self) {
-        // Without the directory of the holders, no other one can get the mount either.
-        let lead = self.holders.try_lead();
-        if !matches!(lead, Ok(None)) {
+        if let Ok(Some(_lead)) = self.holders.try_lead() {
             tracing::error!(
                 "no process serves the mount, so it ends; pods that use it get errors, and must be deleted"
             );

@@ -1,4 +1,4 @@
-"""What the key of a claim, root in a pod, and a link can reach (protocol KU1, KU3, KU4, KU8, KU12)."""
+"""What the key of a claim, root in a pod, and a link can reach, and a change of the key during an outage (protocol KU1, KU3, KU4, KU8, KU12)."""
 
 import errno
 import os
@@ -139,3 +139,24 @@ def test_root_in_a_pod_fills_all_that_it_can_and_another_pod_works(world):
     writer.mount.signal_all(signal.SIGCONT)
     probes[-1].process.wait(60)
     return f"{rings.log.read_text().split()[-1]} rings; the other pod made and removed 50 files in {took:.2f} s"
+
+
+def test_a_new_key_waits_for_unwritten_data_and_must_work(world):
+    key, viewer, new = [world.make_key(*it.split()) for it in ["--tree /kubernetes --keep-root", "--role viewer", "--tree /kubernetes --keep-root"]]
+    node = Node(key)
+    world.csi.create("waiting")
+    key.write_bytes(viewer.read_bytes())
+    node.mount.until_logged("cannot be used")
+    target = node.publish("waiting")
+    # The namespace of this cluster is not on the chains, so names can still be changed.
+    world.dev("kill", "storage-1")
+    writer = node.start_program(target, ["sh", "-c", "exec 3>/mnt/file; printf unsynced >&3; echo written; exec sleep 600"], has_rings=False)
+    writer.until_logged("written")
+    writer.kill()
+    node.csi.unpublish("waiting", target)
+    key.write_bytes(new.read_bytes())
+    until("longer than an unmount waits", lambda: "when it has written its data" in node.mount.log.read_text() or time.sleep(1), 100)
+    assert node.csi.is_ready()
+    world.dev("start", "storage-1")
+    until("a new mount", lambda: node.mount.log.read_text().count("mounted point=") == 2 or time.sleep(0.1))
+    assert (world.top / "claims/waiting/file").read_text() == "unsynced"

@@ -4,6 +4,7 @@ import errno
 import fcntl
 import os
 import random
+import shutil
 import signal
 import struct
 import time
@@ -155,6 +156,16 @@ def test_a_new_key_is_used_when_the_node_is_drained(world):
     node.mount = node.start_mount()
     node.until_ready()
     assert (node.publish(program.name) / "latest").exists()
+
+
+def test_a_driver_without_its_directory_ends(world):
+    node = Node(world.key)
+    shutil.rmtree(node.directory / "holders")
+    assert node.driver.process.wait(10) == 1
+    node.mount.stop()
+    node.mount = node.start_mount()
+    node.start_driver()
+    node.until_ready()
 
 
 def test_sigterm_at_bad_moments_ends_no_mount(world):
