@@ -5,6 +5,10 @@ use std::path::PathBuf;
 
 use clap::{Parser, Subcommand};
 
+use crate::filesets::args::CloneArgs;
+use crate::filesets::args::FilesetArgs;
+use crate::filesets::args::SnapshotArgs;
+use crate::filesets::args::TrashArgs;
 use crate::{
     admin::{AdminArgs, status::StatusArgs},
     args::{BenchArgs, DevArgs, MgmtdArgs, MountArgs, ServeArgs, Shell, StorageArgs, UmountArgs},
@@ -59,6 +63,14 @@ pub(crate) enum Command {
     Status(StatusArgs),
     /// Show who causes the load: clients, programs, users, jobs and quota directories.
     Top(TopArgs),
+    /// Keep a directory as it is now, compare it with that, and go back to it.
+    Snapshot(SnapshotArgs),
+    /// Copy a file or a directory at once, without using space.
+    Clone(CloneArgs),
+    /// List removed files, and bring them back.
+    Trash(TrashArgs),
+    /// Manage the directories that have snapshots or a trash.
+    Fileset(FilesetArgs),
     /// Inspect and change a cluster: nodes, chains, disks, files, backups.
     Admin(AdminArgs),
     /// Measure the speed on this machine and compare it with fio on the same disk.

@@ -10,6 +10,7 @@ mod cluster;
 mod command;
 mod dev;
 mod error;
+mod filesets;
 mod invitation;
 mod join;
 mod manual;
@@ -108,6 +109,10 @@ async fn run(command: Command) -> anyhow::Result<()> {
         Command::Status(args) => admin::status::run(&env, &args).await,
         Command::Top(args) => top::run(&env, &args).await,
         Command::Admin(args) => admin::run(&env, &args).await,
+        Command::Snapshot(args) => filesets::snapshot(&env, &args).await,
+        Command::Clone(args) => filesets::clone(&env, &args).await,
+        Command::Trash(args) => filesets::trash(&env, &args).await,
+        Command::Fileset(args) => filesets::fileset(&env, &args).await,
         Command::Bench(args) => bench::run(&env, args).await,
         Command::Mount(args) => mount::mount(&env, args).await,
         Command::Umount(args) => mount::umount(&env, &args).await,

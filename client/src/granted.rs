@@ -28,22 +28,42 @@ pub struct Granted {
     top: OnceLock<InodeId>,
     /// Whether servers ask for capabilities. It is the only thing that a client without a grant reads for each request.
     needs_capabilities: AtomicBool,
-    capabilities: Mutex<Generations>,
+    capabilities: Mutex<Generations<Capability>>,
+    /// For each layer, the file for which it was used last.
+    files: Mutex<Generations<InodeId>>,
 }
 
 /// When `new` is full, it replaces `old`. So what is used stays.
-#[derive(Debug, Default)]
-struct Generations {
-    new: HashMap<InodeId, Capability>,
-    old: HashMap<InodeId, Capability>,
+#[derive(Debug)]
+struct Generations<T> {
+    new: HashMap<InodeId, T>,
+    old: HashMap<InodeId, T>,
 }
 
-impl Generations {
-    fn insert(&mut self, inode: InodeId, capability: Capability) {
+impl<T> Default for Generations<T> {
+    fn default() -> Self {
+        Self {
+            new: HashMap::new(),
+            old: HashMap::new(),
+        }
+    }
+}
+
+impl<T: Copy> Generations<T> {
+    fn insert(&mut self, inode: InodeId, value: T) {
         if self.new.len() >= GENERATION {
             self.old = std::mem::take(&mut self.new);
         }
-        self.new.insert(inode, capability);
+        self.new.insert(inode, value);
+    }
+
+    fn get(&mut self, inode: InodeId) -> Option<T> {
+        if let Some(found) = self.new.get(&inode) {
+            return Some(*found);
+        }
+        let found = self.old.remove(&inode)?;
+        self.insert(inode, found);
+        Some(found)
     }
 }
 
@@ -85,13 +105,20 @@ impl Granted {
     }
 
     pub(crate) fn capability(&self, inode: InodeId) -> Option<Capability> {
-        let mut known = self.capabilities.lock();
-        if let Some(found) = known.new.get(&inode) {
-            return Some(*found);
+        self.capabilities.lock().get(inode)
+    }
+
+    /// Notes that layers are about to be used for a file. A metadata server needs to know that for their capabilities (protocol LY10).
+    pub(crate) fn note_layers(&self, file: InodeId, layers: impl Iterator<Item = InodeId>) {
+        if self.needs_capabilities() {
+            let mut files = self.files.lock();
+            layers.for_each(|layer| files.insert(layer, file));
         }
-        let found = known.old.remove(&inode)?;
-        known.insert(inode, found);
-        Some(found)
+    }
+
+    /// The file that was noted for a layer.
+    pub(crate) fn file_of(&self, layer: InodeId) -> Option<InodeId> {
+        self.files.lock().get(layer)
     }
 
     pub(crate) fn learn(&self, capabilities: impl IntoIterator<Item = (InodeId, Capability)>) {

@@ -7,6 +7,7 @@
 
 mod client;
 mod data_sets;
+mod filesets;
 mod granted;
 mod key_watch;
 mod leases;
@@ -24,14 +25,15 @@ mod usage;
 pub use crate::{
     client::{Client, ClientOptions, user_of_process},
     data_sets::{Arrived, Loaded, RefreshMode},
+    filesets::{CloneOptions, FilesetRequest, FilesetTransport, Filesets, TrashRestored},
     granted::Granted,
     leases::{Listener, MaySend, MetaLeases, Reply, Since},
     limits::set_limits,
     meta::MetaClient,
     origin::{Appended, Origin, Origins, unique_id},
     storage::{
-        AppendRecord, BegunUpdate, Found, RangeRead, RangeWritten, ReadRange, Reads, ReplicaChoice,
-        StorageClient, StorageOptions, WriteRange, Writes, join,
+        AppendRecord, BegunUpdate, Found, Layers, RangeRead, RangeWritten, ReadRange, Reads,
+        ReplicaChoice, StorageClient, StorageOptions, WriteRange, Writes, is_outdated, join,
     },
     stripe::check_end,
     tree::{FileBelow, files_below},

@@ -23,7 +23,10 @@ use types::{
     lease::Fact,
     rpc::{
         Caller, Rpc,
-        meta::{CapabilityRequest, Follow, FollowReply, FollowRequest, GetCapability},
+        meta::{
+            CapabilityRequest, Follow, FollowReply, FollowRequest, GetCapability,
+            GetLayerCapability, LayerCapabilityRequest,
+        },
     },
     status::{Detail, Status, StatusCode},
     user::Identity,
@@ -153,9 +156,26 @@ impl MetaClient {
     ) -> BoxFuture<'_, Result<Option<Capability>, Status>> {
         Box::pin(async move {
             let (own, writes) = (Identity::of_client(), right == Right::Write);
-            let request = CapabilityRequest { inode, writes };
-            let asked = self.call_until::<GetCapability>(&own, &request, deadline);
-            let Some(issued) = asked.await? else {
+            let file = self.granted().file_of(inode).unwrap_or(inode);
+            let request = CapabilityRequest {
+                inode: file,
+                writes,
+            };
+            let asked = match file == inode {
+                true => {
+                    self.call_until::<GetCapability>(&own, &request, deadline)
+                        .await
+                }
+                false => {
+                    let request = LayerCapabilityRequest {
+                        file: request,
+                        layer: inode,
+                    };
+                    self.call_until::<GetLayerCapability>(&own, &request, deadline)
+                        .await
+                }
+            };
+            let Some(issued) = asked? else {
                 self.granted().set_needs_capabilities(false);
                 return Ok(None);
             };

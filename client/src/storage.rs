@@ -11,6 +11,7 @@ mod begun;
 mod channel;
 mod fetch;
 mod hedge;
+mod layers;
 mod query;
 mod read;
 mod target_choice;
@@ -46,6 +47,7 @@ use types::{
 
 pub use self::{
     begun::{AppendRecord, BegunUpdate},
+    layers::{Layers, is_outdated},
     read::{Found, RangeRead, ReadRange, Reads, join},
     target_choice::ReplicaChoice,
     write::{RangeWritten, WriteRange, Writes},

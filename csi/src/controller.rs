@@ -1,10 +1,12 @@
 //! The service `Controller`: a claim is a tree with a quota, in the tree of the driver's key (protocol KU1 to KU6).
 
 mod claims;
+mod snapshots;
 
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
+    time::Duration,
 };
 
 use bpfman_csi::v1::{
@@ -16,7 +18,7 @@ use bpfman_csi::v1::{
 use common::env::Env;
 use tonic::{Request, Response, Status};
 
-use self::claims::Claims;
+use self::{claims::Claims, snapshots::Source};
 use crate::{
     grpc::{self, Reply, unannounced},
     identity,
@@ -64,11 +66,6 @@ fn check_new(request: &csi::CreateVolumeRequest) -> Result<(), Status> {
     if request.volume_capabilities.is_empty() {
         return Err(missing("volume_capabilities"));
     }
-    if request.volume_content_source.is_some() {
-        return Err(Status::invalid_argument(
-            "snapshots and clones are not built yet; remove the dataSource of the claim",
-        ));
-    }
     if !request.mutable_parameters.is_empty() {
         return Err(Status::invalid_argument(
             "mutable_parameters are not supported; use the parameters of the storage class",
@@ -96,9 +93,14 @@ impl controller_server::Controller for Controller {
             [Some(namespace), Some(claim)] => format!("{namespace}/{claim}"),
             _ => volume_id.clone(),
         };
+        let source = request
+            .volume_content_source
+            .as_ref()
+            .map(Source::of_content)
+            .transpose()?;
         let claim = self
             .0
-            .provide(&volume_id, label, parameters, sizes.wanted())
+            .provide(&volume_id, label, parameters, sizes.wanted(), source)
             .await?;
         let capacity_bytes = capacity(claim.limits.bytes);
         if !sizes.contain(claim.limits.bytes) || Parameters::of_note(&claim.note) != parameters {
@@ -111,6 +113,7 @@ impl controller_server::Controller for Controller {
         let volume = Some(csi::Volume {
             capacity_bytes,
             volume_id,
+            content_source: request.volume_content_source,
             ..Default::default()
         });
         Ok(Response::new(csi::CreateVolumeResponse { volume }))
@@ -188,6 +191,8 @@ impl controller_server::Controller for Controller {
     ) -> Reply<csi::ControllerGetCapabilitiesResponse> {
         let all = [
             rpc::Type::CreateDeleteVolume,
+            rpc::Type::CreateDeleteSnapshot,
+            rpc::Type::CloneVolume,
             rpc::Type::ExpandVolume,
             rpc::Type::SingleNodeMultiWriter,
         ];
@@ -230,16 +235,34 @@ impl controller_server::Controller for Controller {
 
     async fn create_snapshot(
         &self,
-        _: Request<csi::CreateSnapshotRequest>,
+        request: Request<csi::CreateSnapshotRequest>,
     ) -> Reply<csi::CreateSnapshotResponse> {
-        unannounced()
+        let wanted = Source::of_new(request.get_ref())?;
+        let created = Duration::from_nanos(self.0.provide_snapshot(&wanted).await?);
+        let mut snapshot = csi::Snapshot {
+            snapshot_id: wanted.id(),
+            source_volume_id: wanted.claim,
+            ready_to_use: true,
+            ..Default::default()
+        };
+        let time = snapshot.creation_time.get_or_insert_default();
+        (time.seconds, time.nanos) = (
+            created.as_secs().cast_signed(),
+            created.subsec_nanos().cast_signed(),
+        );
+        Ok(Response::new(csi::CreateSnapshotResponse {
+            snapshot: Some(snapshot),
+        }))
     }
 
     async fn delete_snapshot(
         &self,
-        _: Request<csi::DeleteSnapshotRequest>,
+        request: Request<csi::DeleteSnapshotRequest>,
     ) -> Reply<csi::DeleteSnapshotResponse> {
-        unannounced()
+        if let Some(snapshot) = Source::of_snapshot(&request.get_ref().snapshot_id)? {
+            self.0.remove_snapshot(&snapshot).await?;
+        }
+        Ok(Response::new(csi::DeleteSnapshotResponse {}))
     }
 
     async fn list_snapshots(

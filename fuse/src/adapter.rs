@@ -100,6 +100,7 @@ fn reply_entry(
     attributes.ino = core.top.number(inode.id);
     let entry = Entry {
         attributes,
+        generation: inode.generation(),
         valid: answers.validity(core, inode.id, since),
         named: match answers {
             Answers::Failure => Duration::ZERO,

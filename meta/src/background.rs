@@ -2,6 +2,7 @@
 
 pub mod cache_trimmer;
 pub mod gc;
+pub mod keeper;
 pub mod orphans;
 pub mod prune;
 pub mod space_watch;

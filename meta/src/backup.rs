@@ -18,6 +18,7 @@ pub mod losses;
 pub mod manifest;
 pub mod paths;
 pub mod records;
+pub mod references;
 pub mod restore;
 mod rewrite;
 pub mod snapshots;

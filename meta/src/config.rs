@@ -68,6 +68,9 @@ pub struct MetaConfig {
     pub garbage_scan_ms: u64,
     /// How often, in seconds, the chains are searched for chunks without an inode.
     pub orphan_scan_s: u64,
+    /// How long, in seconds, work waits that only saves space: a file has to be unchanged for this long before its layers are rewritten,
+    /// clones are filled this long after their snapshot has lost its name, and the data of snapshots is measured this often.
+    pub cleanup_delay_s: u64,
     /// Log filter, for example "meta=debug,info".
     pub log: String,
     /// Log lines as "text" or "json".
@@ -95,6 +98,7 @@ impl Default for MetaConfig {
             garbage_grace_ms: 1000,
             garbage_scan_ms: 5000,
             orphan_scan_s: 24 * 3600,
+            cleanup_delay_s: 3600,
             log: "info".to_owned(),
             log_format: LogFormat::Text,
         }
@@ -162,6 +166,9 @@ impl MetaConfig {
         }
         if self.garbage_scan_ms == 0 {
             return wrong("`garbage_scan_ms` must be above 0".to_owned());
+        }
+        if self.cleanup_delay_s == 0 {
+            return wrong("`cleanup_delay_s` must be above 0".to_owned());
         }
         if self.orphan_scan_s == 0 {
             return wrong("`orphan_scan_s` must be above 0".to_owned());

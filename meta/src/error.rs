@@ -7,7 +7,9 @@ use kv::{AsKvError, KvError};
 use types::{
     codec::DecodeError,
     extension::TooNew,
-    id::{ClientId, InodeId},
+    fileset::FilesetId,
+    id::{ChainId, ClientId, InodeId},
+    layer::Stack,
     layout::Layout,
     status::{Detail, Status, StatusCode},
     version::TruncateVersion,
@@ -214,6 +216,92 @@ pub enum MetaError {
         /// The directory.
         inode: InodeId,
     },
+    /// EROFS
+    #[error("a snapshot cannot be changed; copy or clone the file to another directory first")]
+    InSnapshot,
+    /// EXDEV
+    #[error("a directory cannot be moved out of its fileset; copy or clone it instead")]
+    LeavesFileset,
+    /// EXDEV
+    #[error(
+        "inode {inode} would be in more than {most} filesets; remove one of them with `penstock fileset remove`"
+    )]
+    TooManyFilesets {
+        /// The inode.
+        inode: InodeId,
+        /// The limit.
+        most: usize,
+    },
+    /// EMLINK
+    #[error("the fileset has {most} snapshots; remove some of them")]
+    TooManySnapshots {
+        /// The limit.
+        most: usize,
+    },
+    /// EDQUOT
+    #[error(
+        "snapshots alone keep {kept} bytes, which is more than the quota of {most}; remove some of them"
+    )]
+    SnapshotsTooLarge {
+        /// The bytes.
+        kept: u64,
+        /// The quota.
+        most: u64,
+    },
+    /// ENOTEMPTY
+    #[error("directory {inode} has snapshots; `penstock snapshot list` shows them")]
+    HasSnapshots {
+        /// The directory.
+        inode: InodeId,
+    },
+    /// ENOTEMPTY
+    #[error("the trash of directory {inode} has entries; `penstock trash list` shows them")]
+    HasTrash {
+        /// The directory.
+        inode: InodeId,
+    },
+    /// EEXIST
+    #[error("the directory contains something with the name `.snapshots`; rename it")]
+    OwnSnapshotsDirectory,
+    /// ENOENT
+    #[error("there is no snapshot with this name; `penstock snapshot list` shows the names")]
+    NoSnapshot,
+    /// ENOENT
+    #[error("the trash does not have this name; its time may be over, or the fileset has no trash")]
+    NotInTrash,
+    /// EPERM
+    #[error(
+        "the directory `{name}` (inode {inode}) {what}, which a restore would drop; restore the paths beside and below it instead"
+    )]
+    NotRestorable {
+        /// Its name.
+        name: String,
+        /// The directory.
+        inode: InodeId,
+        /// What it is.
+        what: &'static str,
+    },
+    /// ENOTSUP
+    #[error(
+        "this is not possible until the upgrade is finished; see `penstock admin upgrade --help`"
+    )]
+    UpgradeUnfinished,
+    /// EAGAIN at the time limit
+    #[error("{what}")]
+    InProgress {
+        /// What takes time.
+        what: &'static str,
+    },
+    /// EAGAIN
+    #[error(
+        "inode {inode} is being written, and its chain {chain} does not serve; see `penstock status`"
+    )]
+    ChainAway {
+        /// The chain.
+        chain: ChainId,
+        /// The file.
+        inode: InodeId,
+    },
     /// No chain can take a new file.
     #[error("no chain table has chains; create chains first")]
     NoChains,
@@ -255,6 +343,8 @@ pub enum Need {
         inode: InodeId,
         /// The layout of the file.
         layout: Layout,
+        /// Its layers.
+        stack: Box<Stack>,
         /// The truncate version that the answer is for.
         truncate_version: TruncateVersion,
         /// See `AskedChains::content`.
@@ -262,6 +352,16 @@ pub enum Need {
         /// Whether the chains must also report how many bytes the chunks hold.
         count: bool,
     },
+    /// The top layer of a file must be sealed and frozen (protocol LY5).
+    Freeze(InodeId),
+    /// A directory must get entries from its origin (protocol CL2).
+    Fill(InodeId, Unfilled),
+    /// `WORK` of a fileset must be emptied (protocol SN3).
+    Settle(FilesetId),
+    /// A snapshot is being taken, for which writers wait.
+    PauseEnd,
+    /// The level of the cluster.
+    Level,
     /// The operation creates this many inodes.
     Inodes(usize),
     /// The operation adds to a quota or cache that is nearly full.
@@ -275,6 +375,15 @@ pub enum Need {
     },
 }
 
+/// The entries that an operation needs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Unfilled {
+    /// All, in a clone.
+    All,
+    /// These, in `.snapshots`.
+    Names(Vec<Vec<u8>>),
+}
+
 impl AsKvError for MetaError {
     fn as_kv_error(&self) -> Option<&KvError> {
         match self {
@@ -284,50 +393,65 @@ impl AsKvError for MetaError {
     }
 }
 
+impl MetaError {
+    fn code(&self) -> StatusCode {
+        match self {
+            Self::NotFound { .. } | Self::NotFoundUnlisted { .. } | Self::NotImported => {
+                StatusCode::NotFound
+            }
+            Self::Exists { .. } => StatusCode::Exists,
+            Self::NotDirectory { .. } => StatusCode::NotDirectory,
+            Self::IsDirectory { .. } => StatusCode::IsDirectory,
+            Self::NotEmpty { .. } => StatusCode::NotEmpty,
+            Self::AccessDenied { .. } => StatusCode::AccessDenied,
+            Self::NotPermitted { .. } => StatusCode::NotPermitted,
+            Self::ReadOnly | Self::OfDataSet | Self::NeedsCopy { .. } => StatusCode::ReadOnly,
+            Self::OtherTree | Self::OtherLimits | Self::HasObjects => StatusCode::OtherTree,
+            Self::QuotaExceeded { .. } => StatusCode::QuotaExceeded,
+            Self::TooLong { .. } => StatusCode::NameTooLong,
+            Self::InvalidArgument { .. } => StatusCode::InvalidArgument,
+            Self::LinkLimit { .. } => StatusCode::LinkLimit,
+            Self::FileTooLarge { .. } => StatusCode::FileTooLarge,
+            Self::Stale { .. } => StatusCode::Stale,
+            Self::TruncateVersionMismatch { .. } => StatusCode::TruncateVersionMismatch,
+            Self::NoAttribute { .. } => StatusCode::NoAttribute,
+            Self::AttributeExists { .. } => StatusCode::Exists,
+            Self::AttributesFull { .. } => StatusCode::NoSpace,
+            Self::Locked { .. } => StatusCode::Locked,
+            Self::LockLimit { .. } => StatusCode::LockLimit,
+            Self::ProgramRuns { .. } | Self::ProgramWritten { .. } => StatusCode::ProgramRuns,
+            Self::NotSupported { .. } => StatusCode::NotSupported,
+            Self::DataLost { .. } | Self::Incomplete { .. } => StatusCode::DataLost,
+            Self::InSnapshot => StatusCode::ReadOnly,
+            Self::LeavesFileset => StatusCode::OtherTree,
+            Self::TooManyFilesets { .. } => StatusCode::OtherTree,
+            Self::TooManySnapshots { .. } => StatusCode::LinkLimit,
+            Self::SnapshotsTooLarge { .. } => StatusCode::QuotaExceeded,
+            Self::HasSnapshots { .. } => StatusCode::NotEmpty,
+            Self::HasTrash { .. } => StatusCode::NotEmpty,
+            Self::OwnSnapshotsDirectory => StatusCode::Exists,
+            Self::NoSnapshot => StatusCode::NotFound,
+            Self::NotInTrash => StatusCode::NotFound,
+            Self::NotRestorable { .. } => StatusCode::NotPermitted,
+            Self::UpgradeUnfinished => StatusCode::NotSupported,
+            Self::InProgress { .. } => StatusCode::InProgress,
+            Self::ChainAway { .. } => StatusCode::ChainAway,
+            Self::TooNew(_) => StatusCode::Unsupported,
+            Self::NoChains => StatusCode::NoChains,
+            Self::Corrupt { .. } | Self::OtherFormat => StatusCode::Internal,
+            // A client sees this only if the deadline passed before the need was met.
+            Self::Needs(_) => StatusCode::DeadlineExceeded,
+            Self::Kv(error) => kv_code(error),
+            Self::Remote(status) => status.code,
+        }
+    }
+}
+
 impl From<MetaError> for Status {
     fn from(error: MetaError) -> Self {
-        let code = match &error {
-            MetaError::NotFound { .. }
-            | MetaError::NotFoundUnlisted { .. }
-            | MetaError::NotImported => StatusCode::NotFound,
-            MetaError::Exists { .. } => StatusCode::Exists,
-            MetaError::NotDirectory { .. } => StatusCode::NotDirectory,
-            MetaError::IsDirectory { .. } => StatusCode::IsDirectory,
-            MetaError::NotEmpty { .. } => StatusCode::NotEmpty,
-            MetaError::AccessDenied { .. } => StatusCode::AccessDenied,
-            MetaError::NotPermitted { .. } => StatusCode::NotPermitted,
-            MetaError::ReadOnly | MetaError::OfDataSet | MetaError::NeedsCopy { .. } => {
-                StatusCode::ReadOnly
-            }
-            MetaError::OtherTree | MetaError::OtherLimits | MetaError::HasObjects => {
-                StatusCode::OtherTree
-            }
-            MetaError::QuotaExceeded { .. } => StatusCode::QuotaExceeded,
-            MetaError::TooLong { .. } => StatusCode::NameTooLong,
-            MetaError::InvalidArgument { .. } => StatusCode::InvalidArgument,
-            MetaError::LinkLimit { .. } => StatusCode::LinkLimit,
-            MetaError::FileTooLarge { .. } => StatusCode::FileTooLarge,
-            MetaError::Stale { .. } => StatusCode::Stale,
-            MetaError::TruncateVersionMismatch { .. } => StatusCode::TruncateVersionMismatch,
-            MetaError::NoAttribute { .. } => StatusCode::NoAttribute,
-            MetaError::AttributeExists { .. } => StatusCode::Exists,
-            MetaError::AttributesFull { .. } => StatusCode::NoSpace,
-            MetaError::Locked { .. } => StatusCode::Locked,
-            MetaError::LockLimit { .. } => StatusCode::LockLimit,
-            MetaError::ProgramRuns { .. } | MetaError::ProgramWritten { .. } => {
-                StatusCode::ProgramRuns
-            }
-            MetaError::NotSupported { .. } => StatusCode::NotSupported,
-            MetaError::DataLost { .. } | MetaError::Incomplete { .. } => StatusCode::DataLost,
-            MetaError::TooNew(_) => StatusCode::Unsupported,
-            MetaError::NoChains => StatusCode::NoChains,
-            MetaError::Corrupt { .. } | MetaError::OtherFormat => StatusCode::Internal,
-            // A client sees this only if the deadline passed before the need was met.
-            MetaError::Needs(_) => StatusCode::DeadlineExceeded,
-            MetaError::Kv(error) => kv_code(error),
-            MetaError::Remote(status) => return status.clone(),
-        };
+        let code = error.code();
         let detail = match error {
+            MetaError::Remote(status) => return status,
             MetaError::NeedsCopy { inode } => Detail::NeedsCopy(inode),
             MetaError::NotImported => Detail::InDataSet,
             _ => Detail::None,

@@ -10,12 +10,15 @@ pub mod backups;
 mod counting;
 pub mod data_sets;
 pub mod files;
+pub(crate) mod filesets;
+pub mod history;
 pub mod locks;
 pub mod names;
 pub mod naming;
 pub mod quotas;
 mod resizing;
 pub mod resolve;
+pub mod snapshots;
 pub mod stat_fs;
 pub mod trees;
 pub mod uses;
@@ -29,8 +32,9 @@ use async_trait::async_trait;
 use kv::Transaction;
 use types::{
     dentry::Name,
+    extension::Tag,
     id::{InodeId, NodeId, SessionId},
-    inode::{Inode, InodeData, InodeFlags, Times},
+    inode::{FileKind, Inode, InodeData, InodeFlags, Times},
     lease::Fact,
     routing::RoutingInfo,
     rpc::{
@@ -43,15 +47,19 @@ use types::{
 };
 
 use self::naming::Naming;
-pub use crate::leases::Reading;
 use crate::{
-    error::MetaError,
+    error::{MetaError, Need},
     leases::{OpenElsewhere, Opened},
     limiters::GrowthPermit,
     rules::{chain_picker::ChainPicker, permission::Ownership},
-    store,
-    store::garbage::{Entry, Garbage},
+    store::{
+        self,
+        filesets::tasks::Task,
+        garbage::{Entry, Garbage},
+    },
 };
+
+pub use crate::leases::Reading;
 
 /// An operation on the namespace.
 #[async_trait]
@@ -63,8 +71,17 @@ pub trait Operation: uses::Using {
     const MAKES_INODE: bool = false;
     /// Whether the store is synced before the reply, also if it usually is only from time to time.
     const DURABLE: bool = false;
+    /// Whether the caller is treated like any other client: it is told of the changes, and has to give back its write leases. That is for
+    /// operations whose reply cannot say all that they have changed.
+    const TELLS_CALLER: bool = false;
+
     /// What the operation does if another client has the write lease of a file that it reads, although it changes nothing (protocol DU2).
     const READING: Reading = Reading::Attributes;
+
+    /// Whether the store is synced before this response is sent.
+    fn is_durable(_request: &Self::Request, _response: &Self::Response) -> bool {
+        Self::DURABLE
+    }
 
     /// Whether the result of this request is stored.
     fn is_recorded(_request: &Self::Request) -> bool {
@@ -187,6 +204,10 @@ pub struct Context<'a> {
     pub admissions: Vec<Arc<GrowthPermit>>,
     /// Set when chunks or a directory were queued for removal, so that the collector is woken.
     pub queued: AtomicBool,
+    /// Set when a task was added or a pause has ended, so that those who wait for that are woken.
+    pub has_tasks: AtomicBool,
+    /// Whether the level of the cluster allows layers. `None` until `Need::Level` is answered.
+    pub allows_layers: Option<bool>,
     /// Set when the response is that of an earlier attempt, so that it may be old.
     pub replayed: AtomicBool,
     /// Set when the client may not list a directory. It gets no lease then, because the notices of a lease contain names.
@@ -204,6 +225,8 @@ pub struct AskedChains {
     pub inode: InodeId,
     /// The truncate version that the file had when the chains were asked.
     pub truncate_version: TruncateVersion,
+    /// The same for the version of its stack.
+    pub stack_version: u64,
     /// For a final count of the holes: the modification time and the length that it had then. The report of a write changes one of them.
     pub content: Option<(i64, u64)>,
     /// Its length.
@@ -221,6 +244,7 @@ impl Context<'_> {
             routing: self.routing.clone(),
             open_elsewhere: Arc::default(),
             queued: AtomicBool::new(false),
+            has_tasks: AtomicBool::new(false),
             replayed: AtomicBool::new(false),
             hides_names: AtomicBool::new(false),
             ..*self
@@ -260,6 +284,23 @@ impl Context<'_> {
         self.queued.store(true, Ordering::Relaxed);
     }
 
+    /// Adds a task that is due at once.
+    pub(crate) fn add_task(&self, txn: &mut dyn Transaction, task: Task) {
+        store::filesets::tasks::add(txn, task, self.now_ns);
+        self.has_tasks.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether all servers know layers and filesets (protocol OP21).
+    fn has_layers(&self) -> Result<bool, MetaError> {
+        self.allows_layers.ok_or(MetaError::Needs(Need::Level))
+    }
+
+    fn require_layers(&self) -> Result<(), MetaError> {
+        self.has_layers()?
+            .then_some(())
+            .ok_or(MetaError::UpgradeUnfinished)
+    }
+
     /// Removes an inode that has no names and no sessions left. The collector removes its chunks. If other clients have the file
     /// open, they get sessions that keep it.
     async fn discard(&self, txn: &mut dyn Transaction, inode: &Inode) -> Result<(), MetaError> {
@@ -278,8 +319,10 @@ impl Context<'_> {
             store::inode::store(txn, inode);
             return Ok(());
         }
-        store::forget(txn, self.node, inode).await?;
-        if let Some(layout) = inode.layout() {
+        history::removal::forget(txn, self, inode).await?;
+        if inode.kind() == FileKind::File && history::removal::is_special(inode) {
+            self.open_elsewhere.wants(inode.id);
+        } else if let Some(layout) = inode.layout() {
             let entry = Entry {
                 queued_ns: self.now_ns,
                 inode: inode.id,
@@ -362,6 +405,9 @@ async fn new_name(
 /// that has not finished is hidden.
 async fn shown(txn: &mut dyn Transaction, inode: Inode) -> Result<Inode, MetaError> {
     let mut inode = store::with_content(txn, inode).await?;
+    if inode.is_in_snapshot() && inode.nlink > 0 {
+        inode.nlink = store::filesets::extension(&inode, Tag::NAMES)?.unwrap_or(inode.nlink);
+    }
     if let InodeData::File { truncating, .. } = &mut inode.data {
         *truncating = None;
     }

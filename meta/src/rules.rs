@@ -4,4 +4,6 @@ pub mod chain_picker;
 pub(crate) mod free_space;
 pub mod grant;
 pub mod length;
+pub mod merging;
 pub mod permission;
+pub mod schedule;

@@ -28,6 +28,7 @@ use crate::{
     background::{
         cache_trimmer::CacheTrimmer,
         gc::{Collector, CollectorTiming},
+        keeper::{Keeper, KeeperTiming},
         orphans::OrphanRemover,
         prune::{ResultPruner, SessionPruner},
         space_watch::SpaceWatch,
@@ -46,14 +47,12 @@ use crate::{
     },
     remote::connected::{CHUNKS_LIMIT, RemoteCluster},
     rules::chain_picker::ChainPicker,
-    service,
-    service::{Namespace, duty, inode_ids::IdRecorder},
+    service::{self, Namespace, duty, inode_ids::IdRecorder},
     startup::{
         settling::{self, Settled, Settling},
         store_check::{Measured, StoreCheck},
     },
-    store,
-    store::bootstrap,
+    store::{self, bootstrap, filesets::tasks::Lane},
 };
 
 /// How long background tasks have to end. Then they are aborted, which each of them allows. Some wait in long polls, and a successor cannot
@@ -538,6 +537,13 @@ fn start_workers(
         scan: Duration::from_millis(config.garbage_scan_ms),
     };
     let end = starting.shutdown().signal();
+    for lane in [Lane::Filesets, Lane::Merges] {
+        let timing = KeeperTiming {
+            scan: timing.scan,
+            delay: Duration::from_secs(config.cleanup_delay_s),
+        };
+        starting.start(settled.then(Keeper::new(namespace.clone(), lane, timing, end.clone())));
+    }
     let collector = Collector::new(namespace.clone(), timing, end);
     let orphans = Duration::from_secs(config.orphan_scan_s);
     let orphans = OrphanRemover::new(namespace.clone(), orphans);

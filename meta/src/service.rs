@@ -6,6 +6,7 @@ mod attempts;
 mod capabilities;
 mod changes;
 pub mod duty;
+mod freezer;
 pub mod inode_ids;
 mod inspection;
 mod leasing;
@@ -14,6 +15,7 @@ pub mod merge;
 mod peers;
 mod rising_clock;
 mod routes;
+mod snapshotting;
 pub mod truncate;
 
 use std::sync::{
@@ -22,22 +24,27 @@ use std::sync::{
 };
 
 use common::env::{Env, Instant};
+use futures::future::BoxFuture;
 use kv::{Kv, Transaction, transact};
 use tokio::sync::Notify;
 use types::{
     extension::Extensions,
-    id::{InodeId, ProcessId, RequestId, SessionId},
+    id::{ClientId, InodeId, ProcessId, RequestId, SessionId},
     inode::{Inode, InodeData},
+    layer::Stack,
+    layout::Layout,
+    release::LAYERS_LEVEL,
     rpc::{
         Caller,
         meta::{SetAttr, SetAttrRequest, StatFs, StatFsReply, Sync, SyncRequest},
     },
+    status::StatusCode,
     user::Identity,
 };
 
-pub use self::routes::router;
 use self::{
-    inode_ids::InodeIds, lock_waits::LockWaits, rising_clock::RisingClock, truncate::Truncates,
+    freezer::Freezer, inode_ids::InodeIds, lock_waits::LockWaits, rising_clock::RisingClock,
+    truncate::Truncates,
 };
 use crate::{
     backup::snapshots::Snapshots,
@@ -47,9 +54,13 @@ use crate::{
     ops::{AskedChains, Context, Operation, files::close},
     remote::{chunks::Chunks, cluster::Cluster},
     rules::{chain_picker::ChainPicker, free_space},
-    store,
-    store::garbage::{Entry, Garbage},
+    store::{
+        self,
+        garbage::{Entry, Garbage},
+    },
 };
+
+pub use self::routes::router;
 
 /// How often in a row `Namespace::end_closed` ends new sessions. A file without a name is not opened that often, but an attacker could
 /// answer each notice with a session that it ends at once.
@@ -86,6 +97,14 @@ pub struct Namespace {
     pub(crate) chunks: Arc<dyn Chunks>,
     pub(crate) cluster: Arc<dyn Cluster>,
     pub(crate) truncates: Truncates,
+    pub(crate) freezer: Freezer,
+    /// Wakes the worker of each `Lane`.
+    pub(crate) tasks: [Notify; 2],
+    pause_ended: Notify,
+    /// Held during a step of a walk.
+    walking: tokio::sync::Mutex<()>,
+    /// The level of the cluster allows layers. It never falls.
+    allows_layers: AtomicBool,
     /// Wakes the garbage collector.
     pub(crate) garbage: Notify,
     /// Snapshots of the store that clients read for backups.
@@ -113,10 +132,21 @@ impl Namespace {
         let leases = Arc::new(LeaseServer::new(env));
         let leased = LeasedKv::new(kv, leases.clone());
         let kv: Arc<dyn Kv> = Arc::new(leased.clone());
+        let freezer = Freezer {
+            env: env.clone(),
+            kv: leased.clone(),
+            chunks: chunks.clone(),
+            cluster: cluster.clone(),
+        };
         Arc::new(Self {
             env: env.clone(),
             leases,
-            truncates: Truncates::new(env, leased.clone(), chunks.clone()),
+            truncates: Truncates::new(freezer.clone()),
+            freezer,
+            tasks: Default::default(),
+            pause_ended: Notify::new(),
+            walking: Default::default(),
+            allows_layers: AtomicBool::new(false),
             garbage: Notify::new(),
             snapshots: Arc::new(Snapshots::new(env)),
             ids: Arc::new(InodeIds::new(env, kv, cluster.clone())),
@@ -328,13 +358,7 @@ impl Namespace {
         // The end of the last session asks the clients again, so the same can happen to their new sessions.
         for _ in 0..LATE_ROUNDS_MAX {
             for (inode, (client, session)) in std::mem::take(&mut ended) {
-                let caller = Caller {
-                    client,
-                    request: RequestId(0),
-                    identity: Identity::root(),
-                    grant: None,
-                    extensions: Extensions::NONE,
-                };
+                let caller = own_caller(client);
                 let mut ctx = self.context(&caller, InodeId(0));
                 if let Err(error) = Box::pin(self.end_in(&mut ctx, deadline, inode, session)).await
                 {
@@ -358,6 +382,8 @@ impl Namespace {
             asked: None,
             admissions: Vec::new(),
             queued: AtomicBool::new(false),
+            has_tasks: AtomicBool::new(false),
+            allows_layers: self.allows_layers.load(Ordering::Relaxed).then_some(true),
             replayed: AtomicBool::new(false),
             hides_names: AtomicBool::new(false),
             locks_are_kept: false,
@@ -365,8 +391,72 @@ impl Namespace {
         }
     }
 
-    /// Gets what an operation needs, so that it can run again.
-    async fn satisfy(
+    /// Runs a transaction of this server's own, as root, until it has all that it needs. All clients are told of its changes.
+    pub(crate) async fn run_own<T: Send>(
+        &self,
+        deadline: Instant,
+        work: impl for<'a> Fn(
+            &'a mut dyn Transaction,
+            &'a Context<'a>,
+        ) -> BoxFuture<'a, Result<T, MetaError>>
+        + Send
+        + std::marker::Sync,
+    ) -> Result<T, MetaError> {
+        let caller = own_caller(ClientId(0));
+        let mut ctx = self.context(&caller, InodeId(0));
+        let kv = self.kv.on_behalf_of(None, &ctx.open_elsewhere);
+        let result = loop {
+            let (work, shared) = (&work, &ctx);
+            match transact(&self.env, &kv, deadline, |txn| work(txn, shared)).await {
+                Err(MetaError::Needs(need)) => self.satisfy(&mut ctx, need, deadline).await?,
+                result => break result,
+            }
+        };
+        self.wake_collector(&ctx);
+        self.end_closed(&ctx.open_elsewhere, deadline).await;
+        result
+    }
+
+    /// Gets what an operation needs, so that it can run again. In a box, because that may run other operations.
+    fn satisfy<'a>(
+        &'a self,
+        ctx: &'a mut Context<'_>,
+        need: Need,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<(), MetaError>> {
+        Box::pin(self.provide(ctx, need, deadline))
+    }
+
+    async fn ask_chains(
+        &self,
+        layout: &Layout,
+        stack: &Stack,
+        count: bool,
+    ) -> Result<(u64, Option<u64>), MetaError> {
+        // The stored length covers the frozen layers.
+        let last = match stack.top {
+            Some(top) => self.chunks.last_chunk(top, layout).await?,
+            None => None,
+        };
+        let held = match count {
+            true => Some(crate::remote::chunks::held_by(&*self.chunks, stack, layout).await?),
+            false => None,
+        };
+        Ok((last.map_or(0, |last| last.file_length(layout)), held))
+    }
+
+    /// Whether the cluster has the level for layers.
+    async fn ask_for_level(&self, deadline: Instant) -> Result<bool, MetaError> {
+        let allows = match self.cluster.level(deadline).await {
+            // An older manager leads.
+            Err(status) if status.code == StatusCode::Unsupported => false,
+            level => level? >= LAYERS_LEVEL,
+        };
+        self.allows_layers.fetch_or(allows, Ordering::Relaxed);
+        Ok(allows)
+    }
+
+    async fn provide(
         &self,
         ctx: &mut Context<'_>,
         need: Need,
@@ -375,6 +465,10 @@ impl Namespace {
         if self.env.now() >= deadline {
             return Err(MetaError::Needs(need));
         }
+        let may_be_long = matches!(
+            need,
+            Need::Settle(_) | Need::PauseEnd | Need::Freeze(_) | Need::Fill(..)
+        );
         match need {
             Need::FinishTruncate(inode) => {
                 self.truncates.finish(inode, None, None).await?;
@@ -382,23 +476,33 @@ impl Namespace {
             Need::AskChains {
                 inode,
                 layout,
+                stack,
                 truncate_version,
                 content,
                 count,
             } => {
-                let last = self.chunks.last_chunk(inode, &layout).await?;
-                let held = match count {
-                    true => Some(self.chunks.held(inode, &layout).await?),
-                    false => None,
-                };
+                let ((length, held), stack_version) = (
+                    self.ask_chains(&layout, &stack, count).await?,
+                    stack.version,
+                );
                 ctx.asked = Some(AskedChains {
                     inode,
                     truncate_version,
+                    stack_version,
                     content,
-                    length: last.map_or(0, |last| last.file_length(&layout)),
+                    length,
                     held,
                 });
             }
+            Need::Freeze(inode) => {
+                self.freezer
+                    .freeze(&[inode], Some(Author::new(ctx.caller.client, deadline)))
+                    .await?
+            }
+            Need::Fill(directory, part) => self.fill(directory, part, deadline).await?,
+            Need::Settle(fileset) => self.settle(fileset, deadline).await?,
+            Need::PauseEnd => self.until_pause_may_end().await,
+            Need::Level => ctx.allows_layers = Some(self.ask_for_level(deadline).await?),
             Need::Inodes(count) => {
                 while ctx.more_inodes.len() < count {
                     ctx.more_inodes.push(self.ids.next(None, deadline).await?);
@@ -419,6 +523,9 @@ impl Namespace {
                 ctx.locks_are_kept = !are_stored;
             }
         }
+        if may_be_long {
+            ctx.now_ns = self.clock.now(&self.env);
+        }
         Ok(())
     }
 
@@ -426,6 +533,21 @@ impl Namespace {
         if ctx.queued.load(Ordering::Relaxed) {
             self.garbage.notify_one();
         }
+        if ctx.has_tasks.load(Ordering::Relaxed) {
+            self.tasks.iter().for_each(Notify::notify_one);
+            self.pause_ended.notify_waiters();
+        }
+    }
+}
+
+/// The caller of an operation that a server runs by itself, for a client or for none.
+pub(crate) fn own_caller(client: ClientId) -> Caller {
+    Caller {
+        client,
+        request: RequestId(0),
+        identity: Identity::root(),
+        grant: None,
+        extensions: Extensions::NONE,
     }
 }
 

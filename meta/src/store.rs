@@ -6,6 +6,7 @@ pub mod bootstrap;
 pub mod data_set;
 pub mod dentry;
 pub mod directory_times;
+pub mod filesets;
 pub mod garbage;
 pub mod idempotency;
 pub mod inode;

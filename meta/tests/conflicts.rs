@@ -90,6 +90,8 @@ async fn in_context<T>(work: impl AsyncFnOnce(&Context<'_>) -> T) -> T {
         queued: AtomicBool::new(false),
         replayed: AtomicBool::new(false),
         hides_names: AtomicBool::new(false),
+        has_tasks: Default::default(),
+        allows_layers: Some(true),
         locks_are_kept: false,
         open_elsewhere: Arc::default(),
     };

@@ -13,6 +13,7 @@ mod concurrency;
 mod conflicts;
 mod data_sets;
 mod extensions;
+mod filesets;
 mod flags;
 mod garbage;
 mod grants;

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use common::sync::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
-use types::chunk::ChunkId;
+use types::{chunk::ChunkId, id::InodeId};
 
 type Locks = Arc<Mutex<BTreeMap<ChunkId, Arc<AsyncMutex<()>>>>>;
 
@@ -43,6 +43,15 @@ impl ChunkLocks {
             _held: held,
             _user: user,
         }
+    }
+
+    /// The chunks of a file whose locks are held or waited for.
+    pub(crate) fn of_file(&self, inode: InodeId) -> Vec<ChunkId> {
+        let (locks, chunks) = (
+            self.0.lock(),
+            ChunkId { inode, index: 0 }..ChunkId::marker(inode),
+        );
+        locks.range(chunks).map(|(chunk, _)| *chunk).collect()
     }
 
     #[cfg(test)]

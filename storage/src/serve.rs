@@ -7,6 +7,7 @@ pub(crate) mod forwarder;
 pub(crate) mod neighbours;
 pub(crate) mod parts;
 pub(crate) mod reach;
+pub(crate) mod seal;
 pub(crate) mod serve_forwarded;
 pub(crate) mod serve_read;
 pub(crate) mod serve_write;

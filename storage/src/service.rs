@@ -6,6 +6,7 @@ use net::{Incoming, Router, SharedBuf};
 use types::{
     capability::Right,
     checksum::Checksum,
+    chunk::Update,
     extension::{Extensions, encode_reply_with},
     rpc::{
         BulkIndex,
@@ -13,7 +14,8 @@ use types::{
             AdoptChannels, BATCH_LENGTH_MAX, CheckChunks, ConfirmVersions, FinishSync, ForwardAll,
             ForwardAllReply, ForwardReply, ForwardRequest, ForwardUpdate, GetDigest, GetDiskUse,
             ListChunks, ListFiles, ListTargets, MeasureFiles, QueryChunks, QueryLastChunk,
-            ReadChunks, ReadDone, ReportNow, UpdateChunks, UpdateItem, UpdateReply, UpdateRequest,
+            ReadChunks, ReadDone, ReportNow, SealLayers, UpdateChunks, UpdateItem, UpdateReply,
+            UpdateRequest,
         },
     },
     status::{Status, StatusCode},
@@ -23,11 +25,10 @@ use crate::{
     background::resync,
     node::Node,
     serve::{
-        confirm, file_chunks, neighbours,
-        neighbours::Sender,
-        parts,
-        parts::{Manner, part},
-        serve_forwarded, serve_read, serve_write,
+        confirm, file_chunks,
+        neighbours::{self, Sender},
+        parts::{self, Manner, part},
+        seal, serve_forwarded, serve_read, serve_write,
     },
 };
 
@@ -37,7 +38,7 @@ pub(crate) fn router(node: &Arc<Node>) -> Router {
     let (updates, reads, lasts) = (with(), with(), with());
     let (files, all_files, sizes) = (with(), with(), with());
     let (checks, targets, spaces) = (with(), with(), with());
-    neighbour_routes(node)
+    neighbour_routes(node).merge(seal_route(with()))
         .on::<CheckChunks, _, _>(move |(request, verifies), incoming| {
             let node = checks.clone();
             async move { file_chunks::check_chunks(&node, &request, verifies, incoming.deadline).await }
@@ -93,6 +94,16 @@ pub(crate) fn router(node: &Arc<Node>) -> Router {
             let node = sizes.clone();
             async move { file_chunks::measure_files(&node, &request, incoming.deadline).await }
         })
+}
+
+fn seal_route(node: Arc<Node>) -> Router {
+    Router::new().on::<SealLayers, _, _>(move |request, incoming| {
+        let node = node.clone();
+        async move {
+            check_batch(request.layers.len())?;
+            seal::seal(&node, &request, incoming.deadline).await
+        }
+    })
 }
 
 /// The handlers of requests that only other storage nodes send.
@@ -164,9 +175,19 @@ async fn update_chunks(
 ) -> Result<UpdateReply, Status> {
     check_batch(request.updates.len())?;
     let (node, incoming) = (&*node, &*incoming);
-    let update = |item: UpdateItem| async move {
+    let update = |mut item: UpdateItem| async move {
         incoming.check_client(item.tag.client)?;
-        incoming.check_capability(item.capability.as_ref(), item.chunk.inode, Right::Write)?;
+        let layer = item.chunk.inode;
+        if let Err(refusal) =
+            incoming.check_capability(item.capability.as_ref(), layer, Right::Write)
+        {
+            // A client gets no capability for a sealed layer, but has to learn whether its update has run. Such a layer refuses this one.
+            let marker = node
+                .target_of(item.chain)
+                .and_then(|target| target.marker(layer));
+            marker.ok().flatten().ok_or(refusal)?;
+            (item.update, item.payload) = (Update::Truncate { length: 0 }, None);
+        }
         let payload = pull(incoming, item.payload).await?;
         let mut done = serve_write::update(node, item, payload, incoming.deadline).await?;
         // A client that may only write could compute the content from the checksums before and after its writes.

@@ -30,7 +30,8 @@ use tokio::sync::{Notify, RwLock, RwLockReadGuard, watch};
 use types::{
     chain::Chain,
     chunk::{ChunkId, ContentDigest},
-    id::{ChainId, TargetId},
+    id::{ChainId, InodeId, TargetId},
+    rpc::storage::Marker,
     status::{Status, StatusCode},
     target::{LocalState, PublicState},
     version::{ChainVersion, RoutingVersion},
@@ -231,6 +232,29 @@ impl Target {
             let message = format!("chunk {chunk} was busy until the deadline");
             Status::new(StatusCode::DeadlineExceeded, message)
         })
+    }
+
+    /// See `ChunkLocks::of_file`.
+    pub(crate) fn locked_chunks(&self, inode: InodeId) -> Vec<ChunkId> {
+        self.locks.of_file(inode)
+    }
+
+    /// The committed marker of a layer (protocol LY4).
+    ///
+    /// # Errors
+    /// When the disk has failed.
+    pub(crate) fn marker(&self, layer: InodeId) -> Result<Option<Marker>, Status> {
+        let meta = self.disk.engine()?.get(self.key(ChunkId::marker(layer)))?;
+        Ok(
+            match meta
+                .filter(|it| !it.exists)
+                .map_or(0, |it| it.commit_version.0)
+            {
+                0 => None,
+                1 => Some(Marker::Sealed),
+                _ => Some(Marker::Retired),
+            },
+        )
     }
 
     /// Prevents the target from being reopened while the returned guard lives.

@@ -10,6 +10,7 @@ mod membership;
 mod reading;
 mod resyncing;
 mod scrubbing;
+mod sealing;
 mod storm;
 mod unreachable;
 mod unreadable;

@@ -53,6 +53,7 @@ mod settings;
 mod shared_files;
 mod slow_requests;
 mod small_files;
+mod snapshots;
 mod special_files;
 mod stolen_mounts;
 mod stolen_servers;

@@ -1,9 +1,10 @@
 //! What all parts of the file layer use: the connection to the cluster, the cache, and the tables of open files, handles and locks.
 
+pub(crate) mod layers;
 pub(crate) mod requests;
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeSet, VecDeque},
     ops::Range,
     pin::pin,
     sync::{
@@ -19,8 +20,7 @@ use common::{
     env::{Env, Instant},
     shutdown::{Shutdown, ShutdownSignal},
     sync::Mutex,
-    trace,
-    trace::Subject,
+    trace::{self, Subject},
 };
 use handover::{Handover, HandoverRecord, Kind};
 use tokio::sync::{MutexGuard, RwLock};
@@ -78,6 +78,8 @@ pub(crate) struct Context {
     pub(crate) resuming: Resuming,
     pub(crate) read_ahead: ReadAhead,
     pub(crate) just_written: JustWritten,
+    /// The directories that programs have named as the sources of clones lately, each with a secret.
+    pub(crate) clone_sources: Mutex<VecDeque<(u128, InodeId)>>,
     /// What programs have read of data sets.
     pub(crate) uses: Arc<Uses>,
     /// Triggered when `disconnect` has closed all files. If `connect` has made the client, this ends its workers.
@@ -108,6 +110,7 @@ impl Context {
         Arc::new(Self {
             read_ahead: ReadAhead::new(&client, &uses),
             just_written: JustWritten::default(),
+            clone_sources: Mutex::default(),
             uses,
             page_cache,
             files: OpenFiles::new(&cache, &client.handover),

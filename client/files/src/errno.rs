@@ -24,7 +24,7 @@ pub fn errno(code: StatusCode) -> i32 {
         StatusCode::Stale => libc::ESTALE,
         StatusCode::BadSession => libc::EBADF,
         StatusCode::NoAttribute => libc::ENODATA,
-        StatusCode::Locked => libc::EAGAIN,
+        StatusCode::Locked | StatusCode::InProgress | StatusCode::ChainAway => libc::EAGAIN,
         StatusCode::LockLimit => libc::ENOLCK,
         StatusCode::ProgramRuns => libc::ETXTBSY,
         StatusCode::ReadOnly => libc::EROFS,
@@ -56,6 +56,8 @@ pub fn errno(code: StatusCode) -> i32 {
         | StatusCode::NotAtEnd
         | StatusCode::ChunkChanged
         | StatusCode::NoCapability
+        | StatusCode::Sealed
+        | StatusCode::LayerGone
         | StatusCode::TruncateVersionMismatch
         | StatusCode::DataLost
         | StatusCode::Recalling

@@ -75,7 +75,7 @@ use types::{grant::Grant, id::InodeId, status::Status, timeouts::SEND_LIMIT};
 
 pub use client::Asker;
 
-pub use self::ops::batch::{BatchRead, BatchResult, Landed, ReadBatch};
+pub use self::ops::read::batch::{BatchRead, BatchResult, Landed, ReadBatch};
 pub use self::{
     cache::{Cache, NameCache, Scope, Tenant, inode::ContentStamp},
     errno::errno,
@@ -89,7 +89,7 @@ pub use self::{
         names::HeldOpen,
         paths::{LastName, Location},
         publish::{IfTaken, Publisher},
-        ranges::FileRange,
+        read::ranges::FileRange,
         seek::SeekTarget,
         unwritten::Unwritten,
     },

@@ -269,8 +269,6 @@ impl Reads {
             }
         }
         let buf = self.ctx.buffers().allocate(length);
-        let storage = self.ctx.storage()?;
-        let (result, buf) = self.ctx.uses.read(&storage, file, offset, buf).await;
-        result.map(|found| (buf, found))
+        self.ctx.read_content(file, offset, buf).await
     }
 }

@@ -203,6 +203,7 @@ impl Takeover {
             else {
                 continue;
             };
+            file.layer_state.doubt();
             let errors = WriteErrors::resumed(open.failures);
             let handle = open.handle;
             let added = self

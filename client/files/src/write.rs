@@ -168,7 +168,11 @@ impl Writes {
         let mut space = self.memory_for(file.inode, request);
         // Made before the lock is taken, which other writers need.
         let appended = origin.filter(|_| appends).map(Origin::appended);
-        if check_end(&file.layout, offset, bytes).is_err() || !file.layout.is_valid() {
+        // A snapshot waits for buffered data only if the server knows that the file is written (protocol LY6).
+        if check_end(&file.layout, offset, bytes).is_err()
+            || !file.layout.is_valid()
+            || file.top().is_none()
+        {
             return Err(source);
         }
         let version = file.truncate_version();

@@ -15,6 +15,7 @@ mod batches;
 mod cluster;
 mod errors;
 mod file;
+mod filesets;
 mod local;
 mod memory;
 mod namespace;
@@ -30,6 +31,7 @@ fn _core(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("__version__", env!("CARGO_PKG_VERSION"))?;
     module.add_class::<namespace::Namespace>()?;
     module.add_class::<file::File>()?;
+    module.add_class::<filesets::Filesets>()?;
     module.add_class::<batches::Batches>()?;
     module.add_class::<usrbio::Iovec>()?;
     module.add_class::<usrbio::Ioring>()?;

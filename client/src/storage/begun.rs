@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use types::{
     checksum::Checksum,
     chunk::{ChunkId, Update, UpdateTag},
+    extension::Tag,
     id::InodeId,
     layout::Layout,
     rpc::storage::Guard,
@@ -88,7 +89,13 @@ pub struct BegunUpdate(Found<Begun>);
 impl BegunUpdate {
     /// The file.
     pub fn inode(&self) -> InodeId {
-        self.0.content.chunk.inode
+        let Begun { layout, chunk, .. } = &self.0.content;
+        layout
+            .extensions
+            .get(Tag::FILE)
+            .ok()
+            .flatten()
+            .unwrap_or(chunk.inode)
     }
 
     /// If it is a part of an append: the number of the record that counts the bytes, and how many are in the file if the

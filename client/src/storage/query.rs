@@ -391,7 +391,7 @@ impl StorageClient {
     }
 
     /// The chains of a layout by column. Waits until the map contains them.
-    async fn columns(&self, layout: &Layout) -> Result<Vec<ChainId>, Status> {
+    pub(super) async fn columns(&self, layout: &Layout) -> Result<Vec<ChainId>, Status> {
         stripe::check_layout(layout)?;
         let mut retries = self.shared.retries("storage.chains", self.deadline());
         loop {
@@ -533,7 +533,7 @@ impl Shared {
     }
 
     /// A page of a file's chunks on a chain.
-    async fn chunks_on(
+    pub(super) async fn chunks_on(
         &self,
         chain: ChainId,
         inode: InodeId,
@@ -554,7 +554,7 @@ impl Shared {
     }
 
     /// Asks the head of a chain until its answer is valid. A request about one `file` shows its capability.
-    async fn ask_head<M: Rpc>(
+    pub(super) async fn ask_head<M: Rpc>(
         &self,
         chain: ChainId,
         file: Option<InodeId>,

@@ -500,6 +500,8 @@ impl Shared {
         loop {
             let shown = match self.capability(inode, Right::Write, deadline).await {
                 Ok(capability) => capability,
+                // The head says so too, and knows whether the update has run before.
+                Err(status) if status.code == StatusCode::Sealed => None,
                 Err(status) if may_have_run => return (Err(status.unknown()), false),
                 Err(status) => return (Err(status.refused()), true),
             };

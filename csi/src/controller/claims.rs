@@ -12,6 +12,16 @@ use common::{
 use discovery::ClusterConfig;
 use tokio::sync::Mutex;
 use tonic::Status;
+use types::fileset::SNAPSHOTS;
+use types::rpc::meta::At;
+use types::rpc::meta::CreateSnapshot;
+use types::rpc::meta::FilesetChange;
+use types::rpc::meta::GetFileset;
+use types::rpc::meta::ListSnapshots;
+use types::rpc::meta::ProvideClone;
+use types::rpc::meta::ProvideCloneRequest;
+use types::rpc::meta::RemoveSnapshot;
+use types::rpc::meta::SetFileset;
 use types::{
     id::InodeId,
     inode::FileKind,
@@ -27,6 +37,7 @@ use types::{
     user::Identity,
 };
 
+use super::snapshots::Source;
 use crate::{
     grpc::CALL_LIMIT,
     identity::Health,
@@ -69,7 +80,9 @@ fn is_about_key(code: StatusCode) -> bool {
 fn to_grpc(status::Status { code, message, .. }: status::Status) -> Status {
     match code {
         _ if is_about_key(code) => wrong_key(&message),
-        StatusCode::NotPermitted | StatusCode::NotDirectory => Status::failed_precondition(message),
+        StatusCode::NotPermitted | StatusCode::NotDirectory | StatusCode::NotEmpty => {
+            Status::failed_precondition(message)
+        }
         StatusCode::Stale => Status::failed_precondition(format!(
             "the tree of the driver, or its directory {CLAIMS}, was removed: {message}"
         )),
@@ -110,6 +123,7 @@ impl Claims {
         label: String,
         parameters: Parameters,
         bytes: Option<u64>,
+        source: Option<Source>,
     ) -> Result<InnerTree, Status> {
         let limits = parameters.limits(bytes)?;
         let call = self.begin().await?;
@@ -121,7 +135,25 @@ impl Claims {
             label,
             note: parameters.note(),
         };
-        let claim = call.ask::<ProvideTree>(&request).await?;
+        let claim = match source {
+            // The source may be gone when a call is repeated.
+            Some(source)
+                if call
+                    .ask::<FindInnerTree>(&named(request.parent, name))
+                    .await?
+                    .is_none() =>
+            {
+                let (source, tree) = (
+                    call.find(&source)
+                        .await?
+                        .ok_or_else(|| source.not_found())?,
+                    request.clone(),
+                );
+                call.ask::<ProvideClone>(&ProvideCloneRequest { tree, source })
+                    .await?
+            }
+            _ => call.ask::<ProvideTree>(&request).await?,
+        };
         tracing::info!(
             volume = name,
             claim = request.label,
@@ -154,6 +186,66 @@ impl Claims {
             .await?
         {
             tracing::info!(volume = name, "deleted");
+        }
+        Ok(())
+    }
+
+    /// Takes a snapshot, unless it exists. Returns its time in nanoseconds since 1970.
+    pub(super) async fn provide_snapshot(&self, wanted: &Source) -> Result<u64, Status> {
+        let call = self.begin().await?;
+        let at = call
+            .at_claim(wanted)
+            .await?
+            .ok_or_else(|| wanted.not_found())?;
+        if call
+            .ask::<GetFileset>(&At {
+                directory: at.directory,
+                what: (),
+            })
+            .await?
+            .is_none()
+        {
+            // An older release has made the claim.
+            let what = (FilesetChange::default(), wanted.claim.clone());
+            call.ask::<SetFileset>(&At {
+                directory: at.directory,
+                what,
+            })
+            .await?;
+        }
+        if let Some(taken) = call
+            .ask_unless::<CreateSnapshot>(&at, StatusCode::Exists)
+            .await?
+        {
+            tracing::info!(snapshot = wanted.id(), "taken");
+            return Ok(taken.created_ns);
+        }
+        let mut request = At {
+            directory: at.directory,
+            what: Vec::new(),
+        };
+        loop {
+            let page = call.ask::<ListSnapshots>(&request).await?.snapshots;
+            if let Some(found) = page.iter().find(|it| it.name == at.what) {
+                return Ok(found.created_ns);
+            }
+            let removed = || Status::aborted("the snapshot is being deleted");
+            request
+                .what
+                .clone_from(&page.last().ok_or_else(removed)?.name);
+        }
+    }
+
+    /// Removes a snapshot, if it exists.
+    pub(super) async fn remove_snapshot(&self, snapshot: &Source) -> Result<(), Status> {
+        let call = self.begin().await?;
+        if let Some(at) = call.at_claim(snapshot).await?
+            && call
+                .ask_unless::<RemoveSnapshot>(&at, StatusCode::NotFound)
+                .await?
+                .is_some()
+        {
+            tracing::info!(snapshot = snapshot.id(), "deleted");
         }
         Ok(())
     }
@@ -274,6 +366,48 @@ impl Call<'_> {
         self.ask_unless::<Mkdir>(&request, StatusCode::Exists)
             .await?;
         Ok(self.ask::<Lookup>(&name).await?.id)
+    }
+
+    /// The top of the claim of a source, with the name of its snapshot.
+    async fn at_claim(&self, source: &Source) -> Result<Option<At<Vec<u8>>>, Status> {
+        let claim = self
+            .ask::<FindInnerTree>(&named(self.directory().await?, &source.claim))
+            .await?;
+        let what = source.snapshot.clone().unwrap_or_default().into_bytes();
+        Ok(claim.map(|it| At {
+            directory: it.top,
+            what,
+        }))
+    }
+
+    /// The directory that has the files of a source.
+    async fn find(&self, source: &Source) -> Result<Option<InodeId>, Status> {
+        let Some(At {
+            mut directory,
+            what,
+        }) = self.at_claim(source).await?
+        else {
+            return Ok(None);
+        };
+        for name in [SNAPSHOTS.to_vec(), what]
+            .into_iter()
+            .filter(|_| source.snapshot.is_some())
+        {
+            match self
+                .ask_unless::<Lookup>(
+                    &NameRequest {
+                        parent: directory,
+                        name,
+                    },
+                    StatusCode::NotFound,
+                )
+                .await?
+            {
+                Some(found) => directory = found.id,
+                None => return Ok(None),
+            }
+        }
+        Ok(Some(directory))
     }
 
     async fn ask<M: Rpc>(&self, request: &M::Request) -> Result<M::Response, Status> {

@@ -38,9 +38,13 @@ controller:
   nodeSelector: {}
   tolerations: []
 
+# Adds a VolumeSnapshotClass with the name of the storage class. Needs the snapshot controller of Kubernetes and its CRDs.
+snapshots: false
+
 sidecars:
   provisioner: registry.k8s.io/sig-storage/csi-provisioner:v5.2.0
   resizer: registry.k8s.io/sig-storage/csi-resizer:v1.13.2
+  snapshotter: registry.k8s.io/sig-storage/csi-snapshotter:v8.2.0
   registrar: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.13.0
 
 # The rest applies only with servers. Classes, sizes and the number of disks cannot be changed later.

@@ -6,14 +6,13 @@ use zerocopy::{Immutable, IntoBytes};
 
 use crate::{abi, device::Device};
 
-/// Inode numbers are never used twice, so all inodes have the same generation.
-const GENERATION: u64 = 0;
-
 /// An inode under a name, and how long the kernel may use what it knows of it.
 #[derive(Clone, Copy, Debug)]
 pub struct Entry {
     /// The attributes. Their `ino` becomes the number of the inode in later requests.
     pub attributes: abi::fuse_attr,
+    /// The kernel takes an inode with a known number for a new one if this differs.
+    pub generation: u64,
     /// How long the attributes are valid.
     pub valid: Duration,
     /// How long the name leads to this inode.
@@ -24,7 +23,7 @@ impl From<&Entry> for abi::fuse_entry_out {
     fn from(entry: &Entry) -> Self {
         Self {
             nodeid: entry.attributes.ino,
-            generation: GENERATION,
+            generation: entry.generation,
             entry_valid: entry.named.as_secs(),
             attr_valid: entry.valid.as_secs(),
             entry_valid_nsec: entry.named.subsec_nanos(),

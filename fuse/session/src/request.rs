@@ -147,6 +147,8 @@ pub enum Operation<'a> {
     },
     FAllocate(abi::fuse_fallocate_in),
     Seek(abi::fuse_lseek_in),
+    /// copy_file_range(2). The header has the source.
+    CopyRange(abi::fuse_copy_file_range_in),
 }
 
 impl Operation<'_> {
@@ -475,6 +477,7 @@ impl<'a> Body<'a> {
             }
             Code::FUSE_FALLOCATE => Operation::FAllocate(self.take()?),
             Code::FUSE_LSEEK => Operation::Seek(self.take()?),
+            Code::FUSE_COPY_FILE_RANGE => Operation::CopyRange(self.take()?),
             _ => return Ok(None),
         }))
     }

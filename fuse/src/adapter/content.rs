@@ -2,10 +2,15 @@
 
 use std::sync::Arc;
 
+use client::FilesetRequest;
 use files::{FileSystem, HandleId, Needs};
 use fuse_session::{Header, Reply, abi};
 use rustix::io::Errno;
-use types::id::{InodeId, LockOwner};
+use types::{
+    codec,
+    id::{InodeId, LockOwner},
+    user::Groups,
+};
 
 use super::{Adapter, replies};
 use crate::{
@@ -212,6 +217,59 @@ impl Adapter {
         self.run_empty(header, Needs::Storage, "fallocate", reply, work);
     }
 
+    /// After EOPNOTSUPP, the kernel copies the bytes itself.
+    pub(super) fn copy_range(
+        &self,
+        header: Header,
+        arguments: &abi::fuse_copy_file_range_in,
+        reply: Reply,
+    ) {
+        let (source, destination) = (HandleId(arguments.fh_in), HandleId(arguments.fh_out));
+        let (inode, offset) = (self.inode(arguments.nodeid_out), arguments.off_out);
+        // The reply has 32 bits.
+        let range = offset..offset.saturating_add(arguments.len.min(u32::MAX.into()));
+        if arguments.off_in != offset {
+            return reply.error(libc::EOPNOTSUPP);
+        }
+        let work = move |core: Arc<Core>| async move {
+            match core.files.share_range(source, destination, range).await {
+                Ok(Some(bytes)) => {
+                    core.cache
+                        .with_length(inode, |it, now| it.written(offset + bytes, false, now));
+                    reply.written(u32::try_from(bytes).unwrap_or(u32::MAX));
+                }
+                Ok(None) => reply.error(libc::EOPNOTSUPP),
+                Err(status) => reply.error(errno::of("copy_file_range", &status)),
+            }
+        };
+        self.run(header, Needs::Storage, "copy_file_range", work);
+    }
+
+    /// Passes on a request about snapshots, clones or the trash, with the rights of the program.
+    fn fileset_request(&self, header: Header, data: &[u8], size: u32, reply: Reply) {
+        let Ok((request, _)) = codec::split_body(data) else {
+            return reply.error(libc::EINVAL);
+        };
+        let (mut identity, directory) = (self.identity(header), self.inode(header.inode));
+        // The kernel has checked nothing for this request.
+        if identity.has_unknown_groups() {
+            identity.groups = Groups::default();
+        }
+        let work = move |core: Arc<Core>| async move {
+            let answer = codec::encode_body(
+                &core
+                    .files
+                    .fileset_request(&identity, directory, request)
+                    .await,
+            );
+            match answer.len() <= size as usize {
+                true => reply.ioctl(0, &answer),
+                false => reply.error(libc::EOVERFLOW),
+            }
+        };
+        self.run(header, Needs::Metadata, "ioctl", work);
+    }
+
     pub(super) fn lseek(&self, header: Header, arguments: &abi::fuse_lseek_in, reply: Reply) {
         let (identity, inode) = (self.identity(header), self.inode(header.inode));
         let Some(target) = flags::seek(arguments.whence.cast_signed()) else {
@@ -262,6 +320,11 @@ impl Adapter {
     ) {
         if let Some(command) = Command::of(arguments.cmd) {
             return self.file_flags(header, command, data, arguments.out_size, reply);
+        }
+        if let [_, _, kind, number] = arguments.cmd.to_be_bytes()
+            && (kind, number) == FilesetRequest::IOCTL
+        {
+            return self.fileset_request(header, data, arguments.out_size, reply);
         }
         let _context = self.runtime.enter();
         let (handle, command) = (HandleId(arguments.fh), arguments.cmd);

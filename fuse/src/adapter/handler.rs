@@ -84,8 +84,7 @@ impl Handler for Adapter {
 }
 
 impl Adapter {
-    pub(super) fn handle(&self, request: Request<'_>, reply: Reply) {
-        let Request { header, operation } = request;
+    pub(super) fn handle(&self, Request { header, operation }: Request<'_>, reply: Reply) {
         match operation {
             Operation::Lookup { name } => self.lookup(header, name, reply),
             Operation::GetAttr => self.getattr(header, reply, |reply, inode, valid| {
@@ -153,6 +152,7 @@ impl Adapter {
             Operation::Ioctl { arguments, data } => self.ioctl(header, &arguments, data, reply),
             Operation::FAllocate(range) => self.fallocate(header, &range, reply),
             Operation::Seek(seek) => self.lseek(header, &seek, reply),
+            Operation::CopyRange(range) => self.copy_range(header, &range, reply),
             Operation::Init(_) => reply.error(Errno::IO.raw_os_error()),
         }
     }

@@ -107,6 +107,7 @@ pub(super) fn attributes(
             let valid = core.validity(inode.id, since);
             Entry {
                 attributes: attr::of(inode),
+                generation: inode.generation(),
                 valid,
                 // A program may read a page of the listing long after it was fetched.
                 named: std::time::Duration::ZERO,

@@ -124,7 +124,8 @@ fn cause(code: StatusCode) -> Cause {
         | C::OtherTree
         | C::QuotaExceeded => Cause::Other,
         C::TransactionConflict | C::StoreFailed | C::TransactionTooLarge => Cause::Other,
-        C::BucketRefused | C::BucketUnavailable => Cause::Other,
+        C::BucketRefused | C::BucketUnavailable | C::InProgress | C::ChainAway => Cause::Other,
+        C::Sealed | C::LayerGone => Cause::Request,
     }
 }
 
@@ -342,6 +343,8 @@ mod tests {
         C::ReadOnly,
         C::OtherTree,
         C::QuotaExceeded,
+        C::Sealed,
+        C::LayerGone,
     ];
     const TRANSIENT: &[C] = &[
         C::Overloaded,
@@ -359,6 +362,8 @@ mod tests {
         C::NotListed,
         C::NoCapability,
         C::Recalling,
+        C::InProgress,
+        C::ChainAway,
     ];
     const REFRESH: &[C] = &[
         C::DeadlineExceeded,
@@ -430,6 +435,8 @@ mod tests {
             C::NoSpace,
             C::NotAtEnd,
             C::ChunkChanged,
+            C::Sealed,
+            C::LayerGone,
         ];
         assert!(repeated.eq(&refusals), "{refusals:?}");
     }

@@ -26,6 +26,11 @@ impl ChunkId {
     /// The length of the encoded form.
     pub const ENCODED_LENGTH: usize = 12;
 
+    /// The record that says on each chain whether a layer is sealed. No file has this chunk (protocol LY4).
+    pub fn marker(layer: InodeId) -> Self {
+        Self::all_of(layer)
+    }
+
     /// Stands for a file or directory as a whole when a mover is chosen for it.
     pub fn all_of(inode: InodeId) -> Self {
         let index = u32::MAX;

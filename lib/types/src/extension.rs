@@ -54,10 +54,7 @@ impl Tag {
     /// storage node need not look at them (protocol ZC4). It has no value.
     pub const CLIENT_VERIFIES: Self = Self::optional(6);
     /// In a heartbeat: a `HeartbeatNumber`. The heartbeat has only the targets that have changed since that one was answered (protocol M10).
-    pub const CHANGES_SINCE: Self = Self {
-        number: 7,
-        needs: Some(Release([0, 2, 0])),
-    };
+    pub const CHANGES_SINCE: Self = Self::required(7);
     /// In a heartbeat: a `Vec<(TargetId, ContentDigest)>` for some of its targets that have served last (protocol S6).
     pub const DIGESTS: Self = Self::optional(8);
 
@@ -65,13 +62,35 @@ impl Tag {
     pub const HEARD_AT: Self = Self::optional(9);
 
     /// In an inode of an inner tree: the top of the outer tree, as an `InodeId` (protocol KU3).
-    pub const OUTER_TREE: Self = Self {
-        number: 10,
-        needs: Some(Release([0, 2, 0])),
-    };
+    pub const OUTER_TREE: Self = Self::required(10);
+
+    /// In an inode: the `Stack` of a file that is not ordinary (protocol LY1).
+    pub const LAYERS: Self = Self::required(11);
+    /// In a read of chunks: a bit for each range whose layer is frozen, as `[u64; 4]` (protocol LY9). A client also
+    /// marks the layouts of such layers with it, without a value.
+    pub const FROZEN: Self = Self::optional(12);
+    /// In the layout of a top layer, only within a client: the file, as an `InodeId`.
+    pub const FILE: Self = Self::optional(13);
+    /// In an inode: the filesets that it is in, and its stamp (protocol VO2, SN5).
+    pub const FILESETS: Self = Self::required(14);
+    /// In the top directory of a fileset: its `FilesetId`.
+    pub const FILESET_TOP: Self = Self::required(15);
+    /// In a directory that is filled from a snapshot: from where (protocol CL2).
+    pub const ORIGIN: Self = Self::required(16);
+    /// In the directory `.snapshots`: the `FilesetId` (protocol SN8).
+    pub const SNAPSHOTS: Self = Self::required(17);
+    /// In a directory in `.snapshots`: which snapshot it shows, who has taken it, and when.
+    pub const SNAPSHOT_TOP: Self = Self::required(18);
+    /// In a file of a snapshot: how many names it had, as a `u32`. They get their records one by one (protocol CL6).
+    pub const NAMES: Self = Self::optional(19);
+    /// In an inode without a name: when it got into the trash, in nanoseconds since 1970, as a `u64` (protocol TS1).
+    pub const TRASHED: Self = Self::required(20);
+    /// In a directory: how often it has come back from the trash, as a `u64`. A kernel then knows that it is not the
+    /// removed one.
+    pub const GENERATION: Self = Self::optional(21);
 
     /// All tags that this release knows, with their names in `docs/internals/format/extensions.md`.
-    pub const ALL: [(Self, &str); 10] = [
+    pub const ALL: [(Self, &str); 21] = [
         (Self::CACHEABLE, "CACHEABLE"),
         (Self::WRITE_LEASE, "WRITE_LEASE"),
         (Self::CAPABILITIES, "CAPABILITIES"),
@@ -82,11 +101,28 @@ impl Tag {
         (Self::DIGESTS, "DIGESTS"),
         (Self::HEARD_AT, "HEARD_AT"),
         (Self::OUTER_TREE, "OUTER_TREE"),
+        (Self::LAYERS, "LAYERS"),
+        (Self::FROZEN, "FROZEN"),
+        (Self::FILE, "FILE"),
+        (Self::FILESETS, "FILESETS"),
+        (Self::FILESET_TOP, "FILESET_TOP"),
+        (Self::ORIGIN, "ORIGIN"),
+        (Self::SNAPSHOTS, "SNAPSHOTS"),
+        (Self::SNAPSHOT_TOP, "SNAPSHOT_TOP"),
+        (Self::NAMES, "NAMES"),
+        (Self::TRASHED, "TRASHED"),
+        (Self::GENERATION, "GENERATION"),
     ];
 
     /// A tag that older releases may ignore.
     pub const fn optional(number: u16) -> Self {
         let needs = None;
+        Self { number, needs }
+    }
+
+    /// A tag that builds before release 0.2.0 may not ignore.
+    const fn required(number: u16) -> Self {
+        let needs = Some(Release([0, 2, 0]));
         Self { number, needs }
     }
 
@@ -178,14 +214,28 @@ impl Extensions {
         Ok(())
     }
 
+    /// The encoded value of a tag.
+    pub fn bytes(&self, tag: Tag) -> Option<&[u8]> {
+        Some(&self.entries()[self.find(tag).ok()?].1)
+    }
+
+    /// Removes a tag.
+    pub fn remove(&mut self, tag: Tag) {
+        if self.has(tag) {
+            *self = self.filtered(|other| other.number != tag.number);
+        }
+    }
+
     /// The list without all other tags.
     #[must_use]
-    pub fn only(&self, tag: Tag) -> Self {
-        let entry = self
-            .find(tag)
-            .ok()
-            .map(|index| self.entries()[index].clone());
-        Self(entry.map(|entry| Arc::new(Entries::from_iter([entry]))))
+    pub fn only(&self, tags: &[Tag]) -> Self {
+        self.filtered(|other| tags.iter().any(|tag| tag.number == other.number))
+    }
+
+    fn filtered(&self, stays: impl Fn(Tag) -> bool) -> Self {
+        let entries = self.entries().iter().filter(|(tag, _)| stays(*tag));
+        let entries: Entries = entries.cloned().collect();
+        Self((!entries.is_empty()).then(|| Arc::new(entries)))
     }
 
     /// A list of tags without values.

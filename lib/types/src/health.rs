@@ -134,6 +134,8 @@ kinds! {
     UploadBehind = "upload-behind", Warning;
     /// Threads do the I/O of a disk, because io_uring is not available or not wanted. That needs more CPU.
     DiskThreads = "disk-threads", Note;
+    /// A fileset lacks a snapshot of its schedule, or files have left its trash early.
+    FilesetFailing = "fileset-failing", Warning;
 }
 
 impl Kind {
@@ -145,6 +147,7 @@ impl Kind {
             Self::DatasetFailing,
             Self::UploadFailing,
             Self::UploadBehind,
+            Self::FilesetFailing,
         ];
         Self::ALL
             .iter()

@@ -31,5 +31,7 @@ pub use self::{
     cluster::{
         chain, job, layout, node, older, routing, routing_delta, setting, stored_namespace, target,
     },
-    namespace::{acl, data_set, dentry, inode, lease, limit, lock, session, upload, user},
+    namespace::{
+        acl, data_set, dentry, fileset, inode, layer, lease, limit, lock, session, upload, user,
+    },
 };

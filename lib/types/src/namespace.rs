@@ -3,7 +3,9 @@
 pub mod acl;
 pub mod data_set;
 pub mod dentry;
+pub mod fileset;
 pub mod inode;
+pub mod layer;
 pub mod lease;
 pub mod limit;
 pub mod lock;

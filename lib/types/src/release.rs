@@ -10,4 +10,8 @@ pub const RELEASE: &str = env!("CARGO_PKG_VERSION");
 /// | 0 | builds before 0.2.0 | |
 /// | 1 | 0.2.0 | settings in the managers' log, and jobs that change the number of replicas or relieve full disks |
 /// | 2 | 0.2.0 | standing invitations |
-pub const LEVEL: u16 = 2;
+/// | 3 | 0.2.0 | layers and filesets |
+pub const LEVEL: u16 = 3;
+
+/// The level that layers and filesets need. Older servers would remove shared chunks, and would take updates of sealed layers.
+pub const LAYERS_LEVEL: u16 = 3;

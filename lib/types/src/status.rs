@@ -129,6 +129,10 @@ status_codes! {
     ChunkChanged = 216, Retry::Never;
     /// The client has a grant, and has shown no valid capability for the file. It asks a metadata server for another one.
     NoCapability = 217, SOON;
+    /// The layer is not the top of its file any more. The client asks a metadata server for the stack (protocol LY4, LY9).
+    Sealed = 218, Retry::Never;
+    /// No file has the layer any more, and the chunk may have been removed. The client asks for the stack too (protocol LY8).
+    LayerGone = 219, Retry::Never;
 
     // 300..399: meta. Their meaning is the errno of the same name.
     /// ENOENT
@@ -181,6 +185,10 @@ status_codes! {
     QuotaExceeded = 323, Retry::Never;
     /// EIO at the time limit: another client has the write lease of the file, and has not given it back yet.
     Recalling = 324, SOON;
+    /// EAGAIN at the time limit: the server has worked on the request, and goes on when it is repeated.
+    InProgress = 325, SOON;
+    /// EAGAIN: a snapshot needs a chain that does not serve now (protocol SN3).
+    ChainAway = 326, LATER;
 
     // 400..499: the key-value store.
     /// Too many conflicts before the deadline.

@@ -29,13 +29,10 @@ use futures::{
 };
 use kv::{Kv, RangeOptions, ReadMode, transact};
 use types::{
-    extension::Extensions,
-    id::{ChainId, ClientId, InodeId, RequestId},
+    id::ChainId,
     layout::Layout,
     routing::RoutingInfo,
-    rpc::Caller,
     status::{Status, StatusCode},
-    user::Identity,
 };
 
 use self::ages::Ages;
@@ -43,10 +40,12 @@ use crate::{
     error::MetaError,
     metrics,
     ops::trees::remove_tree,
-    remote::chunks::chains_of,
+    remote::chunks::{self, chains_of},
     service::Namespace,
-    store,
-    store::garbage::{Entry, Garbage, SHARDS},
+    store::{
+        self,
+        garbage::{Entry, Garbage, SHARDS},
+    },
 };
 
 /// How many files share the transaction that clears their entries.
@@ -82,6 +81,9 @@ const RETRY_FIRST: Duration = Duration::from_millis(200);
 const RETRY_MAX: Duration = Duration::from_secs(30);
 /// Pauses above one second are extended to the next multiple of this, so that one round retries many entries.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A replaced layer waits this long at most for a backup that does not need it.
+const BACKUP_WAIT_MAX: Duration = Duration::from_secs(48 * 3600);
 
 /// When the collector runs.
 #[derive(Clone, Copy, Debug)]
@@ -153,6 +155,19 @@ struct Round {
     failed: BTreeMap<Entry, Failed>,
     /// The shard that the next round starts with.
     next_shard: u8,
+    /// When the newest backup was taken. It is read with the first entry that needs it.
+    backup_ns: Option<Option<u64>>,
+}
+
+impl Round {
+    /// Whether the newest backup may need a layer that a merge has replaced (protocol RW5).
+    fn awaits_backup(&self, entry: Entry, now_ns: u64) -> bool {
+        let is_needed = self
+            .backup_ns
+            .flatten()
+            .is_some_and(|backup_ns| backup_ns <= entry.queued_ns);
+        is_needed && Duration::from_nanos(now_ns.saturating_sub(entry.queued_ns)) < BACKUP_WAIT_MAX
+    }
 }
 
 impl Collector {
@@ -302,22 +317,27 @@ impl Collector {
                             continue;
                         }
                     };
+                    if entry.garbage == Garbage::Replaced && round.backup_ns.is_none() {
+                        round.backup_ns = Some(store::server::last_backup::load(&mut *txn).await?);
+                    }
                     if !self.is_due(round, known, entry) {
                         continue;
                     }
                     let due = &mut round.due;
                     match entry.garbage {
-                        Garbage::Remove => match store::garbage::layout_of(entry, value) {
-                            Ok(layout) => due.files.push(Removed {
-                                entry,
-                                layout,
-                                is_new: !round.failed.contains_key(&entry),
-                            }),
-                            Err(error) => {
-                                tracing::warn!(%error, "cannot remove the chunks of a file");
-                                note_failure(&self.namespace, &mut round.failed, entry);
+                        Garbage::Remove | Garbage::Layer | Garbage::Replaced => {
+                            match store::garbage::layout_of(entry, value) {
+                                Ok(layout) => due.files.push(Removed {
+                                    entry,
+                                    layout,
+                                    is_new: !round.failed.contains_key(&entry),
+                                }),
+                                Err(error) => {
+                                    tracing::warn!(%error, "cannot remove the chunks of a file");
+                                    note_failure(&self.namespace, &mut round.failed, entry);
+                                }
                             }
-                        },
+                        }
                         Garbage::Truncate => due.truncates.push(entry),
                         Garbage::Tree => due.trees.push(entry),
                     }
@@ -337,7 +357,11 @@ impl Collector {
         round.seen += 1;
         let env = &self.namespace.env;
         let grace = match entry.garbage {
-            Garbage::Remove => self.timing.grace,
+            Garbage::Replaced if round.awaits_backup(entry, env.wall().0) => {
+                round.seen -= 1;
+                return false;
+            }
+            Garbage::Remove | Garbage::Layer | Garbage::Replaced => self.timing.grace,
             Garbage::Tree => Duration::ZERO,
             Garbage::Truncate => TRUNCATE_GRACE,
         };
@@ -461,23 +485,13 @@ async fn remove_tree(namespace: &Namespace, entry: Entry) -> EntryResult {
 /// Removes some names from a removed directory, and the directory itself when it is empty. The entry is kept until
 /// then. Subdirectories get entries of their own.
 async fn empty_tree(namespace: &Namespace, entry: Entry) -> Result<(), MetaError> {
-    let env = &namespace.env;
-    let caller = Caller {
-        client: ClientId(0),
-        request: RequestId(0),
-        identity: Identity::root(),
-        grant: None,
-        extensions: Extensions::NONE,
-    };
     for _ in 0..TREE_STEPS {
-        let ctx = &namespace.context(&caller, InodeId(0));
-        let until = env.now() + TRANSACTION_TIME;
-        let kv = namespace.kv.on_behalf_of(None, &ctx.open_elsewhere);
-        let is_gone = transact(env, &kv, until, |txn| {
-            Box::pin(remove_tree::empty(txn, ctx, entry.inode))
-        });
-        let is_gone = is_gone.await?;
-        namespace.end_closed(&ctx.open_elsewhere, until).await;
+        let until = namespace.env.now() + TRANSACTION_TIME;
+        let is_gone = namespace
+            .run_own(until, move |txn, ctx| {
+                Box::pin(remove_tree::empty(txn, ctx, entry.inode))
+            })
+            .await?;
         if is_gone {
             return clear_entries(namespace, &[entry]).await;
         }
@@ -518,19 +532,40 @@ async fn remove_chunks(
     file: &Removed,
     unavailable: &BTreeSet<ChainId>,
 ) -> Result<u64, Status> {
-    let inode = file.entry.inode;
-    let chains = match unavailable.is_empty() {
-        true => BTreeSet::new(),
-        false => chains_of(&namespace.cluster.routing(), &file.layout),
-    };
-    let Some(missing) = chains.intersection(unavailable).next() else {
-        return namespace.chunks.remove(inode, &file.layout).await;
-    };
-    // The other chains can free their space at once.
-    for chain in chains.difference(unavailable).filter(|_| file.is_new) {
-        namespace.chunks.remove_from(*chain, inode).await?;
+    let (inode, storage) = (file.entry.inode, &*namespace.chunks);
+    let is_layer = file.entry.garbage != Garbage::Remove;
+    if unavailable.is_empty() && !is_layer {
+        match storage.remove(inode, &file.layout).await {
+            Err(status) if status.code == StatusCode::Sealed => {}
+            removed => return removed,
+        }
     }
-    Err(chain_unavailable(*missing))
+    let chains = chains_of(&namespace.cluster.routing(), &file.layout);
+    if chains.is_empty() {
+        return Err(Status::new(
+            StatusCode::NotReady,
+            "the map lacks the chain table of the file",
+        ));
+    }
+    let missing = chains.intersection(unavailable).next();
+    // The other chains can free their space at once.
+    let reachable = chains
+        .difference(unavailable)
+        .filter(|_| file.is_new || missing.is_none());
+    let removals = reachable.map(|chain| async move {
+        match is_layer {
+            true if storage.has_chunks_on(*chain, inode).await? => {
+                chunks::retire_on(storage, *chain, inode).await
+            }
+            true => Ok(0),
+            false => chunks::remove_on(storage, *chain, inode).await,
+        }
+    });
+    let removed = join_all(Vec::from_iter(removals))
+        .await
+        .into_iter()
+        .sum::<Result<u64, Status>>()?;
+    missing.map_or(Ok(removed), |chain| Err(chain_unavailable(*chain)))
 }
 
 fn chain_unavailable(chain: ChainId) -> Status {

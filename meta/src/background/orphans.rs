@@ -18,6 +18,7 @@ use types::{
     id::{ChainId, InodeId, ROOT_INODE},
 };
 
+use crate::store::filesets::references;
 use crate::{
     error::MetaError,
     metrics,
@@ -127,7 +128,7 @@ impl OrphanRemover {
         // A loss of power must not bring back a file whose chunks are gone (protocol DU7).
         namespace.kv.sync().await?;
         for inode in missing {
-            let chunks = namespace.chunks.remove_from(chain, inode).await?;
+            let chunks = crate::remote::chunks::remove_on(&*namespace.chunks, chain, inode).await?;
             tracing::info!(inode = inode.0, %chain, chunks, "removed chunks that were written after their file was removed");
             metrics::orphan_removed(chunks);
             self.removed += 1;
@@ -142,7 +143,12 @@ impl OrphanRemover {
             store::inode::prefetch(txn, files.iter().copied()).await?;
             for inode in files {
                 let found = store::inode::load(txn, *inode, ReadMode::Snapshot);
-                if found.await?.is_none() {
+                // In the same transaction, because a file from the trash gets its inode back when it loses its reference.
+                if found.await?.is_none()
+                    && references::holders(txn, *inode, ReadMode::Snapshot)
+                        .await?
+                        .is_empty()
+                {
                     missing.insert(*inode);
                 }
             }

@@ -14,21 +14,17 @@ use common::{
 use futures::{StreamExt, stream};
 use kv::{KeyRange, Kv as _, RangeOptions, ReadMode, transact};
 use types::{
-    extension::Extensions,
-    id::{ClientId, RequestId},
+    id::ClientId,
     lock::OwnedLocks,
-    rpc::Caller,
     session::{CLIENT_GONE_AFTER, FileSession},
     timeouts::{OPERATION_LIMIT, STALL_MAX, exceeds},
-    user::Identity,
 };
 
 use crate::{
     error::MetaError,
     metrics,
     service::{Namespace, duty},
-    store,
-    store::lock::Holder,
+    store::{self, lock::Holder},
 };
 
 /// How often sessions are compared with the manager's list of clients.
@@ -152,13 +148,7 @@ impl SessionPruner {
     }
 
     async fn end(&self, session: &FileSession) -> Result<(), MetaError> {
-        let caller = Caller {
-            client: session.client,
-            request: RequestId(0),
-            identity: Identity::root(),
-            grant: None,
-            extensions: Extensions::NONE,
-        };
+        let caller = crate::service::own_caller(session.client);
         let deadline = self.namespace.env.now() + CALL_TIME;
         self.namespace
             .end_lost_session(&caller, deadline, session.inode, session.id)

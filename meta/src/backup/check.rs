@@ -14,6 +14,7 @@ use types::{
     version::TruncateVersion,
 };
 
+use super::references::{NamedLayer, References};
 use crate::store::{garbage::Garbage, limit, limit::Member, record, record::Record};
 
 /// The most problems that are described. Further ones are only counted.
@@ -37,6 +38,8 @@ pub struct Known {
     flags: InodeFlags,
     is_in_data_set: bool,
     is_truncating: bool,
+    /// Its chunks are those of `Checked::layers`.
+    pub has_layers: bool,
     member: MemberRecord,
     /// For a file.
     chunk_size: u32,
@@ -58,6 +61,7 @@ pub struct Inodes {
     garbage: BTreeSet<(InodeId, Garbage)>,
     /// The directories of data sets. They have no name until the bucket has been listed.
     data_sets: BTreeSet<InodeId>,
+    references: References,
     counted: u64,
     /// For each quota and cache: what its counters say, and the sum over its members.
     used: BTreeMap<LimitId, [Amount; 2]>,
@@ -73,6 +77,8 @@ pub struct Names(Inodes);
 pub struct Checked {
     /// All inodes in the order of their ids.
     pub inodes: Vec<Known>,
+    /// The layers of the files that are not ordinary, also of those in snapshots and in the trash.
+    pub layers: BTreeMap<InodeId, NamedLayer>,
     /// Violated invariants.
     pub problems: Problems,
 }
@@ -142,6 +148,7 @@ impl Known {
             flags: inode.flags,
             is_in_data_set: inode.data_set.is_some(),
             is_truncating,
+            has_layers: inode.has_layers(),
             member: match inode.is_counted() {
                 true => MemberRecord::Expected,
                 false => MemberRecord::NotExpected,
@@ -166,6 +173,11 @@ impl Known {
         self.is_in_data_set
     }
 
+    /// The bytes of a file without its holes.
+    pub fn data(&self) -> u64 {
+        self.data
+    }
+
     /// Bytes per chunk of a file.
     pub fn chunk_size(&self) -> u32 {
         self.chunk_size
@@ -187,7 +199,7 @@ impl Inodes {
 
     /// Reads a record in the first pass.
     pub fn read(&mut self, key: &[u8], value: &[u8]) {
-        match record::read(key, value) {
+        match record::read(key, value).inspect(|record| self.references.read(record)) {
             Ok(Record::Inode(inode)) => self.all.push(Known::of(&inode)),
             Ok(Record::Session(session)) => {
                 self.sessions.insert(session.inode);
@@ -241,6 +253,17 @@ impl Inodes {
         let describe =
             || format!("a quota or cache counts inode {inode}, which does not exist or differs");
         self.problems.expect(fits, Subject::Inode(inode), describe);
+    }
+
+    fn check_references(&mut self) {
+        let is_removed = |layer| {
+            [Garbage::Remove, Garbage::Layer, Garbage::Replaced]
+                .iter()
+                .any(|kind| self.garbage.contains(&(layer, *kind)))
+        };
+        for (inode, text) in self.references.problems(is_removed) {
+            self.problems.add(Subject::Inode(inode), || text);
+        }
     }
 
     fn check_counters(&mut self) {
@@ -320,6 +343,11 @@ impl Names {
                     | Record::DataSet(_)
                     | Record::Count(_)
                     | Record::Used(..)
+                    | Record::Kept(..)
+                    | Record::LayerReference(..)
+                    | Record::SnapshotReference(..)
+                    | Record::Snapshot(_)
+                    | Record::Cloning(_)
                     | Record::Other,
                 )
                 | Err(_) => return,
@@ -372,11 +400,13 @@ impl Names {
     /// Ends the second pass.
     pub fn finish(mut self) -> Checked {
         self.0.check_counters();
+        self.0.check_references();
         let Inodes {
             all,
             sessions,
             garbage,
             data_sets,
+            references,
             counted,
             mut problems,
             ..
@@ -386,7 +416,9 @@ impl Names {
             let is_kept = known.nlink > 0
                 || match known.kind {
                     FileKind::Directory => {
-                        garbage.contains(&(id, Garbage::Tree)) || data_sets.contains(&id)
+                        garbage.contains(&(id, Garbage::Tree))
+                            || data_sets.contains(&id)
+                            || references.cloning.contains(&id)
                     }
                     FileKind::File => sessions.contains(&id),
                     FileKind::Symlink | FileKind::Special(_) => false,
@@ -428,6 +460,7 @@ impl Names {
         });
         Checked {
             inodes: all,
+            layers: references.layers,
             problems,
         }
     }

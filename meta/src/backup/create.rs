@@ -109,7 +109,7 @@ async fn find_holes(
     map: &RoutingInfo,
     checked: &Checked,
 ) -> Option<Holes> {
-    match holes::find(source, chunks, map, &checked.inodes).await {
+    match holes::find(source, chunks, map, checked).await {
         Ok(holes) => Some(holes),
         Err(status) => {
             tracing::warn!(%status, "cannot ask the chains which files have holes");

@@ -7,7 +7,9 @@
 use std::{collections::BTreeMap, path::Path};
 
 use futures::{StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
-use types::{id::InodeId, inode::FileKind, routing::RoutingInfo, status::Status};
+use types::{
+    id::InodeId, inode::FileKind, routing::RoutingInfo, rpc::storage::HeldOfFile, status::Status,
+};
 
 use super::{
     BackupError,
@@ -16,12 +18,12 @@ use super::{
     records::{RecordReader, RecordWriter, Sum},
     source::Source,
 };
-use crate::remote::chunks::Chunks;
+use crate::{backup::check::Checked, remote::chunks::Chunks};
 
 /// The number of concurrent requests.
 const PARALLEL: usize = 64;
 
-/// The files with holes, and how many bytes the chains held of each.
+/// The files with holes and all layers, and how many bytes the chains held of each.
 pub type Holes = BTreeMap<InodeId, u64>;
 
 /// Finds the files of which the chains hold fewer bytes than their length.
@@ -32,16 +34,26 @@ pub fn find<'a>(
     source: &'a dyn Source,
     chunks: &'a dyn Chunks,
     map: &'a RoutingInfo,
-    inodes: &'a [Known],
+    checked: &'a Checked,
 ) -> BoxFuture<'a, Result<Holes, Status>> {
     Box::pin(async move {
         let mut held = HeldFiles::begin(chunks, map).await?;
         let mut next = held.next().await?;
-        let mut candidates = Vec::new();
-        let may_have_holes =
-            |known: &&Known| known.kind() == FileKind::File && !known.is_in_data_set();
-        for known in inodes.iter().filter(may_have_holes) {
-            while next.as_ref().is_some_and(|found| found.inode < known.id) {
+        let (mut candidates, mut layers) = (Vec::new(), Holes::new());
+        let mut note = |found: &HeldOfFile| {
+            layers.extend(
+                checked
+                    .layers
+                    .contains_key(&found.inode)
+                    .then_some((found.inode, found.bytes)),
+            )
+        };
+        let may_have_holes = |known: &&Known| {
+            known.kind() == FileKind::File && !known.is_in_data_set() && !known.has_layers
+        };
+        for known in checked.inodes.iter().filter(may_have_holes) {
+            while let Some(found) = next.as_ref().filter(|found| found.inode < known.id) {
+                note(found);
                 next = held.next().await?;
             }
             let found = next.as_ref().filter(|found| found.inode == known.id);
@@ -49,6 +61,10 @@ pub fn find<'a>(
             if bytes < known.length() {
                 candidates.push((*known, bytes));
             }
+        }
+        while let Some(found) = next.as_ref().filter(|_| !checked.layers.is_empty()) {
+            note(found);
+            next = held.next().await?;
         }
         // A file that was removed or truncated after the snapshot is not listed: whether it had holes cannot be found out.
         let asked = stream::iter(candidates).map(|(known, bytes)| async move {
@@ -58,7 +74,7 @@ pub fn find<'a>(
         });
         let asked = asked.buffer_unordered(PARALLEL);
         let found: Vec<_> = asked.try_collect().await?;
-        Ok(found.into_iter().flatten().collect())
+        Ok(found.into_iter().flatten().chain(layers).collect())
     })
 }
 

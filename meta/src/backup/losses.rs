@@ -16,7 +16,11 @@ use std::collections::BTreeMap;
 use futures::future::BoxFuture;
 use types::{id::InodeId, inode::FileKind, rpc::storage::HeldOfFile, status::Status};
 
-use super::{check::Known, held::HeldFiles, holes::Holes};
+use super::{
+    check::{Checked, Known},
+    held::HeldFiles,
+    holes::Holes,
+};
 
 /// How a file differs from the backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,41 +53,70 @@ pub struct Changes {
 /// # Errors
 /// When a chain does not answer.
 pub fn compare<'a>(
-    inodes: &'a [Known],
+    checked: &'a Checked,
     holes: Option<&'a Holes>,
     held: &'a mut HeldFiles<'a>,
 ) -> BoxFuture<'a, Result<Changes, Status>> {
     Box::pin(async move {
-        let mut changes = Changes::default();
-        let mut next = held.next().await?;
-        for known in inodes {
-            while let Some(found) = &next
-                && found.inode < known.id
-            {
-                changes.newer += 1;
-                next = held.next().await?;
+        let (mut changes, mut layers) = (Changes::default(), BTreeMap::new());
+        let mut files = checked.inodes.iter().peekable();
+        let mut compare = |known: &Known, found: Option<&HeldOfFile>| {
+            let is_plain = known.kind() == FileKind::File && !known.has_layers;
+            let change = judge(known, holes, found).filter(|_| is_plain && !known.is_in_data_set());
+            changes
+                .files
+                .extend(change.map(|change| (known.id, change)));
+        };
+        while let Some(found) = held.next().await? {
+            while let Some(known) = files.next_if(|it| it.id < found.inode) {
+                compare(known, None);
             }
-            let found = match &next {
-                Some(found) if found.inode == known.id => {
-                    let found = next.take();
-                    next = held.next().await?;
-                    found
+            match files.next_if(|it| it.id == found.inode) {
+                _ if checked.layers.contains_key(&found.inode) => {
+                    layers.insert(found.inode, found);
                 }
-                _ => None,
-            };
-            if known.kind() == FileKind::File
-                && !known.is_in_data_set()
-                && let Some(change) = judge(known, holes, found.as_ref())
-            {
-                changes.files.insert(known.id, change);
+                Some(known) => compare(known, Some(&found)),
+                None => changes.newer += 1,
             }
         }
-        while next.is_some() {
-            changes.newer += 1;
-            next = held.next().await?;
-        }
+        files.for_each(|known| compare(known, None));
+        judge_layers(checked, holes, &layers, &mut changes);
         Ok(changes)
     })
+}
+
+/// A frozen layer has all of its chunks or is being removed. A top can also have grown. In snapshots, the chains report a removed layer.
+fn judge_layers(
+    checked: &Checked,
+    holes: Option<&Holes>,
+    held: &BTreeMap<InodeId, HeldOfFile>,
+    changes: &mut Changes,
+) {
+    for (id, layer) in &checked.layers {
+        let before = holes.map_or(u64::from(!layer.is_top), |holes| {
+            holes.get(id).copied().unwrap_or(0)
+        });
+        let found = held.get(id);
+        for known in layer
+            .files
+            .iter()
+            .filter_map(|file| checked.inodes.binary_search_by_key(file, |it| it.id).ok())
+        {
+            let known = &checked.inodes[known];
+            let length = found.map_or(0, |it| {
+                u64::from(it.last.index) * u64::from(known.chunk_size()) + u64::from(it.last.length)
+            });
+            if found.map_or(0, |it| it.bytes) < before {
+                changes.files.insert(known.id, Change::Lacks { held: 0 });
+            } else if layer.is_top && length > known.length() {
+                let held = known.data() + length - known.length();
+                changes
+                    .files
+                    .entry(known.id)
+                    .or_insert(Change::Length { length, held });
+            }
+        }
+    }
 }
 
 fn judge(known: &Known, holes: Option<&Holes>, found: Option<&HeldOfFile>) -> Option<Change> {

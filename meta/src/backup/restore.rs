@@ -117,7 +117,7 @@ async fn compare(
     backup: &Inspected,
 ) -> Result<Changes, Status> {
     let mut held = HeldFiles::begin(chunks, map).await?;
-    losses::compare(&backup.checked.inodes, backup.holes.as_ref(), &mut held).await
+    losses::compare(&backup.checked, backup.holes.as_ref(), &mut held).await
 }
 
 /// Checks that the directory is missing or empty: existing data is never overwritten.

@@ -1,9 +1,11 @@
 //! Adapts the records of a backup to the present chunks of the files.
 
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use kv::Transaction;
 use types::{
+    extension::Tag,
     id::InodeId,
     inode::{Inode, InodeData, InodeFlags},
 };
@@ -12,6 +14,7 @@ use super::{
     losses::{Change, Changes},
     paths::Paths,
 };
+use crate::store::filesets::references::Holder;
 use crate::store::{
     self,
     garbage::Garbage,
@@ -22,6 +25,8 @@ use crate::store::{
 #[derive(Debug)]
 pub(super) struct Rewriter {
     changes: BTreeMap<InodeId, Change>,
+    /// The references that files do not need any more. Their keys follow those of the inodes.
+    cut_off: BTreeSet<(InodeId, Holder)>,
     paths: Paths,
     lacking: Vec<Vec<u8>>,
     changed: u64,
@@ -32,6 +37,7 @@ impl Rewriter {
     pub(super) fn new(changes: Changes, taken_ns: u64) -> Self {
         Self {
             changes: changes.files,
+            cut_off: BTreeSet::new(),
             paths: Paths::default(),
             lacking: Vec::new(),
             changed: 0,
@@ -54,6 +60,7 @@ impl Rewriter {
             Ok(Record::Inode(inode)) => self.write_inode(txn, inode),
             // The truncate was finished after the backup. To repeat it would remove what was written since.
             Ok(Record::Garbage(entry)) if entry.garbage == Garbage::Truncate => {}
+            Ok(Record::LayerReference(layer, holder)) if self.cut_off.remove(&(layer, holder)) => {}
             Ok(Record::Name {
                 directory,
                 name,
@@ -79,6 +86,19 @@ impl Rewriter {
 
     fn write_inode(&mut self, txn: &mut dyn Transaction, mut inode: Inode) {
         let (id, now) = (inode.id, inode.length());
+        let mut stack = inode.stack();
+        if inode.has_layers() && (self.changes.contains_key(&id) || stack.limit() > now) {
+            // The chunks of its layers were not compared one by one.
+            inode.flags.set(InodeFlags::HOLES_KNOWN, false);
+            // A truncate may have been under way.
+            let before = Vec::from_iter(stack.frozen.iter().map(|it| it.id));
+            stack.cut(now);
+            let cut_off = before.into_iter().filter(|layer| !stack.has(*layer));
+            self.cut_off
+                .extend(cut_off.map(|layer| (layer, Holder::present(id))));
+            // It is no longer than before.
+            let _fits = inode.extensions.set(Tag::LAYERS, &stack).is_ok();
+        }
         if let InodeData::File {
             length,
             truncating,

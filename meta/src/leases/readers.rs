@@ -16,12 +16,13 @@ use types::{
     grant::Grant,
     id::{ClientId, InodeId, SessionId},
     inode::Inode,
+    lease::Fact,
     rpc::meta,
 };
 
 use crate::{
     leases::Opened,
-    rules::{grant, grant::Use},
+    rules::grant::{self, Use},
 };
 
 /// A client that has a file open, and the session that keeps the content for it.
@@ -84,6 +85,8 @@ pub struct OpenElsewhere {
     inodes: Mutex<BTreeMap<InodeId, Inode>>,
     /// The files of `is_open` about which the next commit asks.
     wanted: Mutex<Vec<InodeId>>,
+    /// What the operation changes although no client can know it.
+    unknown: Mutex<BTreeSet<Fact>>,
 }
 
 impl OpenElsewhere {
@@ -93,6 +96,7 @@ impl OpenElsewhere {
             files: Mutex::default(),
             inodes: Mutex::default(),
             wanted: Mutex::default(),
+            unknown: Mutex::default(),
         }
     }
 
@@ -101,6 +105,22 @@ impl OpenElsewhere {
         let is_open = !self.allowed_readers(inode).is_empty();
         self.wanted.lock().extend((!is_open).then_some(inode.id));
         is_open
+    }
+
+    /// Makes the commit ask about a file that it removes without an entry in the garbage queue.
+    pub(crate) fn wants(&self, inode: InodeId) {
+        self.wanted.lock().push(inode);
+    }
+
+    /// Keeps the commit from telling clients of this.
+    pub(crate) fn note_unknown(&self, fact: Fact) {
+        self.unknown.lock().insert(fact);
+    }
+
+    /// Removes those facts.
+    pub(super) fn drop_unknown(&self, facts: &mut Vec<Fact>) {
+        let unknown = std::mem::take(&mut *self.unknown.lock());
+        facts.retain(|fact| !unknown.contains(fact));
     }
 
     /// The files that were passed to `is_open` since the last call.

@@ -240,6 +240,25 @@ pub(super) async fn enter(
     save(txn, inode, &old, &new).await
 }
 
+/// Stores and counts a copy that a clone gets. A quota never refuses that (protocol CL5).
+pub(super) async fn adopt(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    inode: &mut Inode,
+    directory: &Inode,
+) -> Result<(), MetaError> {
+    let mut new = Member::default();
+    set_top(
+        &mut new,
+        inode,
+        LimitKind::Quota,
+        limit::member(txn, directory).await?.tops.quota,
+    );
+    store::server::counters::count(txn, ctx.node, 1);
+    store::inode::store(txn, inode);
+    save(txn, inode, &Member::default(), &new).await
+}
+
 /// Notes that a directory gets a name in a cache. Returns whether the cache has lately removed one with the same path.
 async fn name_directory(
     txn: &mut dyn Transaction,

@@ -3,5 +3,6 @@
 pub mod close;
 mod deferred;
 pub mod get_writers;
+pub mod layers;
 pub mod open;
 pub mod sync;

@@ -2,13 +2,20 @@
 
 use kv::Transaction;
 use types::{
-    dentry::Dentry,
+    dentry::{Dentry, Name},
     id::InodeId,
     inode::{FileKind, Inode, InodeData},
 };
 
-use super::{Context, counting};
-use crate::{error::MetaError, rules::permission, store};
+use super::{
+    Context, counting,
+    history::{membership, removal},
+};
+use crate::{
+    error::MetaError,
+    rules::permission,
+    store::{self, garbage::Garbage},
+};
 
 /// The most names of an inode: the largest number that every stat(2) can show as a signed value.
 pub const NLINK_MAX: u32 = i32::MAX as u32;
@@ -56,12 +63,19 @@ pub(super) async fn give_name(
         Naming::Link if inode.nlink >= NLINK_MAX => {
             return Err(MetaError::LinkLimit { inode: inode.id });
         }
-        Naming::Link => inode.nlink += 1,
+        Naming::Link => {
+            inode.nlink += 1;
+            // It comes from the trash, or is a full clone.
+            if inode.kind() == FileKind::Directory {
+                store::subdirectories::count(txn, directory.id, 1);
+            }
+        }
         Naming::Rename { .. } => move_directory(txn, &mut inode, directory.id),
     }
-    match name.is_empty() {
-        true => store::inode::store(txn, &inode),
-        false => write(txn, ctx, &inode, directory.id, name),
+    store::inode::store(txn, &inode);
+    if !name.is_empty() {
+        store::dentry::set(txn, directory, name, Some(&dentry_of(&inode))).await?;
+        store::directory_times::raise(txn, directory.id, ctx.now_ns);
     }
     match naming {
         Naming::Create | Naming::Link => {
@@ -79,6 +93,22 @@ pub(super) async fn give_name(
             }
         }
     }
+    match naming {
+        // It has inherited its filesets.
+        Naming::Create => {}
+        _ if !inode.has_filesets() && !directory.has_filesets() => {}
+        Naming::Link => Box::pin(membership::follow(txn, ctx, &mut inode, directory, None)).await?,
+        Naming::Rename { from, .. } => {
+            Box::pin(membership::follow(
+                txn,
+                ctx,
+                &mut inode,
+                directory,
+                Some(from),
+            ))
+            .await?
+        }
+    }
     Ok(inode)
 }
 
@@ -91,7 +121,43 @@ pub(super) fn give_imported_name(
     name: &str,
 ) {
     debug_assert!(inode.data_set.is_some());
-    write(txn, ctx, inode, parent, name.as_bytes());
+    store::inode::store(txn, inode);
+    store::dentry::store_unsaved(txn, parent, name.as_bytes(), &dentry_of(inode));
+    store::directory_times::raise(txn, parent, ctx.now_ns);
+}
+
+/// Removes a name. The caller looks after its inode.
+pub(super) async fn remove_name(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    directory: &Inode,
+    name: &[u8],
+) -> Result<(), MetaError> {
+    store::directory_times::raise(txn, directory.id, ctx.now_ns);
+    store::dentry::set(txn, directory, name, None).await
+}
+
+/// Removes the name of a directory, and leaves its content to the collector.
+pub(super) async fn remove_directory(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    parent: &Inode,
+    name: &[u8],
+    mut directory: Inode,
+) -> Result<(), MetaError> {
+    remove_name(txn, ctx, parent, name).await?;
+    store::subdirectories::count(txn, parent.id, -1);
+    directory.nlink = 0;
+    removal::keep_name(txn, ctx, &mut directory, Name::new(parent.id, name)).await?;
+    detach(txn, ctx, directory);
+    Ok(())
+}
+
+/// Closes a directory that has no name any more, and queues it for the collector.
+pub(super) fn detach(txn: &mut dyn Transaction, ctx: &Context<'_>, mut directory: Inode) {
+    directory.nlink = 0;
+    store::inode::store(txn, &directory);
+    ctx.queue(txn, directory.id, Garbage::Tree);
 }
 
 /// Replaces the name of a directory that a cache is about to remove. The cache itself keeps count.
@@ -102,8 +168,8 @@ pub(super) fn hide(
     hidden: &[u8],
     dentry: &Dentry,
 ) {
-    store::dentry::clear(txn, parent, name);
-    store::dentry::store(txn, parent, hidden, dentry);
+    store::dentry::clear_unsaved(txn, parent, name);
+    store::dentry::store_unsaved(txn, parent, hidden, dentry);
 }
 
 fn move_directory(txn: &mut dyn Transaction, inode: &mut Inode, to: InodeId) {
@@ -115,18 +181,9 @@ fn move_directory(txn: &mut dyn Transaction, inode: &mut Inode, to: InodeId) {
     }
 }
 
-fn write(
-    txn: &mut dyn Transaction,
-    ctx: &Context<'_>,
-    inode: &Inode,
-    parent: InodeId,
-    name: &[u8],
-) {
-    let dentry = Dentry {
+fn dentry_of(inode: &Inode) -> Dentry {
+    Dentry {
         inode: inode.id,
         kind: inode.kind(),
-    };
-    store::inode::store(txn, inode);
-    store::dentry::store(txn, parent, name, &dentry);
-    store::directory_times::raise(txn, parent, ctx.now_ns);
+    }
 }

@@ -37,6 +37,23 @@ pub fn check_name(name: &[u8]) -> Result<(), MetaError> {
     }
 }
 
+/// Checks the names that lead to a directory, and the name after which a page begins, which can be empty.
+///
+/// # Errors
+/// As `check_name`.
+pub fn check_path(path: &[Vec<u8>], last: &[u8]) -> Result<(), MetaError> {
+    if path.len() > 2048 {
+        return Err(MetaError::TooLong {
+            what: "a path",
+            length: path.len(),
+        });
+    }
+    path.iter()
+        .map(Vec::as_slice)
+        .chain((!last.is_empty()).then_some(last))
+        .try_for_each(check_name)
+}
+
 /// The keys that are read to find a name.
 pub fn keys(parent: InodeId, name: &[u8]) -> Vec<Vec<u8>> {
     vec![
@@ -58,6 +75,20 @@ pub fn keys_to_change(parent: InodeId, name: &[u8]) -> Vec<Vec<u8>> {
 /// # Errors
 /// Stale, NotDirectory, AccessDenied.
 pub async fn directory(
+    txn: &mut dyn Transaction,
+    who: &Identity,
+    inode: InodeId,
+    mode: ReadMode,
+) -> Result<Inode, MetaError> {
+    let directory = unfilled_directory(txn, who, inode, mode).await?;
+    super::history::view::check_filled(&directory).map(|()| directory)
+}
+
+/// The same for an operation that does not use the names in it.
+///
+/// # Errors
+/// As `directory`.
+pub async fn unfilled_directory(
     txn: &mut dyn Transaction,
     who: &Identity,
     inode: InodeId,

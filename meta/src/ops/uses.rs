@@ -117,6 +117,22 @@ uses! {
     FindInnerTree(it): false, [it.parent => Use::Search];
     RaiseLimits(it): false, [it.parent => Use::Change];
     RemoveInnerTree(it): false, [it.parent => Use::Change];
+    ProvideClone(it): false, [it.tree.parent => Use::Change, it.source => Use::Read];
+    Thaw(it): true, [it.inode => Use::Write];
+    ShareLayers(it): false, [it.source => Use::Read, it.destination => Use::Write];
+    // All that these operations reach lies below the directory, and they check the permissions of the user there.
+    SetFileset(it): false, [it.directory => Use::Change];
+    GetFileset(it): false, [it.directory => Use::Search];
+    RemoveFileset(it): false, [it.directory => Use::Change];
+    CreateSnapshot(it): false, [it.directory => Use::Change];
+    RemoveSnapshot(it): false, [it.directory => Use::Change];
+    ListSnapshots(it): false, [it.directory => Use::Search];
+    DiffSnapshots(it): false, [it.directory => Use::Read];
+    BeginClone(it): false, [it.directory => Use::Change, it.what.source => Use::Search];
+    ContinueClone(it): false, [it.directory => Use::Change];
+    ListTrash(it): false, [it.directory => Use::Search];
+    RestoreTrash(it): false, [it.directory => Use::Change];
+    EmptyTrash(it): false, [it.directory => Use::Change];
 }
 
 impl Using for rpc::NoteUses {
@@ -143,5 +159,5 @@ macro_rules! not_for_grants {
 not_for_grants! {
     AcceptLoss, AddDataSet, BindUpload, ChangeDataSet, CreateTree, ImportObjects, LastBackup, ListDataSets, ListLacking,
     ListObjects, ListUploaded, ListUploads, NoteBackup, NoteUpload, PruneDataSet, RemoveTree, SetLayout,
-    GetLimits, ListLimits, SetQuota, MarkLacking, CorrectCounter, PruneObjects, DescribeObjects, PublishCopy, KeepFile
+    GetLimits, ListLimits, SetQuota, MarkLacking, CorrectCounter, PruneObjects, DescribeObjects, PublishCopy, KeepFile, ListFilesets
 }

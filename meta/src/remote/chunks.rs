@@ -12,9 +12,10 @@ use tokio::sync::Notify;
 use types::{
     chunk::ChunkId,
     id::{ChainId, InodeId},
+    layer::{Layer, Stack},
     layout::Layout,
     routing::RoutingInfo,
-    rpc::storage::{FoundChunk, HeldOfFile, LastChunk, ListFilesReply, MeasureFilesReply},
+    rpc::storage::{FoundChunk, HeldOfFile, LastChunk, ListFilesReply, Marker, MeasureFilesReply},
     status::{Status, StatusCode},
     version::ChunkVersion,
 };
@@ -61,6 +62,70 @@ pub trait Chunks: Send + Sync + fmt::Debug + 'static {
 
     /// Removes the chunks of a file from one chain; returns how many there were.
     async fn remove_from(&self, chain: ChainId, inode: InodeId) -> Result<u64, Status>;
+
+    /// Whether a chain has chunks of a file.
+    async fn has_chunks_on(&self, chain: ChainId, inode: InodeId) -> Result<bool, Status>;
+
+    /// Sets the markers of layers on one chain, and returns the last chunk of each there (protocol LY4).
+    async fn seal_on(
+        &self,
+        chain: ChainId,
+        layers: &[InodeId],
+        marker: Marker,
+    ) -> Result<Vec<Option<LastChunk>>, Status>;
+
+    /// The lengths of all chunks of a layer, by their indices.
+    async fn lengths(&self, layer: InodeId, layout: &Layout) -> Result<BTreeMap<u32, u32>, Status>;
+
+    /// Copies what a frozen layer has of a chunk to a new layer with this layout.
+    async fn copy(&self, from: &Layer, to: ChunkId, layout: &Layout) -> Result<(), Status>;
+}
+
+/// How many bytes the chunks hold that a file with these layers shows.
+pub(crate) async fn held_by(
+    chunks: &dyn Chunks,
+    stack: &Stack,
+    layout: &Layout,
+) -> Result<u64, Status> {
+    if let (Some(top), []) = (stack.top, &stack.frozen[..]) {
+        return chunks.held(top, layout).await;
+    }
+    let lists = lengths_of(chunks, stack, layout).await?;
+    Ok(stack.visible(lists).into_values().map(u64::from).sum())
+}
+
+/// `Chunks::lengths` of each layer, from the top down.
+pub(crate) async fn lengths_of(
+    chunks: &dyn Chunks,
+    stack: &Stack,
+    layout: &Layout,
+) -> Result<Vec<BTreeMap<u32, u32>>, Status> {
+    let lists = stack
+        .all(layout)
+        .map(|(layer, layout)| chunks.lengths(layer, layout));
+    futures::future::try_join_all(Vec::from_iter(lists)).await
+}
+
+/// Removes the chunks of a layer from a chain. Readers that still know the layer then get an error instead of zeros (protocol LY8).
+pub(crate) async fn retire_on(
+    chunks: &dyn Chunks,
+    chain: ChainId,
+    layer: InodeId,
+) -> Result<u64, Status> {
+    chunks.seal_on(chain, &[layer], Marker::Retired).await?;
+    chunks.remove_from(chain, layer).await
+}
+
+/// Removes the chunks of a removed file from a chain. A server may have sealed them, and died before it stored that.
+pub(crate) async fn remove_on(
+    chunks: &dyn Chunks,
+    chain: ChainId,
+    inode: InodeId,
+) -> Result<u64, Status> {
+    match chunks.remove_from(chain, inode).await {
+        Err(status) if status.code == StatusCode::Sealed => retire_on(chunks, chain, inode).await,
+        removed => removed,
+    }
 }
 
 /// Chunks in memory without content, all on one chain. Tests can make the calls fail.
@@ -69,6 +134,7 @@ pub struct MemChunks {
     chunks: Mutex<BTreeMap<ChunkId, MemChunk>>,
     /// The last version that was given out.
     clock: Mutex<u32>,
+    markers: Mutex<BTreeMap<InodeId, Marker>>,
     broken: Mutex<bool>,
     held: Mutex<Option<(Step, Arc<Held>)>>,
 }
@@ -140,6 +206,18 @@ impl MemChunks {
         found.iter().map(|(_, chunk)| u64::from(chunk.length)).sum()
     }
 
+    /// The marker of a layer.
+    pub fn marker(&self, layer: InodeId) -> Option<Marker> {
+        self.markers.lock().get(&layer).copied()
+    }
+
+    fn check_unsealed(&self, layer: InodeId, is_refused: fn(Marker) -> bool) -> Result<(), Status> {
+        match self.marker(layer).is_some_and(is_refused) {
+            true => Err(Status::new(StatusCode::Sealed, "the layer is sealed")),
+            false => Ok(()),
+        }
+    }
+
     /// How many chunks there are.
     pub fn count(&self) -> usize {
         self.chunks.lock().len()
@@ -182,6 +260,65 @@ impl MemChunks {
 
 #[async_trait]
 impl Chunks for MemChunks {
+    async fn has_chunks_on(&self, _chain: ChainId, inode: InodeId) -> Result<bool, Status> {
+        self.check().map(|()| !self.of(inode, 0).is_empty())
+    }
+
+    async fn seal_on(
+        &self,
+        _chain: ChainId,
+        layers: &[InodeId],
+        marker: Marker,
+    ) -> Result<Vec<Option<LastChunk>>, Status> {
+        self.check()?;
+        let seal = |layer: &InodeId| {
+            self.markers
+                .lock()
+                .entry(*layer)
+                .and_modify(|it| *it = marker.max(*it))
+                .or_insert(marker);
+            self.of(*layer, 0).last().map(|(id, chunk)| LastChunk {
+                index: id.index,
+                length: chunk.length,
+            })
+        };
+        Ok(layers.iter().map(seal).collect())
+    }
+
+    async fn lengths(
+        &self,
+        layer: InodeId,
+        _layout: &Layout,
+    ) -> Result<BTreeMap<u32, u32>, Status> {
+        self.check()?;
+        Ok(self
+            .of(layer, 0)
+            .iter()
+            .map(|(id, chunk)| (id.index, chunk.length))
+            .collect())
+    }
+
+    async fn copy(&self, from: &Layer, to: ChunkId, _layout: &Layout) -> Result<(), Status> {
+        self.check()?;
+        let mut chunks = self.chunks.lock();
+        if let Some(chunk) = chunks
+            .get(&ChunkId {
+                inode: from.id,
+                ..to
+            })
+            .copied()
+        {
+            chunks.insert(
+                to,
+                MemChunk {
+                    length: chunk.length.min(from.bytes_of(to.index)),
+                    ..chunk
+                },
+            );
+        }
+        Ok(())
+    }
+
     async fn remove(&self, inode: InodeId, _layout: &Layout) -> Result<u64, Status> {
         self.remove_from(CHAIN, inode).await
     }
@@ -223,9 +360,10 @@ impl Chunks for MemChunks {
 
     async fn remove_from(&self, chain: ChainId, inode: InodeId) -> Result<u64, Status> {
         self.check()?;
-        if chain != CHAIN {
+        if chain != CHAIN && self.marker(inode).is_none() {
             return Ok(0);
         }
+        self.check_unsealed(inode, |marker| marker == Marker::Sealed)?;
         let mut chunks = self.chunks.lock();
         let before = chunks.len();
         chunks.retain(|id, _| id.inode != inode);
@@ -264,6 +402,7 @@ impl Chunks for MemChunks {
     ) -> Result<(), Status> {
         self.check()?;
         self.wait(Step::Cut).await;
+        self.check_unsealed(inode, |_| true)?;
         let Some((first, kept)) = boundary(layout, length) else {
             return Ok(());
         };

@@ -1,6 +1,6 @@
 //! Implements `Chunks` and `Cluster` with the `client` crate.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use client::StorageClient;
@@ -9,12 +9,13 @@ use discovery::{MgmtdClient, RoutingCache};
 use types::{
     chunk::ChunkId,
     id::{ChainId, InodeId, NodeId},
+    layer::Layer,
     layout::Layout,
     node::{NodeKind, NodeStatus},
     routing::RoutingInfo,
     rpc::{
-        mgmtd::{GetSpace, ListClientSessions, SpaceReply, TakeVersion},
-        storage::{FoundChunk, LastChunk, ListFilesReply, MeasureFilesReply},
+        mgmtd::{GetLevel, GetSpace, ListClientSessions, SpaceReply, TakeVersion},
+        storage::{FoundChunk, LastChunk, ListFilesReply, Marker, MeasureFilesReply},
     },
     session::ClientSession,
     status::{Status, StatusCode},
@@ -76,6 +77,30 @@ impl Chunks for StorageClient {
     async fn remove_from(&self, chain: ChainId, inode: InodeId) -> Result<u64, Status> {
         StorageClient::remove_from(self, chain, inode).await
     }
+
+    async fn has_chunks_on(&self, chain: ChainId, inode: InodeId) -> Result<bool, Status> {
+        StorageClient::has_chunks_on(self, chain, inode).await
+    }
+
+    async fn seal_on(
+        &self,
+        chain: ChainId,
+        layers: &[InodeId],
+        marker: Marker,
+    ) -> Result<Vec<Option<LastChunk>>, Status> {
+        StorageClient::seal_on(self, chain, layers, marker).await
+    }
+
+    async fn lengths(&self, layer: InodeId, layout: &Layout) -> Result<BTreeMap<u32, u32>, Status> {
+        self.chunk_lengths(layer, layout).await
+    }
+
+    async fn copy(&self, from: &Layer, to: ChunkId, layout: &Layout) -> Result<(), Status> {
+        match self.read_chunk(from, to.index).await? {
+            Some(data) => self.store_first(layout, to, data).await,
+            None => Ok(()),
+        }
+    }
 }
 
 /// The cluster as the manager reports it.
@@ -122,6 +147,10 @@ impl Cluster for RemoteCluster {
 
     async fn take_version(&self, deadline: Instant) -> Result<RoutingVersion, Status> {
         self.mgmtd.call::<TakeVersion>(&(), deadline).await
+    }
+
+    async fn level(&self, deadline: Instant) -> Result<u16, Status> {
+        self.mgmtd.call::<GetLevel>(&(), deadline).await
     }
 
     async fn clients(&self, deadline: Instant) -> Result<Vec<ClientSession>, Status> {

@@ -50,6 +50,9 @@ impl Access {
 /// # Errors
 /// AccessDenied; NotPermitted for a write to an immutable inode, also by the superuser.
 pub fn check(who: &Identity, inode: &Inode, access: Access) -> Result<(), MetaError> {
+    if access == Access::WRITE && inode.is_in_snapshot() {
+        return Err(MetaError::InSnapshot);
+    }
     if access == Access::WRITE && inode.flags.contains(InodeFlags::IMMUTABLE) {
         return Err(PROTECTED);
     }
@@ -60,11 +63,14 @@ pub fn check(who: &Identity, inode: &Inode, access: Access) -> Result<(), MetaEr
 }
 
 /// Refuses changes of a file that belongs to a data set, also by the superuser: it stands for an object in a bucket (protocol DS1). Its
-/// directories can get other attributes and own files of users.
+/// directories can get other attributes and own files of users. Also refuses all changes in a snapshot (protocol SN8).
 ///
 /// # Errors
 /// OfDataSet.
 pub fn check_mutable(inode: &Inode) -> Result<(), MetaError> {
+    if inode.is_in_snapshot() {
+        return Err(MetaError::InSnapshot);
+    }
     if inode.data_set.is_none() || inode.kind() == FileKind::Directory {
         return Ok(());
     }

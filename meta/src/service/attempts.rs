@@ -8,7 +8,7 @@ use common::{env::Instant, sync::Mutex, trace};
 use futures::future::BoxFuture;
 use kv::{ReadMode, Transaction, transact};
 use types::{
-    id::{InodeId, SessionId},
+    id::{ClientId, InodeId, SessionId},
     rpc::Caller,
 };
 
@@ -97,7 +97,14 @@ impl Namespace {
                 reading: M::READING,
                 is_read: M::is_read(request),
                 fresh: asking.map_or(InodeId(0), |_| fresh),
-                ..Author::new(caller.client, deadline)
+                ..Author::new(
+                    if M::TELLS_CALLER {
+                        ClientId(0)
+                    } else {
+                        caller.client
+                    },
+                    deadline,
+                )
             },
             session: M::session(request),
         };

@@ -6,14 +6,15 @@
 use std::sync::Arc;
 
 use common::env::Instant;
+use kv::Kv as _;
 use kv::{ReadMode, Transaction, transact};
 use net::{Incoming, Router, capabilities::Limited};
 use types::{
     capability::{ATTACHED_MAX, Capability, Rights},
     extension::{Extensions, Tag},
     id::InodeId,
-    inode::Inode,
-    rpc::meta::{CapabilityRequest, GetAttr, GetCapability, InodeRequest},
+    inode::{Inode, InodeFlags},
+    rpc::meta::{CapabilityRequest, GetAttr, GetCapability, GetLayerCapability, InodeRequest},
     status::{Status, StatusCode},
 };
 
@@ -25,17 +26,41 @@ use crate::{
 };
 
 /// Adds to a reply the capabilities of a client for those of these inodes that it may read or write.
-pub(super) fn attach(reply: &mut Extensions, client: &Limited, inodes: Vec<&Inode>, now: Instant) {
+pub(super) fn attach(
+    reply: &mut Extensions,
+    client: &Limited,
+    inodes: Vec<&Inode>,
+    has_session: bool,
+    now: Instant,
+) {
     let issue = |inode: &Inode| {
-        let rights = plain_rights(client, inode);
+        let (rights, stack) = (plain_rights(client, inode), inode.stack());
+        // Most files have one layer. For the others, the client asks.
+        let layer = stack.top.or(stack.frozen.first().map(|layer| layer.id))?;
+        let rights = to_layer(rights, inode, layer, has_session);
         let rights = Some(rights).filter(|rights| *rights != Rights::default())?;
-        Some((inode.id, client.issue(inode.id, rights, now)?))
+        Some((layer, client.issue(layer, rights, now)?))
     };
     let issued = inodes.into_iter().filter_map(issue).take(ATTACHED_MAX);
     let issued: Vec<(InodeId, Capability)> = issued.collect();
     if !issued.is_empty() {
         let attached = reply.set(Tag::CAPABILITIES, &issued);
         attached.expect("an entry has at most 32 bytes");
+    }
+}
+
+/// The rights to a layer of a file that follow from those to the file (protocol LY10). `is_known` says that the server knows of the writer.
+fn to_layer(rights: Rights, file: &Inode, layer: InodeId, is_known: bool) -> Rights {
+    match file.stack().top == Some(layer) {
+        true => Rights {
+            write: rights.write && (is_known || !file.has_filesets()),
+            ..rights
+        },
+        // A writer copies chunks from it.
+        false => Rights {
+            read: rights.read || rights.write,
+            write: false,
+        },
     }
 }
 
@@ -74,6 +99,7 @@ async fn before_write(
 async fn get(
     namespace: &Namespace,
     request: &CapabilityRequest,
+    layer: InodeId,
     incoming: &Incoming,
 ) -> Result<Option<Capability>, Status> {
     let Some(client) = incoming.limited() else {
@@ -83,6 +109,13 @@ async fn get(
     let inode = namespace
         .run::<GetAttr>(caller, deadline, &InodeRequest { inode: id })
         .await?;
+    let stack = inode.stack();
+    if !stack.has(layer) || request.writes && stack.top != Some(layer) {
+        return Err(Status::new(
+            StatusCode::Sealed,
+            format!("inode {id} has other layers by now"),
+        ));
+    }
     let mut rights = plain_rights(client, &inode);
     if request.writes && rights != grant::rights(&client.grant, &inode) {
         let ctx = namespace.context(caller, InodeId(0));
@@ -96,7 +129,19 @@ async fn get(
         });
         rights = changed.await?;
     }
-    let issued = client.issue(inode.id, rights, namespace.env.now());
+    let mut is_known = inode.flags.contains(InodeFlags::MAY_BE_WRITTEN);
+    if request.writes && inode.has_filesets() && !is_known {
+        let sessions =
+            store::session::list(&mut *namespace.kv.begin(), id, ReadMode::Snapshot).await?;
+        is_known = sessions
+            .iter()
+            .any(|it| !it.runs && it.client.key_part() == caller.client.key_part());
+    }
+    let issued = client.issue(
+        layer,
+        to_layer(rights, &inode, layer, is_known),
+        namespace.env.now(),
+    );
     let message = "this metadata server has not got the secret for capabilities from a manager yet";
     issued
         .map(Some)
@@ -104,9 +149,27 @@ async fn get(
 }
 
 pub(super) fn routes(namespace: &Arc<Namespace>) -> Router {
-    let namespace = namespace.clone();
-    Router::new().on::<GetCapability, _, _>(move |request, incoming| {
-        let namespace = namespace.clone();
-        async move { get(&namespace, &request, &incoming).await }
-    })
+    let (files, layers) = (namespace.clone(), namespace.clone());
+    Router::new()
+        .on::<GetCapability, _, _>(move |request, incoming| {
+            let namespace = files.clone();
+            async move { get(&namespace, &request, request.inode, &incoming).await }
+        })
+        .on::<GetLayerCapability, _, _>(move |request, incoming| {
+            let namespace = layers.clone();
+            async move {
+                let issued = get(&namespace, &request.file, request.layer, &incoming).await;
+                // The client may have another file with this layer.
+                issued.map_err(|status| {
+                    if status.code == StatusCode::Stale {
+                        Status {
+                            code: StatusCode::LayerGone,
+                            ..status
+                        }
+                    } else {
+                        status
+                    }
+                })
+            }
+        })
 }

@@ -18,6 +18,11 @@ pub const CACHES: u8 = SHARDS + 3;
 /// Removes the marks of servers that are gone.
 pub const MARKS: u8 = SHARDS + 4;
 
+/// Does the tasks of filesets.
+pub const FILESETS: u8 = SHARDS + 5;
+/// Merges layers.
+pub const MERGES: u8 = SHARDS + 6;
+
 /// What `live` returns for the server that has a duty. `None` if that is the server `own`, or if there is none.
 pub fn other_owner<T>(
     duty: u64,

@@ -9,7 +9,9 @@ use types::{
     id::InodeId,
     inode::FileKind,
     limit::Amount,
-    rpc::meta::{BeginCheck, FileState, InspectFile, SumUsage, UsageReply, UsageRequest},
+    rpc::meta::{
+        BeginCheck, FileState, InspectFile, IsLayerUsed, SumUsage, UsageReply, UsageRequest,
+    },
     status::Status,
 };
 
@@ -22,8 +24,26 @@ const PAGE: usize = 256;
 const BUDGET: (Duration, usize) = (Duration::from_millis(100), 1024);
 
 pub(super) fn routes(namespace: &Arc<Namespace>) -> Router {
-    let (begins, files, sums) = (namespace.clone(), namespace.clone(), namespace.clone());
+    let (begins, files, sums, layers) = (
+        namespace.clone(),
+        namespace.clone(),
+        namespace.clone(),
+        namespace.clone(),
+    );
     Router::new()
+        .on::<IsLayerUsed, _, _>(move |request, incoming| {
+            let namespace = layers.clone();
+            async move {
+                check_caller(&incoming.caller)?;
+                let holders = store::filesets::references::holders(
+                    &mut *namespace.kv.begin(),
+                    request.inode,
+                    ReadMode::Snapshot,
+                )
+                .await?;
+                Ok(!holders.is_empty())
+            }
+        })
         .on::<BeginCheck, _, _>(move |(), incoming| {
             let begun = begins
                 .snapshots
@@ -77,6 +97,9 @@ async fn sum_up(namespace: &Namespace, first: UsageRequest) -> Result<UsageReply
             else {
                 continue;
             };
+            if inode.is_in_snapshot() {
+                continue;
+            }
             let bytes = store::limit::data_of(&inode) / u64::from(inode.nlink.max(1));
             let sum = by_user.entry(inode.uid).or_default();
             *sum = sum.plus(Amount { bytes, files: 1 });

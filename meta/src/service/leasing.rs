@@ -166,7 +166,7 @@ impl Namespace {
             true => Status::from(error).with_detail(Detail::Cacheable),
             false => Status::from(error),
         })?;
-        if M::DURABLE {
+        if M::is_durable(request, &ran.response) {
             self.kv.sync().await.map_err(MetaError::from)?;
         }
         let has_write_lease = match (M::written(request, &ran.response), lease.asking) {
@@ -180,7 +180,8 @@ impl Namespace {
         // An older response may show permissions that have been taken away since.
         if let Some(client) = incoming.limited().filter(|_| ran.is_new) {
             let files = M::files(&ran.response);
-            capabilities::attach(&mut extensions, client, files, self.env.now());
+            let has_session = M::written(request, &ran.response).is_some();
+            capabilities::attach(&mut extensions, client, files, has_session, self.env.now());
         }
         Ok(encode_reply(&ran.response, &extensions))
     }

@@ -5,16 +5,18 @@ use std::sync::Arc;
 use net::Router;
 use types::{
     rpc::meta::{
-        AcceptLoss, AddDataSet, Answer, BeginBackup, BindUpload, ChangeDataSet, CheckUpload, Close,
-        CloseAll, CorrectCounter, CountUse, Create, CreateTree, CreateUnnamed, DescribeObjects,
-        EndBackup, FindInnerTree, GetAttr, GetLimits, GetLock, GetQuota, GetWriters, GetXattr,
-        ImportObjects, KeepFile, LastBackup, Link, ListDataSets, ListLacking, ListLimits,
-        ListObjects, ListRemoved, ListUploaded, ListUploads, ListXattrs, Lookup, LookupAll,
-        MakeNode, MarkLacking, Mkdir, NoteBackup, NoteUpload, NoteUses, Open, ProvideTree,
-        PruneDataSet, PruneObjects, Publish, PublishCopy, RaiseLimits, ReadBackup, ReadDir,
-        Recount, RemoveInnerTree, RemoveSmallTree, RemoveTree, RemoveXattr, Rename, Reserve, Rmdir,
-        Run, SetAttr, SetCache, SetLayout, SetQuota, SetXattr, StatFs, Symlink, Sync, Unlink,
-        Unreserve,
+        AcceptLoss, AddDataSet, Answer, BeginBackup, BeginClone, BindUpload, ChangeDataSet,
+        CheckUpload, Close, CloseAll, ContinueClone, CorrectCounter, CountUse, Create,
+        CreateSnapshot, CreateTree, CreateUnnamed, DescribeObjects, DiffSnapshots, EmptyTrash,
+        EndBackup, FindInnerTree, GetAttr, GetFileset, GetLimits, GetLock, GetQuota, GetWriters,
+        GetXattr, ImportObjects, KeepFile, LastBackup, Link, ListDataSets, ListFilesets,
+        ListLacking, ListLimits, ListObjects, ListRemoved, ListSnapshots, ListTrash, ListUploaded,
+        ListUploads, ListXattrs, Lookup, LookupAll, MakeNode, MarkLacking, Mkdir, NoteBackup,
+        NoteUpload, NoteUses, Open, ProvideClone, ProvideTree, PruneDataSet, PruneObjects, Publish,
+        PublishCopy, RaiseLimits, ReadBackup, ReadDir, Recount, RemoveFileset, RemoveInnerTree,
+        RemoveSmallTree, RemoveSnapshot, RemoveTree, RemoveXattr, Rename, Reserve, RestoreTrash,
+        Rmdir, Run, SetAttr, SetCache, SetFileset, SetLayout, SetQuota, SetXattr, ShareLayers,
+        StatFs, Symlink, Sync, Thaw, Unlink, Unreserve,
     },
     status::Status,
 };
@@ -82,6 +84,7 @@ pub fn router(namespace: &Arc<Namespace>) -> Router {
         .merge(lock_waits::routes(namespace))
         .merge(change_routes(namespace))
         .merge(limit_routes(namespace))
+        .merge(fileset_routes(namespace))
         .merge(leasing::routes(namespace))
         .merge(peers::routes(namespace))
         .on::<StatFs, _, _>(move |(), incoming| {
@@ -113,6 +116,26 @@ fn limit_routes(namespace: &Arc<Namespace>) -> Router {
         leases.take_answer(incoming.caller.client, number);
         std::future::ready(Ok(()))
     })
+}
+
+/// Routes the requests about layers, filesets, snapshots, clones and the trash.
+fn fileset_routes(namespace: &Arc<Namespace>) -> Router {
+    let router = on::<Thaw>(Router::new(), namespace);
+    let router = on::<ShareLayers>(router, namespace);
+    let router = on::<SetFileset>(router, namespace);
+    let router = on::<GetFileset>(router, namespace);
+    let router = on::<RemoveFileset>(router, namespace);
+    let router = on::<ListFilesets>(router, namespace);
+    let router = on::<CreateSnapshot>(router, namespace);
+    let router = on::<RemoveSnapshot>(router, namespace);
+    let router = on::<ListSnapshots>(router, namespace);
+    let router = on::<DiffSnapshots>(router, namespace);
+    let router = on::<BeginClone>(router, namespace);
+    let router = on::<ContinueClone>(router, namespace);
+    let router = on::<ListTrash>(router, namespace);
+    let router = on::<RestoreTrash>(router, namespace);
+    let router = on::<EmptyTrash>(router, namespace);
+    on::<ProvideClone>(router, namespace)
 }
 
 /// Routes the changes of one inode, which are made together with others if possible.

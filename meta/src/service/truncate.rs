@@ -21,28 +21,19 @@ use std::{
     time::Duration,
 };
 
-use common::{env::Env, sync::Mutex};
+use common::{env::Instant, sync::Mutex};
 use kv::{Kv as _, KvError, ReadMode, Transaction, transact};
 use tokio::sync::OwnedMutexGuard;
-use types::{
-    id::InodeId,
-    inode::{Inode, InodeData, InodeFlags, TruncateIntent},
-    layout::Layout,
-    status::StatusCode,
-    version::TruncateVersion,
-};
+use types::{id::InodeId, inode::Inode, status::StatusCode};
 
+use super::freezer::{Freezer, Pending, TRANSACTION_TIME};
 use crate::{
     error::MetaError,
-    leases::{Author, LeasedKv},
-    remote::chunks::Chunks,
-    store,
-    store::garbage::Entry,
+    leases::Author,
+    ops::history::writers,
+    remote::chunks,
+    store::{self, garbage::Entry},
 };
-
-/// The time limit of the transactions here. The request's own deadline does not apply, because they must not fail after
-/// slow work on chunks.
-const TRANSACTION_TIME: Duration = Duration::from_secs(10);
 
 /// How long cutting is retried while a client still writes to the chunks, and the pause between two attempts.
 const CHANGES_LIMIT: Duration = Duration::from_secs(5);
@@ -51,34 +42,29 @@ const CHANGES_PAUSE: Duration = Duration::from_millis(2);
 /// Finishes truncates.
 #[derive(Debug)]
 pub struct Truncates {
-    env: Env,
-    kv: LeasedKv,
-    chunks: Arc<dyn Chunks>,
+    freezer: Freezer,
     locks: InodeLocks,
 }
 
-/// An unfinished truncate, as the inode describes it.
-#[derive(Clone, PartialEq, Eq)]
-struct Pending {
-    intent: TruncateIntent,
-    old_length: u64,
-    version: TruncateVersion,
-    layout: Layout,
+/// How the work on the chunks has ended.
+enum Cut {
+    /// They are cut, unless the file has no truncate any more.
+    Done(Box<Inode>),
+    /// The top is sealed, or frozen layers have bytes behind the new end (protocol LY7).
+    NeedsFreeze,
 }
 
 impl Truncates {
-    /// Finishes the truncates of files with these chunks.
-    pub(crate) fn new(env: &Env, kv: LeasedKv, chunks: Arc<dyn Chunks>) -> Self {
+    /// Finishes the truncates of files with the store and the chunks of `freezer`.
+    pub(crate) fn new(freezer: Freezer) -> Self {
         Self {
-            env: env.clone(),
-            kv,
-            chunks,
+            freezer,
             locks: InodeLocks::default(),
         }
     }
 
-    /// Finishes the truncate of a file, if there is one. Clears its garbage entry if the caller passes it. Returns the
-    /// inode afterwards. `author` is the client that has begun it and waits for the result.
+    /// Finishes the truncate of a file, if there is one. Clears its garbage entry if the caller passes it. Returns the inode afterwards.
+    /// `author` is the client that has begun it and waits for the result.
     ///
     /// # Errors
     /// Stale. When the store or storage fails, the truncate remains unfinished.
@@ -88,17 +74,67 @@ impl Truncates {
         entry: Option<Entry>,
         author: Option<Author>,
     ) -> Result<Inode, MetaError> {
-        let until = self.env.now() + CHANGES_LIMIT;
+        let Freezer {
+            env, kv, chunks, ..
+        } = &self.freezer;
+        let until = env.now() + CHANGES_LIMIT;
         let _working = self.locks.lock(inode).await;
+        let mut has_cut = false;
+        let found = loop {
+            match self.cut(inode, until, &mut has_cut).await? {
+                Cut::Done(found) => break *found,
+                Cut::NeedsFreeze => Box::pin(self.freezer.freeze(&[inode], author)).await?,
+            }
+        };
+        let pending = Pending::of(&found);
+        if pending.is_none() && entry.is_none() && !has_cut {
+            return Ok(found);
+        }
+        let held = match pending
+            .filter(|it| it.needs_count(&found))
+            .and(found.layout())
+        {
+            Some(layout) => chunks::held_by(&**chunks, &found.stack(), layout).await?,
+            None => 0,
+        };
+        let (now_ns, deadline) = (env.wall().0, env.now() + TRANSACTION_TIME);
+        let leased = kv.on_behalf_of(author, &Arc::default());
+        let completed = transact(env, &leased, deadline, |txn| {
+            Box::pin(complete(txn, inode, pending, held, entry, now_ns))
+        })
+        .await?;
+        if has_cut {
+            // Readers get the old length for as long as the intent is stored, so the intent must not come back either.
+            kv.sync().await?;
+        }
+        Ok(completed)
+    }
+
+    async fn cut(
+        &self,
+        inode: InodeId,
+        until: Instant,
+        has_cut: &mut bool,
+    ) -> Result<Cut, MetaError> {
+        let Freezer {
+            env,
+            kv,
+            chunks: storage,
+            ..
+        } = &self.freezer;
         let mut found = self.load(inode).await?;
-        let (mut pending, mut has_cut) = (pending_of(&found), false);
-        while let Some(wanted) = &pending {
-            let length = wanted.intent.length;
-            let behind = self.chunks.behind(inode, &wanted.layout, length).await?;
-            let (mut chunks, more) = behind;
+        while let Some((wanted, layout)) = Pending::of(&found).zip(found.layout().cloned()) {
+            let (length, stack) = (wanted.length, found.stack());
+            let Some(top) = stack
+                .top
+                .filter(|_| length >= stack.limit() || env.makes_mistake("cut-only-top"))
+            else {
+                return Ok(Cut::NeedsFreeze);
+            };
+            let (mut chunks, more) = storage.behind(top, &layout, length).await?;
             // If the file gets shorter, the chunk at the new end is cut even if it ends in a hole before that (protocol L8).
             if length >= wanted.old_length {
-                let size = u64::from(wanted.layout.chunk_size);
+                let size = u64::from(layout.chunk_size);
                 chunks.retain(|it| u64::from(it.index) * size + u64::from(it.length) > length);
             }
             if chunks.is_empty() && !more {
@@ -106,79 +142,35 @@ impl Truncates {
             }
             // The chunks belong to the old content only if the intent is still stored. Otherwise they may be new.
             found = self.load(inode).await?;
-            if pending_of(&found) != pending {
-                pending = pending_of(&found);
+            if Pending::of(&found) != Some(wanted) {
                 continue;
             }
             // A loss of power must not bring back the old length of a file whose chunks are cut (protocol DU7).
-            self.kv.sync().await?;
-            has_cut = true;
-            match self.chunks.cut(inode, &wanted.layout, length, chunks).await {
+            kv.sync().await?;
+            *has_cut = true;
+            match storage.cut(top, &layout, length, chunks).await {
                 Ok(()) if !more => break,
                 Ok(()) => {}
+                Err(status) if status.code == StatusCode::Sealed => return Ok(Cut::NeedsFreeze),
+                // A client keeps writing to the chunks. The caller has to try again.
+                Err(status) if status.code == StatusCode::ChunkChanged && env.now() >= until => {
+                    return Err(KvError::Conflict.into());
+                }
                 Err(status) if status.code == StatusCode::ChunkChanged => {
-                    if self.env.now() >= until {
-                        // A client keeps writing to the chunks. The caller has to try again.
-                        return Err(KvError::Conflict.into());
-                    }
-                    self.env.sleep(CHANGES_PAUSE).await;
+                    env.sleep(CHANGES_PAUSE).await
                 }
                 Err(status) => return Err(status.into()),
             }
         }
-        if pending.is_none() && entry.is_none() {
-            return Ok(found);
-        }
-        // The holes may be on either side of the new end, so the remaining data is counted.
-        let held = match &pending {
-            Some(wanted) if has_holes(&found) && wanted.intent.length > 0 => {
-                self.chunks.held(inode, &wanted.layout).await?
-            }
-            _ => 0,
-        };
-        let now_ns = self.env.wall().0;
-        let deadline = self.env.now() + TRANSACTION_TIME;
-        let kv = self.kv.on_behalf_of(author, &Arc::default());
-        let completed = transact(&self.env, &kv, deadline, |txn| {
-            let pending = pending.clone();
-            Box::pin(complete(txn, inode, pending, held, entry, now_ns))
-        });
-        let completed = completed.await?;
-        if has_cut {
-            // Readers get the old length for as long as the intent is stored, so the intent must not come back either.
-            self.kv.sync().await?;
-        }
-        Ok(completed)
+        Ok(Cut::Done(Box::new(found)))
     }
 
     async fn load(&self, inode: InodeId) -> Result<Inode, MetaError> {
-        let deadline = self.env.now() + TRANSACTION_TIME;
-        transact(&self.env, &self.kv, deadline, |txn| {
-            Box::pin(store::inode::require(txn, inode, ReadMode::Snapshot))
-        })
-        .await
-    }
-}
-
-fn has_holes(inode: &Inode) -> bool {
-    inode.used() < inode.length()
-}
-
-fn pending_of(inode: &Inode) -> Option<Pending> {
-    match &inode.data {
-        InodeData::File {
-            truncating: Some(intent),
-            length,
-            truncate_version,
-            layout,
-            ..
-        } => Some(Pending {
-            intent: *intent,
-            old_length: *length,
-            version: *truncate_version,
-            layout: layout.clone(),
-        }),
-        _ => None,
+        self.freezer
+            .load(&[inode], None)
+            .await?
+            .pop()
+            .ok_or(MetaError::Stale { inode })
     }
 }
 
@@ -196,35 +188,11 @@ async fn complete(
     if let Some(entry) = entry {
         store::garbage::clear(txn, entry);
     }
-    let Some(done) = done else {
-        return Ok(found);
-    };
-    if let InodeData::File {
-        length,
-        truncate_version,
-        truncating,
-        holes,
-        ..
-    } = &mut found.data
-        && *truncating == Some(done.intent)
-        && *truncate_version == done.version
-    {
-        let now = done.intent.length;
-        *holes = match now.checked_sub(*length) {
-            Some(grown) => *holes + grown,
-            None if *holes == 0 => 0,
-            None => now.saturating_sub(held),
-        };
-        *length = now;
-        *truncate_version = TruncateVersion(truncate_version.0 + 1);
-        *truncating = None;
-        found.times.changed(now_ns);
-        if now == 0 {
-            found.flags.set(InodeFlags::HOLES_KNOWN, true);
-        }
-        store::unreported::clear(txn, inode);
+    if let Some(done) = done.filter(|done| Pending::of(&found) == Some(*done)) {
+        done.complete(txn, &mut found, held, now_ns);
         store::inode::store(txn, &found);
         store::limit::cut(txn, &found).await?;
+        writers::update(txn, &found).await?;
     }
     Ok(found)
 }

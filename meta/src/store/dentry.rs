@@ -2,15 +2,41 @@
 //! in byte order of its names.
 
 use kv::{KeyRange, RangeOptions, ReadMode, Transaction, key::successor};
-use types::{codec, dentry::Dentry, id::InodeId};
+use serde::{Deserialize, Serialize};
+use types::{
+    codec::{self, Versioned},
+    dentry::{Dentry, Name},
+    id::InodeId,
+    inode::Inode,
+};
 
-use super::{bad_key, decode, inode_key, split_inode_key};
-use crate::error::MetaError;
+use super::{bad_key, decode, filesets::past, inode_key, split_inode_key};
+use crate::{
+    error::MetaError,
+    store::filesets::{fileset::Membership, past::SavedName},
+};
 
 pub(crate) const PREFIX: [u8; 4] = *b"DENT";
 
 /// A name and its directory entry.
 pub type Named = (Vec<u8>, Dentry);
+
+/// The value of a name that is newer than a snapshot of its directory (protocol SN5). All others are a `Dentry`, with the stamp 0.
+#[derive(Serialize, Deserialize)]
+struct Stamped(Dentry, u64);
+
+impl Versioned for Stamped {
+    const VERSION: u16 = 2;
+
+    fn from_older(version: u16, body: &[u8]) -> Option<Result<Self, codec::DecodeError>> {
+        (version == Dentry::VERSION).then(|| codec::decode_body(body).map(|dentry| Self(dentry, 0)))
+    }
+}
+
+/// Decodes a value: the entry and its stamp.
+pub fn read(key: &[u8], value: &[u8]) -> Result<(Dentry, u64), MetaError> {
+    decode(key, value).map(|Stamped(dentry, stamp)| (dentry, stamp))
+}
 
 /// The key of a name.
 pub fn key(parent: InodeId, name: &[u8]) -> Vec<u8> {
@@ -40,16 +66,67 @@ pub async fn load(
 ) -> Result<Option<Dentry>, MetaError> {
     let key = short_key(parent, name);
     let value = txn.get(&key, mode).await?;
-    value.map(|value| decode(&key, &value)).transpose()
+    value.map(|value| Ok(read(&key, &value)?.0)).transpose()
 }
 
-/// Writes a name.
-pub fn store(txn: &mut dyn Transaction, parent: InodeId, name: &[u8], dentry: &Dentry) {
+/// The same with its stamp. Conflicts with nothing.
+pub async fn load_stamped(
+    txn: &mut dyn Transaction,
+    name: Name<'_>,
+) -> Result<Option<(Dentry, u64)>, MetaError> {
+    let key = short_key(name.directory, name.name);
+    let value = txn.get(&key, ReadMode::Snapshot).await?;
+    value.map(|value| read(&key, &value)).transpose()
+}
+
+/// Writes or removes a name, and first saves it if a snapshot needs it. The caller has read the directory for conflict.
+pub async fn set(
+    txn: &mut dyn Transaction,
+    directory: &Inode,
+    name: &[u8],
+    dentry: Option<&Dentry>,
+) -> Result<(), MetaError> {
+    let stamp = match directory.has_filesets() {
+        true => Box::pin(save(txn, directory, name)).await?,
+        false => 0,
+    };
+    match dentry {
+        Some(dentry) if stamp > 0 => txn.set(
+            &short_key(directory.id, name),
+            &codec::encode(&Stamped(dentry.clone(), stamp)),
+        ),
+        Some(dentry) => store_unsaved(txn, directory.id, name, dentry),
+        None => clear_unsaved(txn, directory.id, name),
+    }
+    Ok(())
+}
+
+/// Returns the stamp for the new name.
+async fn save(txn: &mut dyn Transaction, directory: &Inode, name: &[u8]) -> Result<u64, MetaError> {
+    let (
+        Membership {
+            filesets,
+            stamp: now,
+        },
+        name,
+    ) = (Membership::of(directory)?, Name::new(directory.id, name));
+    if now > 0
+        && let Some((dentry, stamp)) = load_stamped(txn, name).await?
+        && stamp < now
+    {
+        let membership = Membership { filesets, stamp };
+        past::save_name(txn, name, SavedName { dentry, membership }).await?;
+    }
+    Ok(now)
+}
+
+/// Writes a name that no snapshot has: one of a cache, of a data set, or `.snapshots`.
+pub fn store_unsaved(txn: &mut dyn Transaction, parent: InodeId, name: &[u8], dentry: &Dentry) {
     txn.set(&short_key(parent, name), &codec::encode(dentry));
 }
 
-/// Removes a name.
-pub fn clear(txn: &mut dyn Transaction, parent: InodeId, name: &[u8]) {
+/// Removes such a name.
+pub fn clear_unsaved(txn: &mut dyn Transaction, parent: InodeId, name: &[u8]) {
     txn.clear(&short_key(parent, name));
 }
 
@@ -73,6 +150,29 @@ pub async fn list(
     after: &[u8],
     limit: usize,
 ) -> Result<(Vec<Named>, bool), MetaError> {
+    list_as(txn, parent, after, limit, |(dentry, _)| dentry).await
+}
+
+/// The same with their stamps.
+pub async fn list_stamped(
+    txn: &mut dyn Transaction,
+    parent: InodeId,
+    after: &[u8],
+    limit: usize,
+) -> Result<Page<(Dentry, u64)>, MetaError> {
+    list_as(txn, parent, after, limit, |stamped| stamped).await
+}
+
+/// Names with their values, and whether there are more.
+type Page<T> = (Vec<(Vec<u8>, T)>, bool);
+
+async fn list_as<T>(
+    txn: &mut dyn Transaction,
+    parent: InodeId,
+    after: &[u8],
+    limit: usize,
+    convert: fn((Dentry, u64)) -> T,
+) -> Result<Page<T>, MetaError> {
     let mut range = range(parent);
     if !after.is_empty() {
         range.begin = successor(&key(parent, after));
@@ -85,7 +185,7 @@ pub async fn list(
     let mut named = Vec::with_capacity(page.items.len());
     for (key, value) in &page.items {
         let (_parent, name) = split_inode_key(PREFIX, key).ok_or_else(|| bad_key(key))?;
-        named.push((name.to_vec(), decode(key, value)?));
+        named.push((name.to_vec(), convert(read(key, value)?)));
     }
     Ok((named, page.more))
 }
@@ -113,9 +213,9 @@ mod tests {
         // \xff must not end the range early, and the names of the next directory must not appear.
         let names: [&[u8]; 4] = [b"a", b"a\0", b"b", b"\xff\xff"];
         for (number, name) in (10..).zip(names) {
-            store(&mut *txn, InodeId(5), name, &dentry(number));
+            store_unsaved(&mut *txn, InodeId(5), name, &dentry(number));
         }
-        store(&mut *txn, InodeId(6), b"other", &dentry(1));
+        store_unsaved(&mut *txn, InodeId(6), b"other", &dentry(1));
         let mut seen = Vec::new();
         let mut after = Vec::new();
         loop {

@@ -25,13 +25,23 @@ pub enum Garbage {
     Truncate = 1,
     /// A directory was detached with everything in it. Remove the content, then the directory.
     Tree = 2,
+    /// A layer has lost its last reference. Retire it, and remove its chunks (protocol LY8).
+    Layer = 3,
+    /// The same for one that a merge has replaced. It waits for the next backup (protocol RW5).
+    Replaced = 4,
 }
 
 impl Garbage {
     fn from_number(number: u8) -> Option<Self> {
-        [Self::Remove, Self::Truncate, Self::Tree]
-            .into_iter()
-            .find(|garbage| *garbage as u8 == number)
+        [
+            Self::Remove,
+            Self::Truncate,
+            Self::Tree,
+            Self::Layer,
+            Self::Replaced,
+        ]
+        .into_iter()
+        .find(|garbage| *garbage as u8 == number)
     }
 }
 

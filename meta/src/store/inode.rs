@@ -18,16 +18,51 @@ pub fn key(inode: InodeId) -> [u8; 12] {
 }
 
 /// The inode as it is stored. For a directory this does not include the times of its content (`directory_times`).
+///
+/// **A read for conflict first saves an inode that a snapshot still needs** (protocol SN5). Each change begins with such a read, so no
+/// operation can forget that. It costs nothing outside of filesets.
 pub async fn load(
     txn: &mut dyn Transaction,
     inode: InodeId,
     mode: ReadMode,
 ) -> Result<Option<Inode>, MetaError> {
-    let key = key(inode);
-    let value = txn.get(&key, mode).await?;
-    let found: Option<Inode> = value.map(|value| decode(&key, &value)).transpose()?;
-    found.iter().try_for_each(Inode::check_supported)?;
+    let mut found = load_unsaved(txn, inode, mode).await?;
+    if let Some(inode) = found
+        .as_mut()
+        .filter(|it| mode == ReadMode::Serializable && it.has_filesets())
+        && Box::pin(super::filesets::past::save_inode(txn, inode)).await?
+    {
+        store(txn, inode);
+    }
     Ok(found)
+}
+
+/// The same for a caller that changes nothing which a snapshot shows.
+pub async fn load_unsaved(
+    txn: &mut dyn Transaction,
+    inode: InodeId,
+    mode: ReadMode,
+) -> Result<Option<Inode>, MetaError> {
+    let key = key(inode);
+    let Some(value) = txn.get(&key, mode).await? else {
+        return Ok(None);
+    };
+    let found: Inode = decode(&key, &value)?;
+    found.check_supported()?;
+    if found.has_layers()
+        && !found
+            .layout()
+            .is_some_and(|layout| found.stack().is_valid(layout))
+    {
+        let source = codec::DecodeError::Body {
+            reason: "its layers are not valid".to_owned(),
+        };
+        return Err(MetaError::Corrupt {
+            key: super::printable(&key),
+            source,
+        });
+    }
+    Ok(Some(found))
 }
 
 /// The inode, or the error `Stale` when it does not exist.

@@ -11,15 +11,19 @@ use types::{
 };
 
 use super::{
-    bad_key, data_set, decode, dentry, directory_times, garbage,
-    garbage::Entry,
-    idempotency, inode, lacking, limit,
-    limit::Member,
+    bad_key, data_set, decode, dentry, directory_times,
+    filesets::{self, cloning, past, references, snapshot, trash},
+    garbage::{self, Entry},
+    idempotency, inode, lacking,
+    limit::{self, Member},
     lock, object, printable, protected,
     server::{counters, format, id_block, last_backup, leased, mark, process},
     session, split_inode_key, subdirectories, unreported, upload, xattr,
 };
-use crate::error::MetaError;
+use crate::{
+    error::MetaError,
+    store::filesets::{past::Saved, references::Holder, snapshot::SnapshotId},
+};
 
 /// The decoded content of a record.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,6 +61,16 @@ pub enum Record {
     Member(InodeId, Member),
     /// A part of what a quota or cache contains.
     Used(LimitId, Amount),
+    /// An inode in a snapshot or in the trash.
+    Kept(Box<Inode>, Holder),
+    /// A reference to a layer.
+    LayerReference(InodeId, Holder),
+    /// A reference to the snapshot with this number.
+    SnapshotReference(u64, Holder),
+    /// A snapshot.
+    Snapshot(SnapshotId),
+    /// A full clone with this top is under way.
+    Cloning(InodeId),
     /// A record that does not refer to an inode.
     Other,
 }
@@ -91,7 +105,7 @@ pub fn read(key: &[u8], value: &[u8]) -> Result<Record, MetaError> {
             Record::Name {
                 directory,
                 name: name.to_vec(),
-                dentry: decode(key, value)?,
+                dentry: dentry::read(key, value)?.0,
             }
         }
         session::PREFIX => {
@@ -130,6 +144,28 @@ pub fn read(key: &[u8], value: &[u8]) -> Result<Record, MetaError> {
         | mark::PREFIX
         | process::PREFIX
         | idempotency::PREFIX => Record::Other,
+        _ => return read_of_fileset(*prefix, key, value),
+    })
+}
+
+fn read_of_fileset(prefix: [u8; 4], key: &[u8], value: &[u8]) -> Result<Record, MetaError> {
+    Ok(match prefix {
+        past::INODES | trash::INODES => {
+            let saved: Saved = decode(key, value)?;
+            let holder = if prefix == past::INODES {
+                saved.holder()?
+            } else {
+                Holder::present(saved.inode.id)
+            };
+            Record::Kept(Box::new(saved.inode), holder)
+        }
+        references::LAYERS => references::read(key)
+            .map(|(layer, holder)| Record::LayerReference(InodeId(layer), holder))?,
+        references::SNAPSHOTS => references::read(key)
+            .map(|(number, holder)| Record::SnapshotReference(number, holder))?,
+        snapshot::PREFIX => Record::Snapshot(snapshot::read(key)?),
+        cloning::PREFIX => Record::Cloning(cloning::read(key)?),
+        _ if filesets::OTHER_PREFIXES.contains(&prefix) => Record::Other,
         _ => return Err(bad_key(key)),
     })
 }

@@ -5,6 +5,7 @@
 
 use kv::{ReadMode, Transaction};
 use types::{
+    extension::Tag,
     id::InodeId,
     inode::{FileKind, Inode},
 };
@@ -35,7 +36,9 @@ pub fn clear(txn: &mut dyn Transaction, directory: InodeId) {
 /// Returns the inode with the link count that clients see: the name of the directory, its `.`, and the `..` of each
 /// subdirectory. Reads without conflict, and only for directories that have a name.
 pub async fn merge(txn: &mut dyn Transaction, mut inode: Inode) -> Result<Inode, MetaError> {
-    if inode.kind() == FileKind::Directory && inode.nlink > 0 {
+    // With an origin, the number is not known, which programs such as find(1) take 1 for.
+    if inode.kind() == FileKind::Directory && inode.nlink > 0 && !inode.extensions.has(Tag::ORIGIN)
+    {
         let key = key(inode.id);
         let value = txn.get(&key, ReadMode::Snapshot).await?;
         let count = value.map_or(Ok(0), |value| number(&key, &value))?;

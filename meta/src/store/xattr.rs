@@ -4,7 +4,7 @@
 //! The functions here read without conflict. Every transaction that changes attributes also reads the inode for
 //! conflict and writes it.
 
-use kv::{KeyRange, RangeOptions, ReadMode, Transaction};
+use kv::{KeyRange, ReadMode, Transaction};
 use types::{id::InodeId, inode::Inode};
 
 use super::{bad_key, inode_key, split_inode_key};
@@ -43,19 +43,24 @@ pub async fn list(
     txn: &mut dyn Transaction,
     inode: InodeId,
 ) -> Result<Vec<(Vec<u8>, usize)>, MetaError> {
-    let mut found = Vec::new();
-    let mut left = Some(range(inode));
-    while let Some(range) = left {
-        let options = RangeOptions::default();
-        let page = txn.get_range(range.clone(), options, ReadMode::Snapshot);
-        let page = page.await?;
-        for (key, value) in &page.items {
-            let (_inode, name) = split_inode_key(PREFIX, key).ok_or_else(|| bad_key(key))?;
-            found.push((name.to_vec(), value.len()));
-        }
-        left = page.rest(&range, false);
-    }
-    Ok(found)
+    let all = all(txn, inode).await?;
+    Ok(all
+        .into_iter()
+        .map(|(name, value)| (name, value.len()))
+        .collect())
+}
+
+/// The same with their values.
+pub async fn all(
+    txn: &mut dyn Transaction,
+    inode: InodeId,
+) -> Result<Vec<(Vec<u8>, Vec<u8>)>, MetaError> {
+    let items = kv::read_all(txn, range(inode), ReadMode::Snapshot).await?;
+    let split = |(key, value): &(bytes::Bytes, bytes::Bytes)| {
+        let (_inode, name) = split_inode_key(PREFIX, key).ok_or_else(|| bad_key(key))?;
+        Ok((name.to_vec(), value.to_vec()))
+    };
+    items.iter().map(split).collect()
 }
 
 /// Writes an attribute.

@@ -82,6 +82,11 @@ impl Manager {
         Ok(settings::list(&cluster, &facts.reports))
     }
 
+    /// The level of the cluster.
+    pub(crate) fn level(&self) -> Result<u16, Status> {
+        self.lead(|_, cluster, _| cluster.level)
+    }
+
     /// Raises the level of the cluster, if all servers know it.
     pub(crate) async fn finish_upgrade(
         &self,

@@ -17,7 +17,7 @@ use types::{
             AddManager, AddPrincipal, AddStandingInvitation, AddTarget, AnnounceKey, AppendTable,
             ChangeJobs, ChangeSetting, CreateChains, EndClientSession, EnlistManager,
             EnlistManagerRequest, ExtendClientSession, FinishUpgrade, FollowRouting,
-            ForceLastServing, GetManagers, GetOverview, GetSpace, GetTop, Heartbeat,
+            ForceLastServing, GetLevel, GetManagers, GetOverview, GetSpace, GetTop, Heartbeat,
             HeartbeatReply, Join, ListClientSessions, ListClients, ListDetails, ListEvents,
             ListKeyless, ListLeftovers, ListLosses, ListSettings, ManagersReply, PlanRebalance,
             RecordNamespace, RecordStoredNamespace, RecoverAdmin, RemoveManager, RemovePrincipal,
@@ -172,8 +172,9 @@ fn report_routes(manager: &Arc<Manager>) -> Router {
 fn observer_routes(manager: &Arc<Manager>) -> Router {
     let with = || manager.clone();
     let (servers, details, usages, clients) = (with(), with(), with(), with());
-    let (tops, events, leftovers) = (with(), with(), with());
+    let (tops, events, leftovers, levels) = (with(), with(), with(), with());
     Router::new()
+        .on::<GetLevel, _, _>(move |(), _| std::future::ready(levels.level()))
         .on::<SendDetails, _, _>(move |(node, kind, details), incoming| {
             let allowed = check_node(incoming.identified.as_deref(), node, kind);
             std::future::ready(allowed.and_then(|()| servers.take_details(node, kind, details)))

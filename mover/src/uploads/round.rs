@@ -6,6 +6,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use client::Layers;
 use common::sync::Mutex;
 use futures::{FutureExt as _, StreamExt as _, stream};
 use tokio::sync::watch;
@@ -182,12 +183,12 @@ impl<'a, 'b> Round<'a, 'b> {
         sessions: &Mutex<Vec<CloseRequest>>,
     ) -> Result<Held, Status> {
         let (inode, duty) = (self.inode(at), &self.tools.duty);
-        let (Some(version), Some(layout)) = (FileVersion::of(inode), inode.layout()) else {
+        let (Some(version), Some(layers)) = (FileVersion::of(inode), Layers::of(inode)) else {
             return Ok(Err(Outcome::Gone));
         };
         let mut content = None;
         if version.length <= COPIED_BYTES_MAX {
-            content = Some(self.tools.read(version, layout, 0..version.length).await?);
+            content = Some(self.tools.read(version, &layers, 0..version.length).await?);
         }
         match self.tools.check(version).await? {
             Ok(0) | Err(Sent::Gone) => return Ok(Err(Outcome::Gone)),

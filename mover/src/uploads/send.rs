@@ -3,7 +3,8 @@
 use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
-use client::Found;
+use client::is_outdated;
+use client::{Found, Layers};
 use common::buf::SharedBuf;
 use futures::{
     StreamExt as _, TryStreamExt as _,
@@ -12,8 +13,7 @@ use futures::{
 };
 use types::{
     inode::Inode,
-    layout::Layout,
-    rpc::meta::{GetWriters, InodeRequest},
+    rpc::meta::{GetAttr, GetWriters, InodeRequest},
     status::{Status, StatusCode},
     upload::{FileVersion, PartialUpload, Upload, UploadedFile},
 };
@@ -115,7 +115,7 @@ impl Uploads {
         file: &Outgoing<'_>,
     ) -> Result<Sent, Status> {
         let (key, before) = (file.key, &file.before);
-        let (Some(version), Some(layout)) = (FileVersion::of(file.inode), file.inode.layout())
+        let (Some(version), Some(layers)) = (FileVersion::of(file.inode), &Layers::of(file.inode))
         else {
             return Ok(Sent::Changed);
         };
@@ -148,11 +148,11 @@ impl Uploads {
             };
             let sent = match is_long {
                 true => {
-                    self.send_parts(target, &object, version, layout, file, &replaces)
+                    self.send_parts(target, &object, version, layers, file, &replaces)
                         .await?
                 }
                 false => {
-                    self.send_whole(target, &object, version, layout, file, &replaces)
+                    self.send_whole(target, &object, version, layers, file, &replaces)
                         .await?
                 }
             };
@@ -236,7 +236,7 @@ impl Uploads {
         target: &Target<'_>,
         object: &NewObject<'_>,
         version: FileVersion,
-        layout: &Layout,
+        layers: &Layers,
         file: &Outgoing<'_>,
         replaces: &str,
     ) -> Result<Result<Result<String, Failure>, Sent>, Status> {
@@ -249,7 +249,7 @@ impl Uploads {
         let data = match &file.content {
             Some(content) => content.clone(),
             None => {
-                let data = self.read(version, layout, 0..version.length).await?;
+                let data = self.read(version, layers, 0..version.length).await?;
                 if let Err(other) = self.check(version).await? {
                     return Ok(Err(other));
                 }
@@ -265,7 +265,7 @@ impl Uploads {
         target: &Target<'_>,
         object: &NewObject<'_>,
         version: FileVersion,
-        layout: &Layout,
+        layers: &Layers,
         file: &Outgoing<'_>,
         replaces: &str,
     ) -> Result<Result<Result<String, Failure>, Sent>, Status> {
@@ -276,7 +276,7 @@ impl Uploads {
             self.abort(target, key, before).await?;
         }
         let id = same.map(|partial| partial.id.clone());
-        let sent = self.put_parts(target, object, version, layout, key, before, id);
+        let sent = self.put_parts(target, object, version, layers, key, before, id);
         let (id, parts) = sent.await?;
         let Some(parts) = parts else {
             bucket.abort(object, &id).await?;
@@ -302,7 +302,7 @@ impl Uploads {
         target: &Target<'_>,
         object: &NewObject<'_>,
         version: FileVersion,
-        layout: &Layout,
+        layers: &Layers,
         key: &str,
         before: &UploadedFile,
         id: Option<String>,
@@ -356,7 +356,7 @@ impl Uploads {
                     return Ok(None);
                 }
                 let _memory = self.memory.reserve(range.end - range.start).await;
-                let data = self.read(version, layout, range).await?;
+                let data = self.read(version, layers, range).await?;
                 let part = bucket.put_part(object, id, number, data).await;
                 part.map(Some).map_err(Status::from)
             }
@@ -410,15 +410,32 @@ impl Uploads {
     pub(super) async fn read(
         &self,
         version: FileVersion,
-        layout: &Layout,
+        layers: &Layers,
         range: Range<u64>,
     ) -> Result<Bytes, Status> {
         let client = &self.duty.client;
         let length = usize::try_from(range.end - range.start).unwrap_or(usize::MAX);
         let buf = client.endpoint.buffers().allocate(length);
-        let read = client.storage.read(version.inode, layout, range.start, buf);
-        let (found, buf) = read.await;
-        // The caller checks that the file has not changed.
+        // The caller checks that the file has not changed, which also covers a top that is sealed.
+        let (mut found, mut buf) = client
+            .storage
+            .read_layers(layers, true, range.start, buf)
+            .await;
+        if found.as_ref().is_err_and(is_outdated) {
+            // Its layers were merged.
+            let now = self
+                .duty
+                .ask::<GetAttr>(&InodeRequest {
+                    inode: version.inode,
+                })
+                .await?;
+            if let Some(layers) = Layers::of(&now) {
+                (found, buf) = client
+                    .storage
+                    .read_layers(&layers, true, range.start, buf)
+                    .await;
+            }
+        }
         if found? != Found::All && self.is_dense(version).await? {
             let message = "a chunk of the file is lost; restore the file, or run `penstock admin file accept-loss`";
             return Err(Status::new(StatusCode::DataLost, message));

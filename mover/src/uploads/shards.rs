@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use client::Layers;
 use types::{
     data_set::directory_of,
     inode::Inode,
@@ -58,8 +59,8 @@ impl Uploads {
         let directory = directory_of(key);
         let is_metadata =
             &key[directory.len()..] == METADATA && inode.length() <= METADATA_BYTES_MAX;
-        let Some((version, layout)) = FileVersion::of(inode)
-            .zip(inode.layout())
+        let Some((version, layers)) = FileVersion::of(inode)
+            .zip(Layers::of(inode))
             .filter(|_| is_metadata)
         else {
             return Ok(false);
@@ -75,7 +76,7 @@ impl Uploads {
         if old.is_empty() {
             return Ok(false);
         }
-        let content = self.read(version, layout, 0..version.length).await?;
+        let content = self.read(version, &layers, 0..version.length).await?;
         let named = names_in(&content);
         // The bytes may be those of a later version.
         if self.check(version).await?.is_err() || named.is_empty() {

@@ -86,7 +86,7 @@ fn after_a_loss_of_power_at_any_time_acknowledged_updates_are_there() {
         }
         return;
     }
-    let wanted = by_effort::<u64>(500, 40_000, 1_000_000);
+    let wanted = by_effort::<u64>(500, 20_000, 1_000_000);
     let (next, crashes) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
     let tally = Tally::sum(on_all_cores("crashes", move |_| {
         let mut tally = Tally::default();

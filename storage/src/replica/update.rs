@@ -19,7 +19,7 @@
 use types::{
     chunk::{ChunkMeta, Update},
     layout::{CHUNK_SIZE_MAX, CHUNK_SIZE_MIN},
-    rpc::storage::{Guard, UpdateDone, UpdateItem},
+    rpc::storage::{Guard, Marker, UpdateDone, UpdateItem},
     status::{Outcome, Status, StatusCode},
     version::ChunkVersion,
 };
@@ -44,6 +44,8 @@ pub(crate) enum Next {
 pub(crate) struct AtHead<'a> {
     item: &'a UpdateItem,
     has_settled: bool,
+    /// That of its layer when it had the lock.
+    marker: Option<Marker>,
 }
 
 /// What the chunk's record says about an update.
@@ -65,7 +67,23 @@ impl<'a> AtHead<'a> {
         Self {
             item,
             has_settled: false,
+            marker: None,
         }
+    }
+
+    /// The same for a layer that may be sealed (LY4).
+    pub(crate) fn with_marker(self, marker: Option<Marker>) -> Self {
+        Self { marker, ..self }
+    }
+
+    /// The refusal of an update that has not run before, if its layer is sealed.
+    fn sealed(&self) -> Option<Next> {
+        let is_allowed = match self.marker? {
+            Marker::Sealed => false,
+            Marker::Retired => self.item.update == Update::Remove,
+        };
+        let why = || format!("layer {} is sealed", self.item.chunk.inode);
+        (!is_allowed).then(|| Next::Fail(Status::new(StatusCode::Sealed, why()).refused()))
     }
 
     /// The driver has looked: `known` is the result when this very update is known to be done, `meta` the chunk's
@@ -75,7 +93,11 @@ impl<'a> AtHead<'a> {
             return Next::Answer(done);
         }
         match (find(self.item, meta), meta) {
-            (Found::Done(done), _) => Next::Answer(done),
+            (Found::Done(done), Some(meta)) if meta.tag == Some(self.item.tag) => {
+                Next::Answer(done)
+            }
+            // The next layer may have what this update would change.
+            (Found::Done(done), _) => self.sealed().unwrap_or(Next::Answer(done)),
             (Found::Pending, Some(meta)) if !self.has_settled => {
                 self.has_settled = true;
                 Next::Settle(meta.clone())
@@ -108,6 +130,9 @@ impl<'a> AtHead<'a> {
     }
 
     fn make(&self, version: ChunkVersion, meta: Option<&ChunkMeta>, had_pending: bool) -> Next {
+        if let Some(refusal) = self.sealed() {
+            return refusal;
+        }
         match check_guard(self.item, meta) {
             Ok(()) => Next::Make {
                 version,
@@ -211,7 +236,7 @@ fn check_guard(item: &UpdateItem, meta: Option<&ChunkMeta>) -> Result<(), Status
             let why = format!("a write at byte {offset}, but the chunk has {length} bytes");
             refused(StatusCode::NotAtEnd, why)
         }
-        (Guard::Until(_), Update::Write { .. }) if existing.is_none() => {
+        (Guard::Until(seen), Update::Write { .. }) if existing.is_none() && seen.0 > 0 => {
             refused(StatusCode::ChunkChanged, "the chunk was removed".to_owned())
         }
         (Guard::Until(seen), _) if version > seen => {

@@ -184,7 +184,7 @@ pub(crate) fn list_targets(node: &Node) -> Vec<(DiskIndex, TargetId)> {
 }
 
 /// The target of a chain, when it is the head.
-async fn as_head(
+pub(super) async fn as_head(
     node: &Node,
     chain: ChainId,
     version: ChainVersion,

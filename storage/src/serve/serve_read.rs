@@ -12,13 +12,15 @@ use types::{
     checksum::Checksum,
     chunk::ChunkId,
     id::TargetId,
-    rpc::storage::{LastChunk, QueryLastChunkRequest, ReadDone, ReadItem, ReadMode},
+    rpc::storage::{LastChunk, Marker, QueryLastChunkRequest, ReadDone, ReadItem, ReadMode},
     status::{Detail, Status, StatusCode},
     version::ChunkVersion,
 };
 
-pub(crate) use self::batch::read_all;
-use super::{confirm, neighbours, neighbours::Sender};
+use super::{
+    confirm,
+    neighbours::{self, Sender},
+};
 use crate::{
     metrics,
     node::Node,
@@ -28,6 +30,8 @@ use crate::{
     },
     target::Target,
 };
+
+pub(crate) use self::batch::read_all;
 
 /// How many times a read is tried again when the version was replaced while it was read or confirmed.
 const LOOKS_MAX: u32 = 16;
@@ -42,6 +46,7 @@ async fn read(
     node: &Node,
     mode: ReadMode,
     item: &ReadItem,
+    is_frozen: bool,
     incoming: &Incoming,
 ) -> Result<ReadDone, Status> {
     check_capability(node, item, incoming)?;
@@ -53,7 +58,35 @@ async fn read(
         Sender::Member,
     )
     .await?;
-    counted(read_range(node, mode, item, incoming).await)
+    let read = read_range(node, mode, item, incoming).await;
+    counted(match mode {
+        ReadMode::Linearizable => check_layer(node, item, is_frozen, read),
+        ReadMode::Uncommitted | ReadMode::Stored => read,
+    })
+}
+
+/// Tells a client that its stack is old (protocol LY9). The marker is looked up last, because it is set before chunks are removed.
+fn check_layer(
+    node: &Node,
+    item: &ReadItem,
+    is_frozen: bool,
+    read: Result<ReadDone, Status>,
+) -> Result<ReadDone, Status> {
+    let is_missing = matches!(&read, Err(status) if status.code == StatusCode::ChunkNotFound);
+    if read.is_err() && !is_missing {
+        return read;
+    }
+    let layer = item.chunk.inode;
+    match node.target_of(item.chain)?.marker(layer)? {
+        Some(_) if !is_frozen && !node.env.makes_mistake("read-sealed") => Err(Status::new(
+            StatusCode::Sealed,
+            format!("layer {layer} is sealed"),
+        )),
+        Some(Marker::Retired) if is_missing && !node.env.makes_mistake("retired-is-hole") => Err(
+            Status::new(StatusCode::LayerGone, format!("layer {layer} was removed")),
+        ),
+        _ => read,
+    }
 }
 
 fn check_capability(node: &Node, item: &ReadItem, incoming: &Incoming) -> Result<(), Status> {

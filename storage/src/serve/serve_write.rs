@@ -56,6 +56,10 @@ async fn admit(
     let view = node.catch_up(&target, item.chain_version, deadline).await;
     let head = |standing: &Standing<'_>| standing.check_head(item.chain_version);
     node.check(&target, &view, head)?;
+    if item.chunk == ChunkId::marker(item.chunk.inode) {
+        let why = "no file has a chunk with the highest index";
+        return Err(Status::new(StatusCode::InvalidArgument, why).refused());
+    }
     check_update(
         item.update,
         item.chunk_size,
@@ -119,7 +123,9 @@ async fn run(
     // Waiting for the lock may have taken long, and the map may be another one now (W3).
     let head = |standing: &Standing<'_>| standing.check_head(item.chain_version);
     node.check(target, &target.view(), head)?;
-    let mut at_head = AtHead::new(item);
+    let marker = target.marker(item.chunk.inode)?;
+    let mut at_head =
+        AtHead::new(item).with_marker(marker.filter(|_| !node.env.makes_mistake("write-sealed")));
     let mut next = look(target, item, &mut at_head)?;
     let (update_version, had_pending) = loop {
         next = match next {

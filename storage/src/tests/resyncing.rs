@@ -16,7 +16,7 @@ use super::cluster::{CHAIN, CHUNK_SIZE, Cluster, Offline, Serving, Syncing, Wait
 use crate::{config::StorageConfig, pace::ResyncLimits};
 
 /// Takes target 3 out, and lets the chain continue without it.
-async fn leave(cluster: &Cluster) {
+pub(super) async fn leave(cluster: &Cluster) {
     cluster.set_chain(&[(1, Serving), (2, Serving), (3, Offline)]);
     cluster.wait_local(3, LocalState::Online).await;
     for id in 1..=2 {
@@ -25,7 +25,7 @@ async fn leave(cluster: &Cluster) {
 }
 
 /// Brings target 3 back. Returns when it reports that it holds everything.
-async fn come_back(cluster: &Cluster) {
+pub(super) async fn come_back(cluster: &Cluster) {
     cluster.set_chain(&[(1, Serving), (2, Serving), (3, Waiting)]);
     cluster.wait_chain(3).await;
     cluster.set_chain(&[(1, Serving), (2, Serving), (3, Syncing)]);

@@ -1,5 +1,7 @@
 //! Faults of metadata servers at moments that random faults rarely hit, with clusters that are healthy otherwise (protocol LE5, MS7 and MS9).
 
+pub mod layers;
+
 use std::time::Duration;
 
 use client::Client;

@@ -133,6 +133,11 @@ impl History {
         operation.ended = (outcome != Outcome::Unknown).then_some(clock);
     }
 
+    /// Changes the outcome of an operation that has ended.
+    pub fn amend(&self, begun: &Begun, outcome: Outcome) {
+        self.0.lock().operations[begun.0].outcome = outcome;
+    }
+
     /// The operations on one chunk, except refused ones and reads without a result.
     pub fn of_chunk(&self, chunk: u32) -> Vec<Operation> {
         let inner = self.0.lock();

@@ -32,15 +32,18 @@ pub(crate) fn first_list(scenario: &Scenario) -> BTreeMap<String, FirstPrincipal
     let storage = 1..=scenario.storage;
     entries.extend(storage.map(|id| (format!("storage-{id}"), Role::Storage, Some(id))));
     match scenario.load {
-        Load::Files | Load::Access | Load::Pauses | Load::Servers | Load::Chains => {
-            entries.extend((0..scenario.metadata_servers).map(|number| {
-                (
-                    format!("meta-{number}"),
-                    Role::Meta,
-                    Some(FIRST_META_ID + number),
-                )
-            }))
-        }
+        Load::Files
+        | Load::Access
+        | Load::Pauses
+        | Load::Servers
+        | Load::Chains
+        | Load::Snapshots => entries.extend((0..scenario.metadata_servers).map(|number| {
+            (
+                format!("meta-{number}"),
+                Role::Meta,
+                Some(FIRST_META_ID + number),
+            )
+        })),
         Load::Chunks => entries.extend(
             (1..=scenario.clients).map(|number| (format!("client-{number}"), Role::Client, None)),
         ),

@@ -37,7 +37,7 @@ mod pauses;
 mod world;
 
 pub use run::{
-    CHAIN_MISTAKES, FILE_MISTAKES, LENDING_MISTAKES, MARK_MISTAKES, MISTAKES, PAUSE_MISTAKES,
-    RARE_MISTAKES, Report, run, run_with,
+    CHAIN_MISTAKES, FILE_MISTAKES, LAYER_MISTAKES, LENDING_MISTAKES, MARK_MISTAKES, MISTAKES,
+    PAUSE_MISTAKES, RARE_MISTAKES, Report, run, run_with,
 };
 pub use scenario::{Load, Scenario};

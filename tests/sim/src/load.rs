@@ -4,6 +4,7 @@
 mod burst;
 mod mount;
 pub(crate) mod races;
+pub(crate) mod snapshots;
 
 use std::time::Duration;
 

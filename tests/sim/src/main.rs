@@ -38,6 +38,7 @@ penstock-sim [OPTIONS]
   --pauses     short runs with files, whose writers pause with unsent data
   --servers    short runs with three metadata servers on FoundationDB, which hang, die and are cut off
   --chains     short runs with two metadata servers whose namespace is on the chains
+  --snapshots  short runs with files, of which snapshots and clones are taken
   --scaling    no faults: print how many files 1 to 16 metadata servers create on FoundationDB
   --large N D  print what large events cost the managers of N nodes with D disks each, and 1,000 clients
   --log        print the whole log of each seed that breaks a rule
@@ -53,6 +54,7 @@ fn all_mistakes() -> impl Iterator<Item = &'static str> {
         .chain(sim::MARK_MISTAKES)
         .chain(sim::LENDING_MISTAKES)
         .chain(sim::CHAIN_MISTAKES)
+        .chain(sim::LAYER_MISTAKES)
         .chain(sim::RARE_MISTAKES)
 }
 
@@ -97,13 +99,14 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Option<Options>,
             "--first" => &mut options.first,
             "--seeds" => &mut options.seeds,
             "--threads" => &mut options.threads,
-            "--files" | "--access" | "--pauses" | "--servers" | "--chains" => {
+            "--files" | "--access" | "--pauses" | "--servers" | "--chains" | "--snapshots" => {
                 let mut loads = [
                     Load::Files,
                     Load::Access,
                     Load::Pauses,
                     Load::Servers,
                     Load::Chains,
+                    Load::Snapshots,
                 ]
                 .into_iter();
                 options.load = loads

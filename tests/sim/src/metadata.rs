@@ -143,6 +143,7 @@ impl Metadata {
             chunk_size: crate::load::CHUNK_SIZE,
             stripe_size: 1,
             mark_ms: self.mark_ms,
+            cleanup_delay_s: 2,
             kv: match self.database.is_some() {
                 true => KvKind::Fdb,
                 false => KvKind::Embedded,

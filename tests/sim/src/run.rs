@@ -11,6 +11,7 @@ use common::{
 use discovery::RoutingCache;
 use types::{checksum::Checksum, routing::RoutingInfo};
 
+use crate::load::snapshots::Snapshots;
 use crate::{
     checks::{chain_invariants, linearizable, replicas_equal},
     context::Context,
@@ -141,6 +142,23 @@ pub const LENDING_MISTAKES: [&str; 6] = [
 /// - `read-without-log`: a server answers reads and grants terms although its appends do not succeed (NL3).
 pub const CHAIN_MISTAKES: [&str; 2] = ["append-anywhere", "read-without-log"];
 
+/// The same for layers.
+///
+/// - `freeze-without-seal`, `write-sealed`, `seal-without-waiting`: a frozen layer can still change (LY4, LY5).
+/// - `read-sealed`, `keep-stack`, `retired-is-hole`: a client reads with an old stack (LY8, LY9).
+/// - `copy-up-again`: a chunk is copied to the top although another client has done that (LY3).
+/// - `cut-only-top`: a truncate leaves the limits of frozen layers as they are (LY7).
+pub const LAYER_MISTAKES: [&str; 8] = [
+    "freeze-without-seal",
+    "write-sealed",
+    "seal-without-waiting",
+    "read-sealed",
+    "keep-stack",
+    "retired-is-hole",
+    "copy-up-again",
+    "cut-only-top",
+];
+
 /// Old faults that only one of hundreds or thousands of seeds shows.
 ///
 /// - `resync-old-target`: the old target of a move is resynced and serves again before it is removed (OP3).
@@ -254,7 +272,12 @@ async fn judge(seed: u64, env: &Env, scenario: Scenario) -> Report {
     let chunks = 0..world.scenario.chunks;
     let (broken, undecided) = match world.scenario.load {
         Load::Chunks => linearizable::check(&context.history, chunks),
-        Load::Files | Load::Access | Load::Pauses | Load::Servers | Load::Chains => {
+        Load::Files
+        | Load::Access
+        | Load::Pauses
+        | Load::Servers
+        | Load::Chains
+        | Load::Snapshots => {
             let raced = races::files(chunks.end);
             linearizable::check_files(&context.history, chunks.chain(raced))
         }
@@ -292,6 +315,13 @@ async fn live(world: &mut World, faults: &mut Faults) -> Result<(), String> {
             closes_early: world.scenario.closes_early,
         };
         clients.push((world.context.env).spawn("sim-races", races.run()));
+    }
+    if world.scenario.load == Load::Snapshots {
+        let snapshots = Snapshots {
+            context: world.context.clone(),
+            clients: world.clients.clone(),
+        };
+        clients.push((world.context.env).spawn("sim-snapshots", snapshots.run(stop.signal())));
     }
     let is_short = world.scenario.load == Load::Access;
     let intruder = world.intruder.clone().map(|intruder| {

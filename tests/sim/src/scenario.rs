@@ -21,6 +21,8 @@ pub enum Load {
     Servers,
     /// Files, and two metadata servers whose namespace is on the chains. They also pause across a takeover and new images.
     Chains,
+    /// Files in a small cluster, of which snapshots and clones are taken all the time.
+    Snapshots,
 }
 
 impl Load {
@@ -183,6 +185,13 @@ impl Scenario {
             (self.managers, self.replicas, self.closes_early) = (1, self.replicas.min(2), false);
             (self.storage, self.chains, self.clients, self.chunks) =
                 (self.replicas, self.chains.min(2), 2, 3);
+            self.trouble /= 3;
+        }
+        if self.load == Load::Snapshots {
+            (self.operator, self.managers, self.replicas) =
+                (Operator::Absent, 1, self.replicas.min(3));
+            (self.storage, self.clients, self.chunks) = (self.replicas, self.clients.min(3), 3);
+            self.operations_per_chunk /= 2;
             self.trouble /= 3;
         }
         if self.load == Load::Pauses {

@@ -119,7 +119,7 @@ impl World {
         for number in 1..=world.scenario.clients {
             let client = match world.scenario.load {
                 Load::Chunks => SimClient::simulated(&world.context, number, placement),
-                Load::Files | Load::Access | Load::Pauses | Load::Servers | Load::Chains => {
+                _ => {
                     let closes_early = world.scenario.closes_early;
                     let mounted =
                         SimClient::mounted(&world.context, number, placement, closes_early);
@@ -127,6 +127,10 @@ impl World {
                 }
             };
             world.clients.push(client);
+        }
+        if world.scenario.load == Load::Snapshots {
+            let prepared = crate::load::snapshots::prepare(&mut world.clients).await;
+            prepared.map_err(|status| format!("no directory for the files: {status}"))?;
         }
         world.wait_until_recovered().await?;
         Ok(world)

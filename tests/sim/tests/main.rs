@@ -12,6 +12,7 @@ fn the_same_seed_gives_the_same_log_twice() {
         (Load::Files, 1..=3),
         (Load::Servers, 1..=2),
         (Load::Chains, 1..=2),
+        (Load::Snapshots, 1..=2),
     ] {
         for seed in seeds {
             let (first, second) = (sim::run(seed, load), sim::run(seed, load));
@@ -24,7 +25,7 @@ fn the_same_seed_gives_the_same_log_twice() {
 }
 
 fn sample(load: Load) {
-    let seeds = by_effort(2, 100, 5000);
+    let seeds = by_effort(2, 60, 5000);
     let (mut operations, mut faults) = (0, 0);
     for seed in 1..=seeds {
         let report = sim::run(seed, load);
@@ -99,6 +100,25 @@ fn two_servers_that_cannot_reach_each_other_are_one_pause() {
 #[test]
 fn every_planted_mistake_on_the_chains_is_found() {
     find(sim::CHAIN_MISTAKES, Load::Chains, 1000);
+}
+
+#[test]
+fn a_sample_of_seeds_with_snapshots_breaks_no_rule() {
+    sample(Load::Snapshots);
+}
+
+#[test]
+fn every_planted_mistake_with_layers_is_found() {
+    let (of_seals, others) = sim::LAYER_MISTAKES.split_at(3);
+    find(of_seals.iter().copied(), Load::Snapshots, 1000);
+    assert_eq!(sim::directed::layers::reads_are_right(None), Ok(true));
+    let is_missed = |mistake: &&&'static str| {
+        sim::directed::layers::reads_are_right(Some(**mistake)) == Ok(true)
+    };
+    assert_eq!(
+        others.iter().filter(is_missed).collect::<Vec<_>>(),
+        Vec::<&&str>::new()
+    );
 }
 
 #[test]

@@ -37,14 +37,46 @@ def test_it_announces_what_it_has_and_refuses_the_rest(world):
         info = plugin.call("GetPluginInfo")
         assert info.name == "csi.penstock.io" and info.vendor_version and plugin.is_ready()
         assert [(it.service.type, it.volume_expansion.type) for it in plugin.call("GetPluginCapabilities").capabilities] == [(1, 0), (0, 1)]
-    assert [it.rpc.type for it in world.csi.call("ControllerGetCapabilities").capabilities] == [1, 9, 13]
+    assert [it.rpc.type for it in world.csi.call("ControllerGetCapabilities").capabilities] == [1, 5, 7, 9, 13]
     assert [it.rpc.type for it in node.call("NodeGetCapabilities").capabilities] == [2, 4, 5, 6]
     assert (node.call("NodeGetInfo").node_id, node.call("NodeGetInfo").max_volumes_per_node) == (world.node.kubelet.name, 0)
-    for method in ["ControllerPublishVolume", "ControllerUnpublishVolume", "ListVolumes", "GetCapacity", "CreateSnapshot", "DeleteSnapshot", "ListSnapshots"]:
+    for method in ["ControllerPublishVolume", "ControllerUnpublishVolume", "ListVolumes", "GetCapacity", "ListSnapshots"]:
         refused("UNIMPLEMENTED", "", world.csi.call, method)
     for method in ["NodeStageVolume", "NodeUnstageVolume", "NodeExpandVolume"]:
         refused("UNIMPLEMENTED", "", node.call, method)
     assert os.listdir(world.node.socket.parent) == ["csi.sock"]
+
+
+def test_claims_are_made_from_snapshots_and_from_other_claims(world):
+    """Protocol KU26."""
+    csi, claims = world.csi, world.top / "claims"
+    csi.create("base")
+    (claims / "base/dir").mkdir()
+    (claims / "base/dir/file").write_text("first")
+    taken = [csi.call("CreateSnapshot", name="one", source_volume_id="base").snapshot for _ in range(2)]
+    assert taken[0] == taken[1] and taken[0].snapshot_id == "base@one" and taken[0].ready_to_use
+    assert abs(taken[0].creation_time.seconds - time.time()) < 60
+    (claims / "base/dir/file").write_text("second")
+    sources = {"restored": {"snapshot": {"snapshot_id": "base@one"}}, "cloned": {"volume": {"volume_id": "base"}}}
+    for name, source in sources.items():
+        assert csi.create(name, 2 * GIB, volume_content_source=source).HasField("content_source")
+    refused("FAILED_PRECONDITION", "snapshot", csi.delete, "base")
+    for missing in [{"snapshot": {"snapshot_id": id}} for id in ["base@two", "other@one", "base@..", "junk"]] + [{"volume": {"volume_id": "other"}}]:
+        refused("NOT_FOUND", "", csi.create, "x", volume_content_source=missing)
+    refused("NOT_FOUND", "other", csi.call, "CreateSnapshot", name="one", source_volume_id="other")
+    refused(INVALID, "static", csi.call, "CreateSnapshot", name="one", source_volume_id="/data")
+    for id in ["base@one", "base@one", "junk", "cloned@one"]:
+        csi.call("DeleteSnapshot", snapshot_id=id)
+    (claims / "base/dir/file").write_text("third")
+    csi.delete("base")
+    for (name, source), content in zip(sources.items(), ["first", "second"]):
+        assert csi.create(name, 2 * GIB, volume_content_source=source).capacity_bytes == 2 * GIB
+        target = world.node.publish(name)
+        assert (target / "dir/file").read_text() == content and os.listdir(target) == ["dir"]
+        (target / "dir/file").write_text(name)
+        assert os.statvfs(target).f_blocks * os.statvfs(target).f_frsize == 2 * GIB
+        world.node.csi.unpublish(name, target)
+        csi.delete(name)
 
 
 def life(world, name, repeat):
@@ -128,7 +160,7 @@ def test_bad_requests_to_the_controller(world):
         refused(INVALID, words, csi.create, "x", parameters=parameters)
     for sizes in [{"required_bytes": -1}, {"limit_bytes": -1}, {"required_bytes": 2, "limit_bytes": 1}]:
         refused(INVALID, "capacity_range", csi.create, "x", capacity_range=sizes)
-    refused(INVALID, "not built yet", csi.create, "x", volume_content_source={"snapshot": {}})
+    refused(INVALID, "snapshot_id", csi.create, "x", volume_content_source={"snapshot": {}})
     refused(INVALID, "mutable_parameters", csi.create, "x", mutable_parameters={"a": "b"})
     assert not (world.top / "claims/x").exists()
 

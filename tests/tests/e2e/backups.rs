@@ -28,7 +28,7 @@ fn work(dir: &Path, stop: &AtomicBool) -> u64 {
     made
 }
 
-fn admin(cluster: &Cluster, verb: &str, dir: &Path, rest: &[&str]) -> Ended {
+pub(super) fn admin(cluster: &Cluster, verb: &str, dir: &Path, rest: &[&str]) -> Ended {
     let dir = dir.display().to_string();
     let args = [&["admin", "backup", verb, &dir], rest].concat();
     cluster.command(&args)
@@ -49,7 +49,7 @@ fn orphans(cluster: &Cluster) -> u64 {
 }
 
 /// Deletes the directory of the metadata server, and restores it from a backup.
-fn lose_and_restore(cluster: &Cluster, backup: &Path) -> Ended {
+pub(super) fn lose_and_restore(cluster: &Cluster, backup: &Path) -> Ended {
     cluster
         .dev(&["kill", "mount", "--signal", "TERM"])
         .expect_ok("dev kill mount");

@@ -198,12 +198,22 @@ fn such_functions_are_found() {
 /// See `meta/src/ops/naming.rs` and `resizing.rs`.
 #[test]
 fn one_function_gives_a_name_and_one_stores_a_length() {
-    let rules = [
-        ("dentry::store(", "naming.rs"),
-        ("counting::enter(", "naming.rs"),
-        ("counting::moved(", "naming.rs"),
-        ("length::judge(", "resizing.rs"),
-        ("counting::resized(", "resizing.rs"),
+    // The others remove names of closed directories, or add names that count for nothing yet and that no client can know.
+    let rules: [(_, &[_]); 6] = [
+        (
+            "dentry::set(",
+            &[
+                "filesets/fill.rs",
+                "naming.rs",
+                "trees/remove_small_tree.rs",
+                "trees/remove_tree.rs",
+            ],
+        ),
+        ("dentry::store_unsaved(", &["naming.rs", "snapshots.rs"]),
+        ("counting::enter(", &["naming.rs"]),
+        ("counting::moved(", &["naming.rs"]),
+        ("length::judge(", &["resizing.rs"]),
+        ("counting::resized(", &["resizing.rs"]),
     ];
     let sources = files::with_extensions(&["rs"]);
     let operations = Vec::from_iter(
@@ -211,11 +221,14 @@ fn one_function_gives_a_name_and_one_stores_a_length() {
             .iter()
             .filter(|it| it.path.starts_with("meta/src/ops")),
     );
-    for (call, file) in rules {
+    for (call, expected) in rules {
         let callers = operations.iter().filter(|it| it.text.contains(call));
         assert_eq!(
-            Vec::from_iter(callers.map(|it| it.name().to_string())),
-            [format!("meta/src/ops/{file}")]
+            std::collections::BTreeSet::from_iter(callers.map(|it| it.name().to_string())),
+            expected
+                .iter()
+                .map(|file| format!("meta/src/ops/{file}"))
+                .collect()
         );
     }
 }

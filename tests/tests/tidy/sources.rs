@@ -3,7 +3,7 @@
 use super::files::{self, TextFile};
 
 /// The files that may contain `unsafe`. Clippy checks that each block has a SAFETY comment.
-const UNSAFE_ALLOWED: [&str; 20] = [
+const UNSAFE_ALLOWED: [&str; 21] = [
     "lib/common/src/buf.rs",
     "lib/common/src/buf/",
     "lib/common/src/counts.rs",
@@ -19,6 +19,7 @@ const UNSAFE_ALLOWED: [&str; 20] = [
     "csi/src/node/bind.rs",
     // A command for /dev/fuse.
     "fuse/session/src/device.rs",
+    "cli/src/filesets/ioctl.rs",
     // The interface to C libraries: calls to FoundationDB's library, and a substitute for it.
     "meta/kv/fdb/src/network.rs",
     "tests/fdb/",

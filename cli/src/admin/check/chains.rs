@@ -50,6 +50,13 @@ pub(super) struct Found {
 }
 
 impl Found {
+    /// Whether all chains of a file have answered.
+    pub(super) fn has_all_of(&self, map: &RoutingInfo, file: &File) -> bool {
+        let mut chains =
+            (0..file.layout.stripe_size).filter_map(|column| file.layout.chain_of(map, column));
+        !chains.any(|it| self.unchecked.contains(&it.id))
+    }
+
     /// Counts a chunk that a chain has.
     fn count(
         &mut self,

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use client::Client;
-use meta::backup::check::Subject;
+use client::{Client, Layers};
+use meta::{backup::check::Subject, store::filesets::references::Holder};
 use types::{
     chunk::ChunkId,
     id::{ChainId, ClientId, InodeId, ROOT_INODE},
@@ -13,14 +13,14 @@ use types::{
         mgmtd::ListLeftovers,
         storage::ListTargets,
     },
-    status::{Status, StatusCode},
+    status::Status,
     usage::ListedClient,
 };
 
 use super::{
     Cure, Kept, Kind, Problem, Report,
     chains::{Chains, Content, Found},
-    namespace::{File, Scan},
+    namespace::{File, Layered, Scan},
 };
 use crate::{
     admin::{
@@ -45,9 +45,8 @@ pub(super) async fn check(
     let found = chains.read_all(&first.files, verifies).await;
     let mut report = Report {
         files: first
-            .files
-            .keys()
-            .filter(|id| first.paths.is_within(**id, top))
+            .present_files()
+            .filter(|id| first.paths.is_within(*id, top))
             .count() as u64,
         chunks: found.chunks,
         unchecked_chains: found.unchecked.clone(),
@@ -55,7 +54,10 @@ pub(super) async fn check(
         ..Report::default()
     };
     let files = std::mem::take(&mut first.files);
-    report.problems = of_files(client, files, &found).await?;
+    let short = of_layered(client, &first.layered, &files, &found, &mut report).await?;
+    report
+        .problems
+        .extend(of_files(client, files, &found).await?);
     add_marked(client, &mut report).await?;
     of_chunks(chains, &found, &mut report).await;
     let subjects = first
@@ -68,27 +70,24 @@ pub(super) async fn check(
         .iter()
         .filter_map(|it| it.inode)
         .chain(subjects)
+        .chain(short.iter().map(|it| it.inode))
         .collect();
-    if !report.problems.is_empty() || first.problems.count > 0 || !found.unknown.is_empty() {
+    if !report.problems.is_empty()
+        || first.problems.count > 0
+        || !found.unknown.is_empty()
+        || !short.is_empty()
+    {
         let second = Scan::take(client, |id| wanted.contains(&id)).await?;
         report
             .problems
             .extend(of_namespace(client, &first, &second).await?);
         of_unknown(client, &found, &second, &mut report).await;
+        report.problems.extend(of_kept(&short, &first, &second));
         report
             .problems
             .retain(|it| second.paths.is_within(it.inode.unwrap_or(ROOT_INODE), top));
         for problem in &mut report.problems {
-            let path = problem
-                .inode
-                .map(|inode| String::from_utf8_lossy(&second.paths.of(inode)).into_owned());
-            problem.path = path.map(|path| {
-                if path.is_empty() {
-                    "/".to_owned()
-                } else {
-                    path
-                }
-            });
+            problem.path = problem.inode.map(|inode| path_of(&second, inode));
         }
     }
     if top == ROOT_INODE {
@@ -96,6 +95,13 @@ pub(super) async fn check(
         report.kept = kept(cluster, first.kept).await?;
     }
     Ok(report)
+}
+
+fn path_of(scan: &Scan, inode: InodeId) -> String {
+    match &scan.paths.of(inode)[..] {
+        [] => "/".to_owned(),
+        path => String::from_utf8_lossy(path).into_owned(),
+    }
 }
 
 /// Adds the files that a restore has marked. It has turned their missing bytes into holes.
@@ -181,17 +187,62 @@ async fn of_files(
     let (map, mut problems) = (client.routing.current(), Vec::new());
     for (inode, file) in files {
         let (bytes, end) = found.held.get(&inode).copied().unwrap_or_default();
-        let is_unchecked = |column| {
-            file.layout
-                .chain_of(&map, column)
-                .is_some_and(|it| found.unchecked.contains(&it.id))
-        };
         let is_suspect = bytes < file.data || file.length.is_some_and(|length| end > length);
-        if is_suspect && !(0..file.layout.stripe_size).any(is_unchecked) {
+        if is_suspect && found.has_all_of(&map, &file) {
             problems.extend(of_file(client, inode).await?);
         }
     }
     Ok(problems)
+}
+
+/// The same for the files with layers. Returns the suspects in snapshots and in the trash.
+async fn of_layered(
+    client: &Client,
+    layered: &BTreeMap<Holder, Layered>,
+    layers: &BTreeMap<InodeId, File>,
+    found: &Found,
+    report: &mut Report,
+) -> Result<Vec<Holder>, Status> {
+    let (map, mut short) = (client.routing.current(), Vec::new());
+    for (holder, file) in layered {
+        if !file
+            .layers
+            .iter()
+            .filter_map(|it| layers.get(it))
+            .all(|it| found.has_all_of(&map, it))
+        {
+            continue;
+        }
+        let held = file.layers.iter().filter_map(|it| found.held.get(it));
+        let is_short = held.map(|(bytes, _)| bytes).sum::<u64>() < file.data;
+        // The sum says little if layers can hide chunks of others.
+        if file.is_present && (is_short || file.layers.len() > 1) {
+            report.problems.extend(of_file(client, holder.inode).await?);
+        } else if is_short {
+            short.push(*holder);
+        }
+    }
+    Ok(short)
+}
+
+/// Those of these suspects that were the same before and after their chunks were listed.
+fn of_kept(short: &[Holder], first: &Scan, second: &Scan) -> Vec<Problem> {
+    let lasting = short
+        .iter()
+        .filter(|it| first.layered.get(it) == second.layered.get(it));
+    let problem = |holder: &Holder| {
+        let holding = if holder.copy == 0 {
+            "the trash"
+        } else {
+            "a snapshot"
+        };
+        let text = format!(
+            "in {holding}, some of the data of inode {} is on no chain",
+            holder.inode
+        );
+        Problem::new(Kind::MissingChunks, Some(holder.inode), text, Cure::None)
+    };
+    lasting.map(problem).collect()
 }
 
 /// Compares a file with its chunks, if it has no writer and is the same before and after that.
@@ -204,32 +255,18 @@ async fn of_file(client: &Client, inode: InodeId) -> Result<Vec<Problem>, Status
     else {
         return Ok(Vec::new());
     };
-    let (mut bytes, mut end, map) = (0, 0, client.routing.current());
-    let size = u64::from(file.layout.chunk_size);
-    let columns =
-        (0..file.layout.stripe_size).map(|column| Some(file.layout.chain_of(&map, column)?.id));
-    let unknown = || {
-        Status::new(
-            StatusCode::NotReady,
-            format!("the map lacks the chains of inode {inode}"),
-        )
+    let Some(layers) = Layers::of(&state.inode) else {
+        return Ok(Vec::new());
     };
-    for chain in columns
-        .collect::<Option<BTreeSet<_>>>()
-        .ok_or_else(unknown)?
-    {
-        for chunk in client.storage.chunks_of(chain, inode).await? {
-            if file
-                .layout
-                .chain_of(&map, chunk.index)
-                .is_some_and(|it| it.id == chain)
-                && chunk.length > 0
-            {
-                let start = u64::from(chunk.index) * size;
-                bytes += u64::from(chunk.length).min(state.inode.length().saturating_sub(start));
-                end = (start + u64::from(chunk.length)).max(end);
-            }
-        }
+    let (mut bytes, mut end, size) = (0, 0, u64::from(file.layout.chunk_size));
+    for (index, length) in client.storage.visible_lengths(&layers).await? {
+        let start = u64::from(index) * size;
+        bytes += u64::from(length).min(state.inode.length().saturating_sub(start));
+        end = if length > 0 {
+            start + u64::from(length)
+        } else {
+            end
+        };
     }
     let mut problems = Vec::new();
     if inspect(client, inode).await?.as_ref() != Some(&state) {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Context as _;
 use client::Client;
+use meta::store::filesets::references::Holder;
 use meta::{
     backup::{
         check::{Inodes, Problems},
@@ -51,6 +52,15 @@ impl File {
     }
 }
 
+/// A file with layers, or one in a snapshot or in the trash.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Layered {
+    pub(super) layers: Vec<InodeId>,
+    /// The bytes that these hold at least.
+    pub(super) data: u64,
+    pub(super) is_present: bool,
+}
+
 /// One look at the namespace.
 #[derive(Debug, Default)]
 pub(super) struct Scan {
@@ -58,8 +68,10 @@ pub(super) struct Scan {
     pub(super) is_frozen: bool,
     /// When it began, on the clock of the server.
     pub(super) began_ns: u64,
+    /// The ordinary files and the layers, by the ids of their chunks.
     pub(super) files: BTreeMap<InodeId, File>,
-    /// The inodes whose chunks are about to be removed.
+    pub(super) layered: BTreeMap<Holder, Layered>,
+    /// The inodes and layers whose chunks are about to be removed, or are being written by a merge.
     pub(super) garbage: BTreeSet<InodeId>,
     /// The files without a name that are open, with their sizes and clients.
     pub(super) kept: BTreeMap<InodeId, (u64, Vec<ClientId>)>,
@@ -79,12 +91,20 @@ impl Scan {
             .context("begin to read the namespace")?;
         let first = |key: &[u8], value: &[u8]| {
             inodes.read(key, value);
-            if let Ok(Record::Inode(inode)) = record::read(key, value) {
-                scan.files
-                    .extend(File::of(&inode).map(|file| (inode.id, file)));
-                if inode.nlink == 0 && inode.layout().is_some() {
-                    scan.kept.insert(inode.id, (inode.used(), Vec::new()));
+            match record::read(key, value) {
+                Ok(Record::Inode(inode)) => {
+                    match inode.has_layers() {
+                        true => scan.note_layers(&inode, Holder::present(inode.id), true),
+                        false => scan
+                            .files
+                            .extend(File::of(&inode).map(|file| (inode.id, file))),
+                    }
+                    if inode.nlink == 0 && inode.layout().is_some() {
+                        scan.kept.insert(inode.id, (inode.used(), Vec::new()));
+                    }
                 }
+                Ok(Record::Kept(inode, holder)) => scan.note_layers(&inode, holder, false),
+                _ => {}
             }
         };
         read_all(client, first).await?;
@@ -94,6 +114,13 @@ impl Scan {
             names.read(key, value);
             match record::read(key, value) {
                 Ok(Record::Garbage(entry)) => drop(scan.garbage.insert(entry.inode)),
+                // A layer can move from one record to another meanwhile, but its references lie side by side.
+                Ok(Record::LayerReference(layer, _)) => drop(scan.garbage.insert(layer)),
+                // So can an ordinary file, between the trash and the namespace.
+                Ok(Record::Inode(inode)) if !scan.files.contains_key(&inode.id) => {
+                    scan.garbage.insert(inode.id);
+                }
+                Ok(Record::Kept(inode, _)) => drop(scan.garbage.insert(inode.id)),
                 Ok(Record::Session(session)) => {
                     scan.kept
                         .entry(session.inode)
@@ -116,6 +143,42 @@ impl Scan {
         scan.kept.retain(|_, (_, clients)| !clients.is_empty());
         scan.problems = names.finish().problems;
         Ok(scan)
+    }
+
+    /// The files that are neither in the trash nor copies for snapshots.
+    pub(super) fn present_files(&self) -> impl Iterator<Item = InodeId> {
+        let layers = BTreeSet::from_iter(self.layered.values().flat_map(|it| &it.layers));
+        let ordinary = self.files.keys().filter(move |id| !layers.contains(id));
+        let layered = self.layered.iter().filter(|(_, it)| it.is_present);
+        ordinary
+            .copied()
+            .chain(layered.map(|(holder, _)| holder.inode))
+    }
+
+    fn note_layers(&mut self, inode: &Inode, holder: Holder, is_present: bool) {
+        let (Some(File { layout, data, .. }), stack) = (File::of(inode), inode.stack()) else {
+            return;
+        };
+        for (layer, layout) in stack.all(&layout) {
+            let (layout, length) = (layout.clone(), None);
+            self.files.insert(
+                layer,
+                File {
+                    layout,
+                    length,
+                    data: 0,
+                },
+            );
+        }
+        let layers = stack.all(&layout).map(|(layer, _)| layer).collect();
+        self.layered.insert(
+            holder,
+            Layered {
+                layers,
+                data,
+                is_present,
+            },
+        );
     }
 }
 

@@ -25,6 +25,8 @@ struct Shown<'a> {
     gid: u32,
     nlink: u32,
     layout: Option<ShownLayout>,
+    /// The frozen layers of a file, the upper one first. Snapshots and clones may share them.
+    frozen_layers: Vec<InodeId>,
 }
 
 #[derive(Debug, Serialize)]
@@ -58,6 +60,7 @@ fn print(client: &Client, path: &str, inode: &Inode, json: bool) -> anyhow::Resu
         uid: inode.uid,
         gid: inode.gid,
         nlink: inode.nlink,
+        frozen_layers: inode.stack().frozen.iter().map(|it| it.id).collect(),
         layout: layout.map(|(layout, chains)| ShownLayout {
             table: layout.table,
             chunk_size: layout.chunk_size,
@@ -86,6 +89,19 @@ fn print(client: &Client, path: &str, inode: &Inode, json: bool) -> anyhow::Resu
         }
         None => {}
         Some(layout) => out::say(&describe(layout)),
+    }
+    for layer in inode.stack().frozen {
+        let chains = Vec::from_iter(
+            chains(client, &layer.layout)
+                .iter()
+                .map(ToString::to_string),
+        );
+        out::say(&format!(
+            "frozen layer {}: up to byte {}, on the chains {}",
+            layer.id,
+            layer.limit,
+            chains.join(", ")
+        ));
     }
     Ok(())
 }

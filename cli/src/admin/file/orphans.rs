@@ -6,6 +6,7 @@ use anyhow::Context as _;
 use client::Client;
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
+use types::rpc::meta::IsLayerUsed;
 use types::{
     chunk::ChunkId,
     id::{ChainId, InodeId},
@@ -107,6 +108,9 @@ async fn file_state(client: &Client, chain: ChainId, inode: InodeId) -> Result<F
         Ok(inode) if inode.nlink == 0 => Ok(FileState::Unlinked),
         Ok(_) => Ok(FileState::Named),
         Err(status) if status.code == StatusCode::Stale => {
+            if ask::<IsLayerUsed>(client, &request).await? {
+                return Ok(FileState::Named);
+            }
             // The chunks of a removed file are deleted shortly after its inode.
             match client.storage.has_chunks_on(chain, inode).await? {
                 true => Ok(FileState::Unknown),

@@ -17,9 +17,9 @@
 //!
 //! After each event, `draft` says what has to be reported, and `unreported` what the next process of a mount has to know.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
-use client::Since;
+use client::{Layers, Since};
 use common::env::Instant;
 use types::{
     id::SessionId,
@@ -190,6 +190,8 @@ impl Draft {
 #[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(crate) struct InodeState {
     attributes: Attributes,
+    /// The newest stack. `None` for an ordinary file.
+    layers: Option<Arc<Layers>>,
     /// `Since::notified` of the newest reply.
     notified: u64,
     /// The length according to the metadata server.
@@ -224,10 +226,19 @@ pub(crate) struct InodeState {
     is_lost: bool,
 }
 
+fn layers_of(inode: &Inode) -> Option<Arc<Layers>> {
+    inode
+        .has_layers()
+        .then(|| Layers::of(inode))
+        .flatten()
+        .map(Arc::new)
+}
+
 // Events.
 impl InodeState {
     pub(crate) fn new(attributes: Attributes) -> Self {
         Self {
+            layers: layers_of(&attributes.inode),
             notified: attributes.since.map_or(0, Since::notified),
             length: attributes.inode.length(),
             truncate_version: attributes.inode.truncate_version(),
@@ -253,6 +264,14 @@ impl InodeState {
 
     /// Takes attributes from the metadata server. Older ones than the known ones change nothing.
     pub(crate) fn learn(&mut self, inode: &Inode, since: Option<Since>) {
+        if inode.has_layers()
+            && self
+                .layers
+                .as_ref()
+                .is_none_or(|it| !it.is_of(inode) && it.stack().version < inode.stack().version)
+        {
+            self.layers = layers_of(inode);
+        }
         let known = &mut self.attributes;
         self.notified = self.notified.max(since.map_or(0, Since::notified));
         let asked = |since: Option<Since>| since.map(|it| it.asked);
@@ -274,6 +293,19 @@ impl InodeState {
         } else if truncate_version == self.truncate_version {
             // At an equal truncate version a length never shrinks (protocol L3): a shorter one is older.
             self.length = self.length.max(inode.length());
+        }
+    }
+
+    /// Takes the stack of a reply also if it has a lower version, because the metadata server may have lost power. `before` was known
+    /// when the request was sent. If another one has arrived since, the reply may be older.
+    pub(crate) fn correct_layers(&mut self, before: Option<&Arc<Layers>>, inode: &Inode) {
+        if self
+            .layers
+            .as_ref()
+            .zip(before)
+            .is_some_and(|(now, before)| Arc::ptr_eq(now, before) && !now.is_of(inode))
+        {
+            self.layers = layers_of(inode);
         }
     }
 
@@ -507,6 +539,10 @@ impl InodeState {
 impl InodeState {
     pub(crate) fn attributes(&self) -> &Attributes {
         &self.attributes
+    }
+
+    pub(crate) fn layers(&self) -> Option<Arc<Layers>> {
+        self.layers.clone()
     }
 
     /// The number of the last notice that the attributes contain.

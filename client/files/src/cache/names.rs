@@ -9,6 +9,7 @@ use client::{MetaLeases, Since};
 use common::sync::Mutex;
 use types::{
     dentry::{NAME_LENGTH_MAX, Name},
+    fileset::SNAPSHOTS,
     id::InodeId,
     lease::Fact,
 };
@@ -91,6 +92,8 @@ impl NameCache {
             let known = names.directories.get(&directory)?;
             match known.names.get(name) {
                 Some(known) => *known,
+                // Listings leave it out.
+                None if name == SNAPSHOTS => return None,
                 None => (None, known.complete_since?),
             }
         };

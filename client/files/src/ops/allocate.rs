@@ -3,6 +3,7 @@
 
 use std::ops::{Range, RangeInclusive};
 
+use common::buf::Payload;
 use futures::future::BoxFuture;
 use types::{
     layout::FILE_LENGTH_MAX,
@@ -13,6 +14,7 @@ use types::{
 use crate::{
     FileSystem,
     cache::inode::InodeState,
+    context::layers::Outdated,
     quotas::Extent,
     reports::Durable,
     tables::{handles::HandleId, open_file::OpenFile},
@@ -141,12 +143,7 @@ impl FileSystem {
         if wanted <= length || file.may_defer(self.leases()) {
             return Ok(length);
         }
-        let last = self
-            .ctx
-            .storage()?
-            .last_chunk(file.inode, &file.layout)
-            .await?;
-        Ok(last.map_or(length, |last| length.max(last.file_length(&file.layout))))
+        Ok(length.max(self.ctx.held_end(file).await?))
     }
 
     async fn punch(&self, file: &OpenFile, hole: Hole) -> Result<(), Status> {
@@ -157,16 +154,50 @@ impl FileSystem {
                 let length = usize::try_from((zeros.end - at).min(ZEROS_BYTES));
                 let length = length.expect("at most ZEROS_BYTES fit into memory");
                 let data = self.buffers().allocate_zeroed(length);
-                let written = storage.write(file.inode, &file.layout, at, data.freeze());
+                let written = self.ctx.write_content(
+                    &storage,
+                    file,
+                    at,
+                    Payload::Buffer(data.freeze()),
+                    None,
+                );
                 written.await?;
                 at += length as u64;
             }
         }
-        if let Some(chunks) = hole.chunks {
-            let removed = storage.remove_chunks(file.inode, &file.layout, chunks);
-            removed.await?;
+        let Some(chunks) = hole.chunks else {
+            return Ok(());
+        };
+        let mut failed = None;
+        loop {
+            let top = self.ctx.top_of(file, failed.as_ref()).await?;
+            let removed = match &top.layers {
+                Some(layers) => storage
+                    .punch_layers(layers, chunks.clone())
+                    .await
+                    .map(|()| 0),
+                None => {
+                    storage
+                        .remove_chunks(top.id, top.layout(), chunks.clone())
+                        .await
+                }
+            };
+            // No update is sent for a chunk that is missing. If the layer is sealed, the next one may have it.
+            let removed = match removed {
+                Ok(count)
+                    if count <= u64::from(chunks.end() - chunks.start())
+                        && !file.has_write_lease(self.leases()) =>
+                {
+                    storage
+                        .check_top(top.id, top.layout(), chunks.clone())
+                        .await
+                }
+                removed => removed.map(drop),
+            };
+            if !Outdated::note(&mut failed, &top, &removed) {
+                return removed;
+            }
         }
-        Ok(())
     }
 }
 

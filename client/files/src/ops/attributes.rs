@@ -41,7 +41,15 @@ impl FileSystem {
             return true;
         };
         let map = self.ctx.client.routing.current();
-        let chains = self.ctx.chains_of(layout, &(0..file.length()));
+        let range = 0..file.length();
+        let chains = match file.has_layers() {
+            true => file
+                .stack()
+                .all(layout)
+                .flat_map(|(_, layout)| self.ctx.chains_of(layout, &range))
+                .collect(),
+            false => self.ctx.chains_of(layout, &range),
+        };
         let mut chains = chains.iter().filter_map(|id| map.chains.get(id));
         chains.all(|chain| chain.serving().next().is_some())
     }
@@ -161,7 +169,7 @@ impl FileSystem {
             .ctx
             .files
             .get(inode)
-            .filter(|file| self.parts.closes.closes_early(file))
+            .filter(|file| self.parts.closes.closes_early(file) && file.top().is_some())
         else {
             return Ok(None);
         };

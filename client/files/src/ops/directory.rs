@@ -88,7 +88,10 @@ impl FileSystem {
             let made = self
                 .add_name::<Mkdir>(identity, Name::new(parent, name), &request)
                 .await?;
-            self.ctx.cache.names.made(made.value.inode.id, made.since);
+            // A new snapshot is not empty.
+            if !made.value.inode.is_in_snapshot() {
+                self.ctx.cache.names.made(made.value.inode.id, made.since);
+            }
             Ok(made.value)
         })
     }

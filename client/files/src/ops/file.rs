@@ -413,14 +413,10 @@ impl FileSystem {
         let began = file.truncate_version();
         let changes_holes = file.changes_holes(offset);
         let (storage, before) = (self.ctx.storage()?, file.length());
-        let written = match data {
-            Payload::Buffer(data) => storage.write(file.inode, &file.layout, offset, data).await,
-            Payload::Program(from) => {
-                storage
-                    .write_from(file.inode, &file.layout, offset, from)
-                    .await
-            }
-        };
+        let written = self
+            .ctx
+            .write_content(&storage, file, offset, data, None)
+            .await;
         let range = offset..offset.saturating_add(length as u64);
         self.parts
             .space

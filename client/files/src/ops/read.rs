@@ -1,5 +1,8 @@
 //! The operations that read from open files. `read` says how they work.
 
+pub(crate) mod batch;
+pub(crate) mod ranges;
+
 use client::Found;
 use common::buf::RegisteredBuf;
 use futures::future::BoxFuture;

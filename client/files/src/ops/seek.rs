@@ -1,6 +1,7 @@
 //! Holes in files (lseek(2) with SEEK_DATA and SEEK_HOLE). A hole is a missing chunk. Zeros inside a chunk count as
 //! data.
 
+use client::Layers;
 use futures::future::BoxFuture;
 use types::{
     id::InodeId,
@@ -65,19 +66,39 @@ impl FileSystem {
             let storage = self.ctx.storage()?;
             let (first, last) = (index(layout, offset)?, index(layout, length - 1)?);
             let start = |index: u32| (u64::from(index) * u64::from(layout.chunk_size)).max(offset);
+            if let Some(layers) = Layers::of(&file).filter(|_| file.has_layers()) {
+                let lengths = storage.visible_lengths(&layers).await?;
+                // The chunks of a layer that the file has lost meanwhile are missing. Data is always a right answer.
+                let is_same = layers.is_of(&self.existing(identity, inode).await?);
+                let has_data = |index: &u32| lengths.get(index).is_some_and(|length| *length > 0);
+                return Ok(match target {
+                    SeekTarget::Data if is_same => lengths
+                        .range(first..=last)
+                        .find(|(_, length)| **length > 0)
+                        .map(|(index, _)| start(*index)),
+                    SeekTarget::Data => Some(offset),
+                    SeekTarget::Hole => Some(
+                        (first..=last)
+                            .find(|index| !has_data(index))
+                            .filter(|_| is_same)
+                            .map_or(length, start),
+                    ),
+                });
+            }
             // Chunks are also missing when the file was removed. Then the call fails, as a read does.
             match target {
                 SeekTarget::Data => {
                     let found = storage.next_chunk(inode, layout, first).await?;
-                    if found != Some(first) {
-                        self.existing(identity, inode).await?;
+                    // If the file has got layers meanwhile, they may have the chunks.
+                    if found != Some(first) && self.existing(identity, inode).await?.has_layers() {
+                        return Ok(Some(offset));
                     }
                     Ok(found.filter(|index| *index <= last).map(start))
                 }
                 SeekTarget::Hole => {
                     let found = storage.next_hole(inode, layout, first..=last).await?;
-                    if found.is_some() {
-                        self.existing(identity, inode).await?;
+                    if found.is_some() && self.existing(identity, inode).await?.has_layers() {
+                        return Ok(Some(length));
                     }
                     Ok(Some(found.map_or(length, start)))
                 }

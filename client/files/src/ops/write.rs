@@ -122,6 +122,7 @@ impl FileSystem {
             self.ctx.writable(handle)?;
             let write = self.parts.sessions.begin_write(&open).await?;
             file.check_flags(appends)?;
+            self.ctx.top_of(file, None).await?;
             let extent = Extent::new(offset, length, appends);
             let filling = self.parts.quotas.reserve(&open, &write, extent).await?;
             let mut progress = pin!(file.progress.notified());

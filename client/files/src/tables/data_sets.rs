@@ -61,7 +61,10 @@ impl Uses {
         buf: RegisteredBuf,
     ) -> (Result<Found, Status>, RegisteredBuf) {
         let Some(set) = file.data_set else {
-            return storage.read(file.inode, &file.layout, offset, buf).await;
+            return match file.layers() {
+                Some(layers) => Box::pin(storage.read_layers(&layers, false, offset, buf)).await,
+                None => storage.read(file.inode, &file.layout, offset, buf).await,
+            };
         };
         // In a box, because ordinary reads should not carry its memory.
         Box::pin(self.read_object(storage, file, set, offset, buf)).await

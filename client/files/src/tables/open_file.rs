@@ -9,6 +9,7 @@
 
 mod filled;
 mod holds;
+mod layers;
 mod reservation;
 mod table;
 
@@ -31,6 +32,7 @@ use types::{
     version::TruncateVersion,
 };
 
+pub(crate) use self::layers::Top;
 pub(crate) use self::reservation::Filling;
 pub(crate) use self::table::OpenFiles;
 use self::{filled::Stored, reservation::Reservation};
@@ -49,6 +51,7 @@ pub(crate) struct OpenFile {
     pub(crate) data_set: Option<InodeId>,
     pub(crate) truncation: Arc<tokio::sync::RwLock<()>>,
     pub(crate) exchange: tokio::sync::Mutex<()>,
+    pub(crate) layer_state: layers::LayerState,
     /// Locked by an append that touches the border between two chunks.
     pub(crate) border: Arc<tokio::sync::Mutex<()>>,
     /// What was written and is not on the chains yet. Locked before the state, never across an await.
@@ -108,6 +111,7 @@ impl OpenFile {
             data_set: inode.data_set,
             truncation: Arc::default(),
             exchange: tokio::sync::Mutex::new(()),
+            layer_state: layers::LayerState::default(),
             border: Arc::default(),
             buffer: Mutex::new(WriteBuffer::new(layout.chunk_size)),
             progress: Notify::new(),

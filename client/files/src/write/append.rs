@@ -16,7 +16,8 @@ use types::{
 
 use crate::{
     cache::inode::InodeState,
-    tables::open_file::OpenFile,
+    context::layers::Outdated,
+    tables::open_file::{OpenFile, Top},
     write::{
         Writes,
         append_border::{Border, is_border},
@@ -141,10 +142,31 @@ impl Writes {
         data: SharedBuf,
         record: AppendRecord<'_>,
     ) -> Result<usize, Status> {
-        let storage = self.ctx.storage().map_err(Status::refused)?;
+        let mut failed = None;
+        loop {
+            let top = self.ctx.top_of(file, failed.as_ref()).await?;
+            let appended = self
+                .append_to(identity, &top, at, data.clone(), record)
+                .await;
+            if !Outdated::note(&mut failed, &top, &appended) {
+                return appended;
+            }
+        }
+    }
+
+    async fn append_to(
+        &self,
+        identity: &Identity,
+        top: &Top<'_>,
+        at: End,
+        data: SharedBuf,
+        record: AppendRecord<'_>,
+    ) -> Result<usize, Status> {
+        let (file, storage) = (top.file, self.ctx.storage().map_err(Status::refused)?);
+        top.prepare(&storage, at.offset, 0).await?;
         let range = WriteRange {
-            inode: file.inode,
-            layout: &file.layout,
+            inode: top.id,
+            layout: top.layout(),
             offset: at.offset,
             data,
         };
@@ -186,7 +208,7 @@ impl Writes {
         file: &OpenFile,
         tried: End,
     ) -> Result<End, Status> {
-        let held = self.held_end(file).await?;
+        let held = self.ctx.held_end(file).await?;
         if held > tried.offset {
             // Another client was faster. The metadata server may not know its length yet.
             return Ok(End {
@@ -203,20 +225,13 @@ impl Writes {
             });
         }
         // If the truncate has left the bytes before this part, the rest of a record stays with its beginning.
-        Ok(match self.held_end(file).await? == tried.offset {
+        Ok(match self.ctx.held_end(file).await? == tried.offset {
             true => End {
                 offset: tried.offset,
                 ..known
             },
             false => known,
         })
-    }
-
-    /// Where the last byte on the chains ends.
-    async fn held_end(&self, file: &OpenFile) -> Result<u64, Status> {
-        let storage = self.ctx.storage()?;
-        let last = storage.last_chunk(file.inode, &file.layout).await?;
-        Ok(last.map_or(0, |last| last.file_length(&file.layout)))
     }
 }
 

@@ -9,7 +9,11 @@ use std::{
 };
 
 use client::{AppendRecord, StorageClient, WriteRange};
-use common::{backoff::Backoff, buf::SharedBuf, trace};
+use common::{
+    backoff::Backoff,
+    buf::{Payload, SharedBuf},
+    trace,
+};
 use types::{
     status::{Outcome, Status, StatusCode},
     timeouts::SEND_LIMIT,
@@ -18,11 +22,12 @@ use types::{
 
 use crate::{
     cache::inode::{InodeState, LeasedContent},
+    context::layers::Outdated,
     operation,
     reports::is_forbidden,
     tables::{
         just_written::FILE_BYTES_MAX,
-        open_file::OpenFile,
+        open_file::{OpenFile, Top},
         write_buffer::{Batch, Reason, SegmentId},
     },
     write::Writes,
@@ -37,6 +42,9 @@ const IDLE_TICKS: u32 = 100;
 /// Pauses after a server has reported an internal error.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
+
+/// The results of runs, each with the index of its run.
+type Results = Vec<(usize, Result<(), Status>)>;
 
 impl Writes {
     /// Sends the data of a file when it is old enough.
@@ -214,7 +222,7 @@ impl Writes {
             let deadline = self.ctx.env().now() + SEND_LIMIT;
             let storage = self.ctx.client.storage.until(deadline);
             let (mut ends, mut again) = (Vec::new(), Vec::new());
-            for (index, written) in write_all(&storage, file, &left).await {
+            for (index, written) in self.write_all(&storage, file, &left).await {
                 let (offset, data) = &left[index];
                 match written {
                     Ok(()) => ends.push(offset + data.len() as u64),
@@ -284,6 +292,35 @@ impl Writes {
         Ok(())
     }
 
+    /// Writes runs to the top layer, and those that a seal refuses to the next one.
+    async fn write_all(
+        &self,
+        storage: &StorageClient,
+        file: &OpenFile,
+        runs: &[(u64, SharedBuf)],
+    ) -> Results {
+        let top = match self.ctx.top_of(file, None).await {
+            Ok(top) => top,
+            Err(status) => return fail_all(runs, &status),
+        };
+        let mut results = write_to(storage, &top, runs).await;
+        for (index, result) in &mut results {
+            let mut failed = None;
+            if Outdated::note(&mut failed, &top, result) {
+                let (offset, data) = runs[*index].clone();
+                *result = Box::pin(self.ctx.write_content(
+                    storage,
+                    file,
+                    offset,
+                    Payload::Buffer(data),
+                    failed,
+                ))
+                .await;
+            }
+        }
+        results
+    }
+
     /// Data that a program has written is lost.
     pub(crate) fn lose(&self, file: &OpenFile, batch: &Batch, status: Status) {
         let bytes: usize = batch.runs.iter().map(|(_, bytes)| bytes.len()).sum();
@@ -322,18 +359,19 @@ fn note_failure(file: &OpenFile, status: &Status) {
 }
 
 /// The result of each run.
-async fn write_all(
-    storage: &StorageClient,
-    file: &OpenFile,
-    runs: &[(u64, SharedBuf)],
-) -> Vec<(usize, Result<(), Status>)> {
+async fn write_to(storage: &StorageClient, top: &Top<'_>, runs: &[(u64, SharedBuf)]) -> Results {
+    for (offset, data) in runs {
+        if let Err(status) = top.prepare(storage, *offset, data.len()).await {
+            return fail_all(runs, &status);
+        }
+    }
     if let [(offset, data)] = runs {
-        let written = storage.write(file.inode, &file.layout, *offset, data.clone());
+        let written = storage.write(top.id, top.layout(), *offset, data.clone());
         return vec![(0, written.await)];
     }
     let ranges = runs.iter().map(|(offset, data)| WriteRange {
-        inode: file.inode,
-        layout: &file.layout,
+        inode: top.id,
+        layout: top.layout(),
         offset: *offset,
         data: data.clone(),
     });
@@ -342,6 +380,12 @@ async fn write_all(
         results.push((written.index, written.result));
     }
     results
+}
+
+fn fail_all(runs: &[(u64, SharedBuf)], status: &Status) -> Results {
+    (0..runs.len())
+        .map(|index| (index, Err(status.clone())))
+        .collect()
 }
 
 /// From the first byte of a batch to the last.

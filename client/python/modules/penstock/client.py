@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from types import TracebackType
 from typing import IO, TYPE_CHECKING, Any, NamedTuple, TypeVar
 
-from penstock import _cluster, _core, _process, _stat
+from penstock import _cluster, _core, _filesets, _process, _stat
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer, StrOrBytesPath, WriteableBuffer
@@ -57,7 +57,7 @@ class Refreshed(NamedTuple):
     left_out: int
 
 
-class Client:
+class Client(_filesets.Filesets):
     """The files of a cluster.
 
     Paths start at the root of the file system, with or without a slash. Permissions are checked for the user of this
@@ -93,6 +93,7 @@ class Client:
         self._managers = list(managers)
         self._key = key
         self._core = _core.Cluster(self._managers, key, f"Python on {socket.gethostname()}")
+        self._filesets = _core.Filesets(self._core)
 
     def __reduce__(self) -> tuple[object, ...]:
         return _connect, (self._managers, self._key)

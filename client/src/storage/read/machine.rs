@@ -26,6 +26,7 @@ use smallvec::SmallVec;
 use types::{
     capability::Capability,
     chunk::ChunkId,
+    extension::Tag,
     id::{InodeId, NodeId, TargetId},
     layout::{ChunkRange, Layout},
     routing::RoutingInfo,
@@ -113,6 +114,8 @@ pub(super) struct Attempt<M> {
     pub(super) part: PartId,
     pub(super) item: ReadItem,
     pub(super) purpose: Purpose,
+    /// See `Layout::for_frozen`.
+    pub(super) is_frozen: bool,
     /// `None` if it needs a new buffer.
     pub(super) into: Option<M>,
     pub(super) ticket: ReadTicket,
@@ -339,6 +342,7 @@ impl<M: Memory> Machine<M> {
             part: id,
             item,
             purpose,
+            is_frozen: part.wanted.layout.extensions.has(Tag::FROZEN),
             into: None,
             ticket,
             used: world.map.version,

@@ -89,6 +89,8 @@ struct Content {
     until: Instant,
     /// Whether the node has to verify the bytes.
     is_verified: bool,
+    /// The value of `Tag::FROZEN`.
+    frozen: [u64; 4],
 }
 
 impl Shared {
@@ -227,9 +229,14 @@ impl Request<'_> {
             program,
             until,
             is_verified,
+            frozen,
         } = self.content();
         if !is_verified {
             caller.extensions = shared.reader.client_verifies.clone();
+        }
+        if frozen != [0; 4] {
+            let marked = caller.extensions.set(Tag::FROZEN, &frozen);
+            marked.expect("a read has one other extension");
         }
         let (map, count) = (shared.routing.current(), reads.len());
         let request = ReadRequest {
@@ -285,6 +292,7 @@ impl Request<'_> {
             program: None,
             until: self.sent + self.shared.options.read_attempt,
             is_verified: false,
+            frozen: [0; 4],
         };
         for (place, attempt) in (0..).zip(attempts.iter_mut().flatten()) {
             content.reads.push(ReadItem {
@@ -293,6 +301,9 @@ impl Request<'_> {
             });
             content.until = content.until.min(attempt.until());
             content.is_verified |= attempt.purpose == Purpose::Verify;
+            if let Some(word) = content.frozen.get_mut(usize::from(place / 64)) {
+                *word |= u64::from(attempt.is_frozen) << (place % 64);
+            }
             content.destinations.push(match attempt.into.take() {
                 Some(Destination::Buffer(buf)) => buf,
                 Some(Destination::Program(into)) => {

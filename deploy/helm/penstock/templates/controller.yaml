@@ -24,7 +24,7 @@ spec:
           volumeMounts:
             - {name: socket, mountPath: /csi}
             - {name: key, mountPath: /etc/penstock, readOnly: true}
-        {{- range $sidecar := list "provisioner" "resizer" }}
+        {{- range $sidecar := list "provisioner" "resizer" (ternary "snapshotter" "" .Values.snapshots) | compact }}
         - name: {{ $sidecar }}
           image: {{ index $.Values.sidecars $sidecar | quote }}
           {{- include "penstock.unprivileged" $ | nindent 10 }}
@@ -37,7 +37,7 @@ spec:
             - --kube-api-burst=200
             {{- if eq $sidecar "provisioner" }}
             - --extra-create-metadata
-            {{- else }}
+            {{- else if eq $sidecar "resizer" }}
             # Volumes grow while they are used, so it need not watch all pods.
             - --handle-volume-inuse-error=false
             {{- end }}
@@ -65,6 +65,11 @@ rules:
   - {apiGroups: [""], resources: [events], verbs: [list, watch, create, update, patch]}
   - {apiGroups: [""], resources: [nodes], verbs: [get, list, watch]}
   - {apiGroups: [storage.k8s.io], resources: [storageclasses, csinodes, volumeattributesclasses], verbs: [get, list, watch]}
+  {{- if .Values.snapshots }}
+  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotclasses, volumesnapshots], verbs: [get, list, watch]}
+  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents], verbs: [get, list, watch, update, patch]}
+  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents/status], verbs: [update, patch]}
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

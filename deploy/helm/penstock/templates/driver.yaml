@@ -25,3 +25,13 @@ parameters:
   {{ $name }}: {{ ternary (int64 $value) $value (kindIs "float64" $value) | quote }}
   {{- end }}
 {{- end }}
+{{- if .Values.snapshots }}
+---
+apiVersion: snapshot.storage.k8s.io/v1
+kind: VolumeSnapshotClass
+metadata:
+  name: {{ include "penstock.className" . | quote }}
+  labels: {{- include "penstock.labels" (list . "driver") | nindent 4 }}
+driver: {{ .Values.driverName }}
+deletionPolicy: Delete
+{{- end }}

@@ -256,11 +256,7 @@ fn what_is_cut_off_or_unknown_is_refused() {
             }
         }
     }
-    for code in [
-        Code::FUSE_COPY_FILE_RANGE,
-        Code::FUSE_POLL,
-        Code::FUSE_DESTROY,
-    ] {
+    for code in [Code::FUSE_BMAP, Code::FUSE_POLL, Code::FUSE_DESTROY] {
         let bytes = with_code(recorded("LOOKUP"), code);
         assert!(matches!(Message::parse(&bytes), Err(Refused::Unknown(_))));
     }

@@ -20,7 +20,8 @@ pub const CHUNK_SIZE_MIN: u32 = 64 << 10;
 /// See `CHUNK_SIZE_MIN`.
 pub const CHUNK_SIZE_MAX: u32 = 64 << 20;
 /// The longest file. It is the limit for u32 chunk indexes with the smallest chunk size, and far below i64::MAX.
-pub const FILE_LENGTH_MAX: u64 = (CHUNK_SIZE_MIN as u64) << 32;
+/// The last index is that of `ChunkId::marker`.
+pub const FILE_LENGTH_MAX: u64 = CHUNK_SIZE_MIN as u64 * u32::MAX as u64;
 /// The widest stripe. It limits the size of the permutation that readers compute.
 pub const STRIPE_SIZE_MAX: u32 = 4096;
 

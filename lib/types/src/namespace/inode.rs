@@ -11,6 +11,7 @@ use crate::{
     codec::{DecodeError, Versioned},
     extension::{Extensions, Tag, TooNew},
     id::{ClientId, InodeId},
+    layer::Stack,
     version::TruncateVersion,
 };
 
@@ -231,6 +232,11 @@ impl InodeFlags {
     pub const HAS_EXTRAS: Self = Self(32);
     /// The inode belongs to a data set that is uploaded too, so programs can remove or replace it (protocol DS22).
     pub const REPLACEABLE: Self = Self(64);
+    /// Updates of the top layer may arrive although the file has no session: a writer was lost, or has left an update whose outcome is
+    /// unknown. Only a seal ends this (protocol SN2).
+    pub const MAY_BE_WRITTEN: Self = Self(128);
+    /// The inode is `.snapshots` or lies below it, so programs cannot change it (protocol SN8).
+    pub const IN_SNAPSHOT: Self = Self(256);
 
     /// Whether all of `flags` are set.
     pub fn contains(self, flags: Self) -> bool {
@@ -386,7 +392,44 @@ impl Inode {
 
     /// The extensions that a new inode gets from this directory.
     pub fn inherited(&self) -> Extensions {
-        self.extensions.only(Tag::OUTER_TREE)
+        self.extensions.only(&[Tag::OUTER_TREE, Tag::FILESETS])
+    }
+
+    /// Whether it is a file that is not ordinary (protocol LY1).
+    pub fn has_layers(&self) -> bool {
+        self.extensions.has(Tag::LAYERS)
+    }
+
+    /// The layers of a file; none for other inodes. If they cannot be decoded, the result is not `Stack::is_valid`.
+    pub fn stack(&self) -> Stack {
+        match self.extensions.get(Tag::LAYERS) {
+            Ok(Some(stack)) => stack,
+            Ok(None) if self.kind() == FileKind::File => Stack::ordinary(self.id),
+            Ok(None) => Stack::default(),
+            Err(_) => Stack {
+                version: u64::MAX,
+                ..Stack::default()
+            },
+        }
+    }
+
+    /// Whether it is in a fileset, or has been.
+    pub fn has_filesets(&self) -> bool {
+        self.extensions.has(Tag::FILESETS)
+    }
+
+    /// See `InodeFlags::IN_SNAPSHOT`.
+    pub fn is_in_snapshot(&self) -> bool {
+        self.flags.contains(InodeFlags::IN_SNAPSHOT)
+    }
+
+    /// See `Tag::GENERATION`.
+    pub fn generation(&self) -> u64 {
+        self.extensions
+            .get(Tag::GENERATION)
+            .ok()
+            .flatten()
+            .unwrap_or(0)
     }
 
     /// See `InodeFlags::REPLACEABLE`.

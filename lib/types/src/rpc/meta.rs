@@ -1,47 +1,26 @@
 //! The methods and messages of the metadata service. Names are bytes, because Linux does not define an encoding.
 //! Retries of changes with the same `Caller::request` take effect only once (protocol N2).
 
+mod attributes;
 mod checks;
 mod data_sets;
 mod deferred;
+mod files;
+mod filesets;
 mod leases;
 mod limits;
+mod names;
 mod peers;
 mod publishing;
 mod trees;
 
-use serde::{Deserialize, Serialize};
-
-pub use self::{
-    checks::{Correction, FileState, MarkLackingRequest, UsageReply, UsageRequest},
-    data_sets::{
-        AddDataSetRequest, BindUploadRequest, ChangeDataSetRequest, CheckUploadReply,
-        CheckUploadRequest, CountUseRequest, DataSetChange, Described, IMPORTED_MAX, ImportReply,
-        ImportRequest, LISTED_MAX, ListObjectsReply, ListObjectsRequest, ListRemovedReply,
-        ListUploadedReply, ListUploadedRequest, ListedObject, NoteUploadRequest, PruneRequest,
-        PublishCopyRequest, inodes_needed,
-    },
-    deferred::{DeferredAttributes, Ownership},
-    leases::{Away, FollowReply, FollowRequest, GiveBackRequest, ReclaimRequest, StillOpen},
-    limits::{
-        CacheUse, RecountReply, RecountRequest, ReserveRequest, Reserved, SetLimitsRequest,
-        USES_MAX,
-    },
-    peers::{
-        AdmitRequest, AskRequest, Changer, DoneRequest, Ending, Reader, RecallReply, RecallRequest,
-        RecallWait, TellRequest,
-    },
-    publishing::{CreateUnnamedRequest, PublishRequest, UNNAMED_MAX},
-    trees::{InnerTree, ProvideTreeRequest, RaiseLimitsRequest, TreeLimits},
-};
 use crate::{
     capability::Capability,
-    cluster::layout::Layout,
-    id::{ChainId, ChainTableId, InodeId, LockOwner, SessionId},
+    fileset::{FilesetInfo, SnapshotInfo},
+    id::InodeId,
     namespace::{
         data_set::{DataSet, DataSetUse},
-        dentry::Dentry,
-        inode::{Inode, InodeFlags, Modified, SpecialKind},
+        inode::Inode,
         limit::{LimitId, LimitedDirectory},
         lock::FileLock,
         upload::Upload,
@@ -51,7 +30,48 @@ use crate::{
         callers::{ADMINS, CLIENTS, META, MOVERS, VIEWERS},
         methods,
     },
-    version::TruncateVersion,
+};
+
+pub use self::{
+    attributes::{
+        AttrChange, InodeRequest, LayoutWish, SetAttrRequest, SetLayoutRequest, SetTime,
+        SetXattrRequest, StatFsReply, XattrMode, XattrRequest,
+    },
+    checks::{Correction, FileState, MarkLackingRequest, UsageReply, UsageRequest},
+    data_sets::{
+        AddDataSetRequest, BindUploadRequest, ChangeDataSetRequest, CheckUploadReply,
+        CheckUploadRequest, CountUseRequest, DataSetChange, Described, IMPORTED_MAX, ImportReply,
+        ImportRequest, LISTED_MAX, ListObjectsReply, ListObjectsRequest, ListRemovedReply,
+        ListUploadedReply, ListUploadedRequest, ListedObject, NoteUploadRequest, PruneRequest,
+        PublishCopyRequest, inodes_needed,
+    },
+    deferred::{DeferredAttributes, Ownership},
+    files::{
+        CapabilityRequest, CloseRequest, GetLockRequest, LackingReply, LayerCapabilityRequest,
+        LengthReport, ListLackingRequest, LockChange, OpenRequest, RunRequest, SetLockRequest,
+        ShareRequest, SyncRequest, ThawRequest,
+    },
+    filesets::{
+        At, AtDirectory, CloneKind, CloneProgress, CloneRequest, DiffEntry, DiffPage, DiffRequest,
+        Difference, FilesetChange, FilesetPage, FilesetsRequest, ProvideCloneRequest,
+        RestoreTrashRequest, Restored, SnapshotPage, TrashPage, TrashRequest,
+    },
+    leases::{Away, FollowReply, FollowRequest, GiveBackRequest, ReclaimRequest, StillOpen},
+    limits::{
+        CacheUse, RecountReply, RecountRequest, ReserveRequest, Reserved, SetLimitsRequest,
+        USES_MAX,
+    },
+    names::{
+        ChangedNames, CreateReply, CreateRequest, Hold, LinkRequest, MakeNodeRequest, MkdirRequest,
+        NAMES_MAX, NameRequest, NamesRequest, NewName, ReadDirEntry, ReadDirReply, ReadDirRequest,
+        RenameMode, RenameRequest, SymlinkRequest, UnlinkRequest,
+    },
+    peers::{
+        AdmitRequest, AskRequest, Changer, DoneRequest, Ending, Reader, RecallReply, RecallRequest,
+        RecallWait, TellRequest,
+    },
+    publishing::{CreateUnnamedRequest, PublishRequest, UNNAMED_MAX},
+    trees::{InnerTree, ProvideTreeRequest, RaiseLimitsRequest, TreeLimits},
 };
 
 methods! { Meta:
@@ -236,501 +256,41 @@ methods! { Meta:
     RaiseLimits = 100, "meta.raise_limits", RaiseLimitsRequest => Option<InnerTree>, by CLIENTS;
     /// Like `RemoveTree`. Returns false and changes nothing if no inner tree has this name.
     RemoveInnerTree = 101, "meta.remove_inner_tree", NameRequest => bool, by CLIENTS;
-}
-
-/// The most names in a request of `LookupAll`.
-pub const NAMES_MAX: usize = 256;
-
-/// Refers to several names in a directory.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NamesRequest {
-    /// The directory.
-    pub parent: InodeId,
-    /// The names in it.
-    pub names: Vec<Vec<u8>>,
-}
-
-/// Refers to a name in a directory.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NameRequest {
-    /// The directory.
-    pub parent: InodeId,
-    /// The name in it.
-    pub name: Vec<u8>,
-}
-
-/// Refers to an inode.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct InodeRequest {
-    /// The inode.
-    pub inode: InodeId,
-}
-
-/// Requests a capability.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CapabilityRequest {
-    /// The file.
-    pub inode: InodeId,
-    /// The client is about to write. So the file loses its setuid bit and similar privileges now.
-    pub writes: bool,
-}
-
-/// Requests a page of the files that have lost chunks.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ListLackingRequest {
-    /// The last file of the previous page.
-    pub after: Option<InodeId>,
-}
-
-/// A page of the files that have lost chunks.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LackingReply {
-    /// The files, with their paths at the time of the restore.
-    pub files: Vec<(InodeId, Vec<u8>)>,
-    /// Whether there are more files.
-    pub more: bool,
-}
-
-/// Refers to an extended attribute.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct XattrRequest {
-    /// The inode that has it.
-    pub inode: InodeId,
-    /// The name, including its namespace, as in `user.origin`.
-    pub name: Vec<u8>,
-}
-
-/// How setxattr(2) treats existing and missing attributes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum XattrMode {
-    /// Sets the attribute in any case.
-    Any,
-    /// XATTR_CREATE: fails if the attribute exists.
-    Create,
-    /// XATTR_REPLACE: fails if the attribute does not exist.
-    Replace,
-}
-
-/// Sets an extended attribute.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SetXattrRequest {
-    /// The inode.
-    pub inode: InodeId,
-    /// The name, including its namespace.
-    pub name: Vec<u8>,
-    /// The value: any bytes.
-    pub value: Vec<u8>,
-    /// How existing and missing attributes are treated.
-    pub mode: XattrMode,
-}
-
-/// Sets the layout of files that are created in a directory from now on. New subdirectories inherit it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SetLayoutRequest {
-    /// The directory.
-    pub inode: InodeId,
-    /// `None` stands for the configuration of the metadata server.
-    pub layout: Option<LayoutWish>,
-}
-
-/// The wanted values of a directory's layout. For the others the current ones are kept, or those of the metadata
-/// server's configuration are used.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LayoutWish {
-    /// The chain table, which determines the chains and thereby the disks.
-    pub table: Option<ChainTableId>,
-    /// Bytes per chunk, a power of two.
-    pub chunk_size: Option<u32>,
-    /// How many chains each file is spread over.
-    pub stripe_size: Option<u32>,
-}
-
-/// Takes or releases a lock.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SetLockRequest {
-    /// The file.
-    pub inode: InodeId,
-    /// The owner of the lock.
-    pub owner: LockOwner,
-    /// The requested change.
-    pub change: LockChange,
-    /// A program gets the refusal. So the server first asks the clients in the way whether they have closed the file (protocol LE14).
-    pub is_last_attempt: bool,
-}
-
-/// A change of an owner's locks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum LockChange {
-    /// Takes a lock. It replaces the owner's locks in its range.
-    Lock(FileLock),
-    /// Releases all bytes from the first to the last one.
-    Unlock(u64, u64),
-}
-
-/// Requests a conflicting lock.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GetLockRequest {
-    /// The file.
-    pub inode: InodeId,
-    /// The owner. Its own locks do not conflict.
-    pub owner: LockOwner,
-    /// The lock that the owner wants to take.
-    pub lock: FileLock,
-}
-
-/// A new value for a time.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum SetTime {
-    /// The current time of the server.
-    Now,
-    /// Nanoseconds since 1970.
-    At(i64),
-}
-
-/// Which attributes to change.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AttrChange {
-    /// Permission bits.
-    pub mode: Option<u32>,
-    /// Owner.
-    pub uid: Option<u32>,
-    /// Group.
-    pub gid: Option<u32>,
-    /// The length. This truncates or extends the file.
-    pub length: Option<u64>,
-    /// Access time.
-    pub atime: Option<SetTime>,
-    /// Modification time.
-    pub mtime: Option<SetTime>,
-    /// The flags among `InodeFlags::PROTECTING`. A request with them changes nothing else.
-    pub flags: Option<InodeFlags>,
-}
-
-/// Changes attributes.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SetAttrRequest {
-    /// The inode.
-    pub inode: InodeId,
-    /// The new attributes.
-    pub change: AttrChange,
-    /// The write session, if the request is for an open file. ftruncate(2) needs no permission.
-    pub session: Option<SessionId>,
-}
-
-/// Creates or opens a file.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CreateRequest {
-    /// The directory.
-    pub parent: InodeId,
-    /// The name. Empty for a file without a name (O_TMPFILE), which needs a session and ends with it, unless it gets a name by
-    /// then.
-    pub name: Vec<u8>,
-    /// The permission bits that the program requested.
-    pub mode: u32,
-    /// The program's umask. It is ignored if the directory has a default ACL.
-    pub umask: u32,
-    /// O_EXCL: fails if the name exists.
-    pub exclusive: bool,
-    /// Opens the file for writing with this session.
-    pub session: Option<SessionId>,
-    /// The layout to use instead of the one of the directory.
-    pub layout: Option<Layout>,
-}
-
-/// The result of `Create`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CreateReply {
-    /// The file.
-    pub inode: Inode,
-    /// If this request has created the file: the directory as it is afterwards.
-    pub directory: Option<Inode>,
-}
-
-impl CreateReply {
-    /// Whether this request has created the file.
-    pub fn created(&self) -> bool {
-        self.directory.is_some()
-    }
-}
-
-/// The result of an operation that has added a name.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NewName {
-    /// The inode that the name refers to.
-    pub inode: Inode,
-    /// The directory as it is after the change.
-    pub directory: Inode,
-}
-
-/// The result of an operation that removes or moves names.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ChangedNames {
-    /// The directories of the names as they are after the change. One, if both names of a rename are in it.
-    pub directories: Vec<Inode>,
-    /// The inodes that had one of the names before. Their attributes have changed.
-    pub inodes: Vec<InodeId>,
-    /// The file that has lost its last name and is kept because the request contains a `Hold` for it.
-    pub held: Option<InodeId>,
-}
-
-/// Opens a file. For O_TRUNC the client sends a `SetAttr` afterwards.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OpenRequest {
-    /// The inode.
-    pub inode: InodeId,
-    /// Open for reading. This checks the read permission.
-    pub read: bool,
-    /// Open for writing with this session.
-    pub session: Option<SessionId>,
-}
-
-/// Opens a file to run it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RunRequest {
-    /// The file.
-    pub inode: InodeId,
-    /// The session.
-    pub session: SessionId,
-}
-
-/// A writer's report about a file's length (protocol L3).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LengthReport {
-    /// The highest offset that was written.
-    pub end: u64,
-    /// The truncate version that the writer has seen.
-    pub truncate_version: TruncateVersion,
-    /// There may be data beyond `end`, but the writer does not know it, because a write has failed, or a truncate by another client may
-    /// have cut that data. The chains are asked for the length.
-    pub ask_chains: bool,
-    /// The writes may have created or filled holes, so the data in the chunks has to be counted.
-    pub count_holes: bool,
-    /// The modification time.
-    pub modified: Modified,
-    /// What programs have set without a request of its own.
-    pub attributes: Option<DeferredAttributes>,
-}
-
-/// Ends a write session.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CloseRequest {
-    /// The file.
-    pub inode: InodeId,
-    /// The session.
-    pub session: SessionId,
-    /// The writer's report; `None` when nothing was written. With a report, mtime and ctime are set.
-    pub length: Option<LengthReport>,
-    /// The program may still use the file. If the file has no name any more, only the report counts and the session goes
-    /// on: its end would remove the data. A report with an old truncate version is refused, and the session goes on too.
-    pub keeps_removed: bool,
-}
-
-/// Reports a length.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SyncRequest {
-    /// The file.
-    pub inode: InodeId,
-    /// The write session; `None` for a file that was opened for reading, for which fsync is allowed too.
-    pub session: Option<SessionId>,
-    /// The writer's report; `None` when nothing was written since the last one.
-    pub length: Option<LengthReport>,
-    /// Wait until everything is durable (fsync).
-    pub durable: bool,
-}
-
-/// Creates a directory.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MkdirRequest {
-    /// The parent directory.
-    pub parent: InodeId,
-    /// The name.
-    pub name: Vec<u8>,
-    /// The permission bits that the program requested.
-    pub mode: u32,
-    /// The program's umask. It is ignored if the parent has a default ACL.
-    pub umask: u32,
-}
-
-/// Creates a symlink.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SymlinkRequest {
-    /// The directory.
-    pub parent: InodeId,
-    /// The name.
-    pub name: Vec<u8>,
-    /// The path that it contains.
-    pub target: Vec<u8>,
-}
-
-/// Creates a fifo, a socket or a device.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MakeNodeRequest {
-    /// The directory.
-    pub parent: InodeId,
-    /// The name.
-    pub name: Vec<u8>,
-    /// The permission bits that the program requested.
-    pub mode: u32,
-    /// The program's umask. It is ignored if the directory has a default ACL.
-    pub umask: u32,
-    /// The kind of special file.
-    pub kind: SpecialKind,
-    /// The device number, as in `InodeData::Special`.
-    pub device: u32,
-}
-
-/// Adds a name to an inode.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LinkRequest {
-    /// The inode. It must not be a directory.
-    pub inode: InodeId,
-    /// If the file has no name: the session that keeps it.
-    pub session: Option<SessionId>,
-    /// The directory of the new name.
-    pub parent: InodeId,
-    /// The new name.
-    pub name: Vec<u8>,
-}
-
-/// Keeps a file that loses its last name until the session is closed, because the calling client has it open (protocol
-/// N6).
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hold {
-    /// The session to store if the file that loses its last name is one of `inodes`.
-    pub session: SessionId,
-    /// Files that the client has open.
-    pub inodes: Vec<InodeId>,
-    /// The file that the client expects to remove. Its programs cannot open this file until the reply has arrived. Before another file is
-    /// removed, the client is asked like all others (protocol DU8).
-    pub expected: Option<InodeId>,
-}
-
-/// Removes a name.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct UnlinkRequest {
-    /// The directory.
-    pub parent: InodeId,
-    /// The name.
-    pub name: Vec<u8>,
-    /// Keeps the removed file if the client has it open. `None` if the client has no file open, and expects none.
-    pub hold: Option<Hold>,
-}
-
-/// How rename treats the new name (renameat2(2)).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum RenameMode {
-    /// Replaces an existing file or empty directory.
-    Replace,
-    /// RENAME_NOREPLACE: fails if the new name exists.
-    NoReplace,
-    /// RENAME_EXCHANGE: exchanges the two names, which must both exist.
-    Exchange,
-    /// RENAME_WHITEOUT: like `Replace`, but the old name gets a whiteout, with which an overlay marks a removed file.
-    ReplaceAndWhiteout,
-    /// The same with RENAME_NOREPLACE.
-    NoReplaceAndWhiteout,
-}
-
-impl RenameMode {
-    /// Whether what has the new name is removed.
-    pub fn replaces(self) -> bool {
-        matches!(self, Self::Replace | Self::ReplaceAndWhiteout)
-    }
-
-    /// Whether the old name gets a whiteout.
-    pub fn leaves_whiteout(self) -> bool {
-        matches!(self, Self::ReplaceAndWhiteout | Self::NoReplaceAndWhiteout)
-    }
-}
-
-/// Renames a file or directory.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RenameRequest {
-    /// The old directory.
-    pub parent: InodeId,
-    /// The old name.
-    pub name: Vec<u8>,
-    /// The new directory.
-    pub new_parent: InodeId,
-    /// The new name.
-    pub new_name: Vec<u8>,
-    /// How the new name is treated.
-    pub mode: RenameMode,
-    /// Keeps the replaced file if the client has it open. `None` if the client has no file open, and expects none.
-    pub hold: Option<Hold>,
-}
-
-/// Requests a page of a directory.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReadDirRequest {
-    /// The directory.
-    pub inode: InodeId,
-    /// Return the names after this one; empty for the first page. This works as a stable cursor, because entries are
-    /// sorted in byte order.
-    pub after: Vec<u8>,
-    /// The most entries to return.
-    pub limit: u32,
-    /// Return the inodes as well (readdirplus).
-    pub attributes: bool,
-}
-
-/// An entry in a page of a directory.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReadDirEntry {
-    /// The name.
-    pub name: Vec<u8>,
-    /// The directory entry.
-    pub dentry: Dentry,
-    /// The inode, if it was requested. Files can have none while another client writes one of them (protocol DU2).
-    pub inode: Option<Inode>,
-}
-
-/// A page of a directory. The client adds `.` and `..`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReadDirReply {
-    /// The entries in byte order of their names.
-    pub entries: Vec<ReadDirEntry>,
-    /// Whether there are more entries.
-    pub more: bool,
-    /// The parent directory, for `..`.
-    pub parent: InodeId,
-}
-
-/// The result of statfs(2). Sizes are divided by the number of replicas.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StatFsReply {
-    /// Total bytes.
-    pub capacity_bytes: u64,
-    /// The free bytes of all disks.
-    pub free_bytes: u64,
-    /// The part of them that new files can use if their directory has no layout. A chain takes no more than its fullest disk.
-    pub available_bytes: u64,
-    /// The approximate number of inodes.
-    pub inode_count: u64,
-    /// Chains that may soon refuse new chunks, because one of their disks is nearly full.
-    pub full_chains: Vec<ChainId>,
-    /// Chains with a disk that could be full within seconds. They include `full_chains`.
-    pub filling_chains: Vec<ChainId>,
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn directories_need_inodes_too() {
-        let needed = |keys: &[&str]| {
-            let object = |key: &&str| ListedObject {
-                key: (*key).to_owned(),
-                length: 0,
-                etag: String::new(),
-                modified_ns: 0,
-            };
-            inodes_needed(&keys.iter().map(object).collect::<Vec<_>>())
-        };
-        assert_eq!(needed(&[]), 0);
-        assert_eq!(needed(&["a", "b"]), 2);
-        // The files b, d, e and f, and the directories a, a/c and b.
-        assert_eq!(needed(&["a/", "a/b", "a/c/d", "a/c/e", "b/f"]), 7);
-    }
+    /// Gives a file a top layer that the caller may write (protocol LY6).
+    Thaw = 102, "meta.thaw", ThawRequest => Inode, by CLIENTS;
+    /// copy_file_range(2): gives the layers of one file to another one (protocol LY11). Returns the destination. `None` if the bytes have
+    /// to be copied.
+    ShareLayers = 103, "meta.share_layers", ShareRequest => Option<Inode>, by CLIENTS;
+    /// Like `GetCapability`, for a layer of a file (protocol LY10).
+    GetLayerCapability = 104, "meta.get_layer_capability", LayerCapabilityRequest => Option<Capability>, by CLIENTS;
+    /// Whether a file, a snapshot or the trash has the layer with this id.
+    IsLayerUsed = 105, "meta.is_layer_used", InodeRequest => bool, by ADMINS;
+    /// Makes a directory a fileset if it is none, and changes its settings (protocol VO1). The text becomes its label.
+    SetFileset = 106, "meta.set_fileset", At<(FilesetChange, String)> => FilesetInfo, by CLIENTS;
+    /// The fileset whose top this directory is.
+    GetFileset = 107, "meta.get_fileset", At<()> => Option<FilesetInfo>, by CLIENTS;
+    /// Makes the top of a fileset an ordinary directory again.
+    RemoveFileset = 108, "meta.remove_fileset", At<()> => (), by CLIENTS;
+    /// A page of the filesets.
+    ListFilesets = 109, "meta.list_filesets", FilesetsRequest => FilesetPage, by VIEWERS;
+    /// Takes a snapshot with this name of a fileset (protocol SN1).
+    CreateSnapshot = 110, "meta.create_snapshot", At<Vec<u8>> => SnapshotInfo, by CLIENTS;
+    /// Removes the snapshot with this name (protocol SN7).
+    RemoveSnapshot = 111, "meta.remove_snapshot", At<Vec<u8>> => (), by CLIENTS;
+    /// A page of the snapshots of a fileset whose names follow this one.
+    ListSnapshots = 112, "meta.list_snapshots", At<Vec<u8>> => SnapshotPage, by CLIENTS;
+    /// Compares a page of one directory at two times (protocol SN11).
+    DiffSnapshots = 113, "meta.diff_snapshots", At<DiffRequest> => DiffPage, by CLIENTS;
+    /// Makes a clone in a directory, or begins one that takes several steps (protocol CL1).
+    BeginClone = 114, "meta.begin_clone", At<CloneRequest> => CloneProgress, by CLIENTS;
+    /// The next step of the clone with this id (protocol CL6).
+    ContinueClone = 115, "meta.continue_clone", At<InodeId> => CloneProgress, by CLIENTS;
+    /// A page of what was removed from a directory (protocol TS3).
+    ListTrash = 116, "meta.list_trash", At<TrashRequest> => TrashPage, by CLIENTS;
+    /// Gives removed files and directories their names back.
+    RestoreTrash = 117, "meta.restore_trash", At<RestoreTrashRequest> => Restored, by CLIENTS;
+    /// Like `ListTrash`, and removes the entries of the page for good.
+    EmptyTrash = 118, "meta.empty_trash", At<TrashRequest> => TrashPage, by CLIENTS;
+    /// Like `ProvideTree`, with the content of another inner tree (protocol KU26).
+    ProvideClone = 119, "meta.provide_clone", ProvideCloneRequest => InnerTree, by CLIENTS;
 }

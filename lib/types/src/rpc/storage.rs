@@ -53,6 +53,30 @@ methods! { Storage:
     ListTargets = 17, "storage.list_targets", () => Vec<(DiskIndex, TargetId)>, by ADMINS;
     /// Mover to a node: how full its working disks are (DS10).
     GetDiskUse = 18, "storage.get_disk_use", () => Vec<DiskUse>, by MOVERS;
+    /// Metadata server to head: ends all updates of layers. Returns the last chunk of each (LY4).
+    SealLayers = 19, "storage.seal_layers", SealRequest => Vec<Option<LastChunk>>, by META;
+}
+
+/// How far a layer is on a chain. The number is the version of its marker.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Marker {
+    /// Its chunks do not change any more.
+    Sealed = 1,
+    /// They can be removed, and a missing one is no hole.
+    Retired = 2,
+}
+
+/// See `SealLayers`. It can be repeated.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SealRequest {
+    /// The chain.
+    pub chain: ChainId,
+    /// The sender's chain version.
+    pub chain_version: ChainVersion,
+    /// At most `BATCH_LENGTH_MAX`.
+    pub layers: Vec<InodeId>,
+    /// What they become.
+    pub marker: Marker,
 }
 
 /// The space of a disk. Unlike what the managers know, it includes the chunks of data sets.
@@ -115,7 +139,7 @@ pub enum Guard {
     None,
     /// The chunk has no bytes at the offset of the write or behind it. Else `NotAtEnd`.
     Unwritten,
-    /// The chunk has not changed since it had this version, and for a write it exists. Else `ChunkChanged`.
+    /// The chunk has not changed since it had this version, and for a write it exists. With 0, it has never existed. Else `ChunkChanged`.
     Until(ChunkVersion),
     /// An append: the chunk ends at the offset of the write. A missing chunk ends at 0. Else `NotAtEnd`.
     AtEnd,

@@ -68,6 +68,7 @@ impl Changes {
     pub(super) fn take_facts(&mut self, fresh: InodeId, open: Option<&OpenElsewhere>) -> Vec<Fact> {
         let mut facts = std::mem::take(&mut self.facts);
         facts.retain(|fact| *fact != Fact::Inode(fresh));
+        open.inspect(|open| open.drop_unknown(&mut facts));
         self.kinds.sort_unstable();
         for index in 0..facts.len() {
             let Fact::Inode(id) = facts[index] else {

@@ -16,6 +16,7 @@ use types::{
     version::TruncateVersion,
 };
 
+use crate::ops::history::writers;
 use crate::{
     error::{MetaError, Need},
     ops::{
@@ -69,6 +70,9 @@ impl Operation for SetAttr {
             open::check_not_running(txn, ctx, &inode).await?;
             let before = inode.clone();
             set_length(txn, ctx, &mut inode, wanted).await?;
+            if open::check_not_truncating(&inode).is_err() {
+                writers::enter(txn, ctx, &inode).await?;
+            }
             resizing::store(txn, ctx, &before, &inode, Resize::Truncate).await?;
             if wanted == 0 && inode.has_extras() {
                 // An empty file cannot lack any data.

@@ -11,6 +11,7 @@ use types::{
 use crate::{
     error::MetaError,
     ops::{Context, Operation, shown},
+    rules::permission,
     store,
 };
 
@@ -33,6 +34,7 @@ impl Operation for SetLayout {
             });
         }
         let mut inode = store::inode::require(txn, request.inode, ReadMode::Serializable).await?;
+        permission::check_mutable(&inode)?;
         let InodeData::Directory { layout, .. } = &mut inode.data else {
             return Err(MetaError::NotDirectory { inode: inode.id });
         };

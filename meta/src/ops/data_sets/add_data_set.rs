@@ -5,6 +5,7 @@ use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
     data_set::{DataSet, DataSetOptions, DataSetState, Listing},
+    extension::Tag,
     id::InodeId,
     inode::{Inode, InodeData, InodeFlags},
     layout::{CHUNK_SIZE_MAX, CHUNK_SIZE_MIN},
@@ -16,7 +17,7 @@ use super::import_objects::directory_mode;
 use crate::{
     error::MetaError,
     ops::{Context, Operation, check_superuser, new_inode, resolve},
-    rules::permission::{Ownership, RIGHTS_MASK},
+    rules::permission::{self, Ownership, RIGHTS_MASK},
     store,
 };
 
@@ -54,6 +55,7 @@ impl Operation for AddDataSet {
         };
         resolve::check_name(set.name().as_bytes())?;
         let above = resolve::directory(txn, ctx.identity(), parent, ReadMode::Serializable).await?;
+        permission::check_mutable(&above)?;
         if let Some(existing) = find(txn, &set).await? {
             return change_options(txn, existing, request);
         }
@@ -67,7 +69,7 @@ impl Operation for AddDataSet {
             mode: directory_mode(set.options.mode),
             acls: types::acl::Acls::default(),
             tree: above.tree,
-            extensions: above.inherited(),
+            extensions: above.extensions.only(&[Tag::OUTER_TREE]),
         };
         let mut directory = Inode {
             nlink: 0,

@@ -16,7 +16,7 @@ use types::{
         DataSet, LeftOut, Listing, ObjectFile, SOURCE_ATTRIBUTE, STRIPE_SIZE, Source, directory_of,
     },
     dentry::{NAME_LENGTH_MAX, Name},
-    extension::Extensions,
+    extension::{Extensions, Tag},
     id::InodeId,
     inode::{FileKind, Inode, InodeData, InodeFlags, Times, WrittenBy},
     layout::{FILE_LENGTH_MAX, Layout},
@@ -219,7 +219,7 @@ impl<'a> Import<'a> {
             set,
             listing: Listing::default(),
             tree: directory.tree,
-            extensions: directory.inherited(),
+            extensions: directory.extensions.only(&[Tag::OUTER_TREE]),
             applies,
             layout: layout.ok_or(MetaError::NoChains)?,
             ids: ctx.more_inodes.iter(),
@@ -473,7 +473,7 @@ pub(crate) async fn remove_file(
     // It never gets another name. But a program may have removed it, and may have given this name to a file of its own.
     if let Some(inode) = inode.filter(|inode| inode.nlink > 0) {
         let name = last_name(key).as_bytes();
-        store::dentry::clear(txn, file.parent, name);
+        store::dentry::clear_unsaved(txn, file.parent, name);
         store::directory_times::raise(txn, file.parent, ctx.now_ns);
         let _held = unlink::drop_link(txn, ctx, inode, Name::new(file.parent, name), None).await?;
     }

@@ -253,7 +253,7 @@ async fn end(
     }
     // A data set that was never listed completely has no name.
     if inode.nlink > 0 {
-        store::dentry::clear(txn, parent, name);
+        store::dentry::clear_unsaved(txn, parent, name);
         store::directory_times::raise(txn, parent, ctx.now_ns);
         store::subdirectories::count(txn, parent, -1);
     }

@@ -11,6 +11,7 @@
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
+    extension::Tag,
     id::SessionId,
     inode::{Inode, InodeData, InodeFlags},
     layout::Layout,
@@ -22,11 +23,15 @@ use crate::{
     error::{MetaError, Need},
     ops::{
         AskedChains, Context, Operation,
+        history::writers,
         resizing::{self, Resize},
         shown,
     },
     remote::chunks::chains_of,
-    rules::{grant, grant::Use, permission, permission::Access},
+    rules::{
+        grant::{self, Use},
+        permission::{self, Access},
+    },
     store,
 };
 
@@ -137,7 +142,7 @@ pub async fn end(
     let writes = found.as_ref().is_some_and(|session| !session.runs);
     let ending = match found {
         // It wrote nothing, also if its client was lost.
-        Some(session) if session.runs => Ending::NothingWritten,
+        Some(session) if session.runs || inode.is_in_snapshot() => Ending::NothingWritten,
         _ => ending,
     };
     let usable = apply(ctx, &mut inode, ending, known)?;
@@ -156,6 +161,9 @@ pub async fn end(
         let last = !store::session::any(txn, inode.id, Some(session)).await?;
         match (last, inode.nlink) {
             (true, 0) => {
+                if uncertain && inode.extensions.has(Tag::TRASHED) {
+                    take_asked(ctx, &mut inode, Count::No)?;
+                }
                 store::unreported::clear(txn, inode.id);
                 // Readers on other clients may keep the file.
                 resizing::store(txn, ctx, &before, &inode, Resize::Close).await?;
@@ -175,6 +183,9 @@ pub async fn end(
         }
     }
     resizing::store(txn, ctx, &before, &inode, Resize::Close).await?;
+    if inode.has_filesets() {
+        Box::pin(writers::update(txn, &inode)).await?;
+    }
     Ok(inode)
 }
 
@@ -188,6 +199,7 @@ fn apply(
     let usable = apply_report(ctx, inode, ending, known)?;
     if known && !usable {
         inode.flags.set(InodeFlags::HOLES_KNOWN, false);
+        doubt(inode);
     }
     Ok(usable)
 }
@@ -227,6 +239,14 @@ fn apply_report(
     }
     note_holes(inode, report);
     Ok(!report.ask_chains)
+}
+
+/// Notes that updates of a file may still be on their way to the chains (protocol SN2).
+pub(crate) fn doubt(file: &mut Inode) {
+    file.flags.set(
+        InodeFlags::MAY_BE_WRITTEN,
+        file.data_set.is_none() && file.stack().top.is_some(),
+    );
 }
 
 /// Notes whether the writes of a report may have changed the holes.
@@ -284,6 +304,7 @@ pub(crate) fn take_asked(
     inode: &mut Inode,
     count: Count,
 ) -> Result<(), MetaError> {
+    let stack = inode.stack();
     let InodeData::File {
         length,
         truncate_version,
@@ -305,6 +326,7 @@ pub(crate) fn take_asked(
     let count = count != Count::No;
     let fits = |asked: &AskedChains| {
         asked.inode == inode.id
+            && asked.stack_version == stack.version
             && asked.truncate_version == *truncate_version
             && (asked.held.is_some() || !count)
             && content.is_none_or(|content| asked.content == Some(content))
@@ -313,6 +335,7 @@ pub(crate) fn take_asked(
         return Err(MetaError::Needs(Need::AskChains {
             inode: inode.id,
             layout: layout.clone(),
+            stack: Box::new(stack),
             truncate_version: *truncate_version,
             content,
             count,

@@ -14,6 +14,7 @@ use types::{
     session::FileSession,
 };
 
+use crate::ops::history::writers;
 use crate::{
     error::{MetaError, Need},
     leases::Opened,
@@ -36,6 +37,10 @@ impl Operation for Open {
 
     fn seen(_request: &OpenRequest, inode: &Inode) -> Vec<Fact> {
         vec![Fact::attributes(inode)]
+    }
+
+    fn is_durable(request: &OpenRequest, inode: &Inode) -> bool {
+        request.session.is_some() && needs_durable_session(inode)
     }
 
     fn written(request: &OpenRequest, inode: &Inode) -> Option<Opened> {
@@ -77,6 +82,11 @@ impl Operation for Open {
         }
         shown(txn, inode).await
     }
+}
+
+/// Whether a snapshot could take a file for one without writers if a loss of power took its new session away (protocol SN2).
+pub(crate) fn needs_durable_session(file: &Inode) -> bool {
+    file.has_filesets() && file.stack().top.is_some()
 }
 
 /// Opens an existing file for writing.
@@ -200,6 +210,10 @@ pub(crate) async fn begin_session(
     check_not_truncating(inode)?;
     check_not_foreign(txn, ctx, inode.id, session).await?;
     store_session(txn, ctx, inode.id, session);
+    // Without a top, it is entered when it gets one.
+    if inode.has_filesets() && inode.stack().top.is_some() {
+        Box::pin(writers::enter(txn, ctx, inode)).await?;
+    }
     Ok(())
 }
 

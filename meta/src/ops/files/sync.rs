@@ -12,6 +12,7 @@ use types::{
 };
 
 use super::close::{Count, can_count, note_holes, take_asked};
+use crate::ops::history::writers;
 use crate::{
     error::MetaError,
     ops::{
@@ -79,6 +80,10 @@ impl Operation for Sync {
             take_asked(ctx, &mut inode, count)?;
         }
         note_holes(&mut inode, report);
+        if report.ask_chains {
+            super::close::doubt(&mut inode);
+            writers::update(txn, &inode).await?;
+        }
         store::xattr::drop_capability(txn, &inode).await?;
         resizing::store(txn, ctx, &before, &inode, Resize::Report).await?;
         shown(txn, inode).await

@@ -15,6 +15,7 @@ use types::{
     version::TruncateVersion,
 };
 
+use crate::ops::history::writers;
 use crate::{
     error::MetaError,
     leases::Opened,
@@ -56,6 +57,10 @@ impl Operation for Create {
         })
     }
 
+    fn is_durable(request: &CreateRequest, reply: &CreateReply) -> bool {
+        request.session.is_some() && !reply.created() && open::needs_durable_session(&reply.inode)
+    }
+
     fn files(reply: &CreateReply) -> Vec<&Inode> {
         vec![&reply.inode]
     }
@@ -81,6 +86,7 @@ impl Operation for Create {
         let inode = new_inode(ctx, owner, data);
         if let Some(session) = request.session {
             open::store_session(txn, ctx, inode.id, session);
+            writers::enter(txn, ctx, &inode).await?;
         }
         let NewName { inode, directory } =
             new_name(txn, ctx, inode, directory, name, Naming::Create).await?;

@@ -50,7 +50,7 @@ impl Operation for Link {
             });
         }
         let directory = resolve::free_name(txn, ctx.identity(), *parent, name).await?;
-        if inode.tree != directory.tree {
+        if inode.tree != directory.tree || inode.is_in_snapshot() {
             return Err(MetaError::OtherTree);
         }
         if inode.nlink == 0 {

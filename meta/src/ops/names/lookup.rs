@@ -8,6 +8,7 @@ use types::{
     rpc::meta::{Lookup, LookupAll, NAMES_MAX, NameRequest, NamesRequest},
 };
 
+use crate::ops::history::view;
 use crate::{
     error::MetaError,
     ops::{Context, Operation, resolve, seen_name, shown},
@@ -53,6 +54,9 @@ impl Operation for Lookup {
             None => MetaError::NotFound { parent: *parent },
         };
         let dentry = store::dentry::load(txn, *parent, name, ReadMode::Snapshot).await?;
+        if dentry.is_none() && directory.is_in_snapshot() {
+            Box::pin(view::check_missing(txn, &directory, &[name])).await?;
+        }
         let dentry = dentry.ok_or(missing)?;
         let inode = store::inode::require(txn, dentry.inode, ReadMode::Snapshot).await?;
         shown(txn, inode).await
@@ -82,11 +86,21 @@ impl Operation for LookupAll {
             txn.prefetch(Vec::from_iter(keys.chain([store::inode::key(*parent).to_vec()])).into())
                 .await?;
         }
-        resolve::directory(txn, ctx.identity(), *parent, ReadMode::Snapshot).await?;
+        let directory =
+            resolve::directory(txn, ctx.identity(), *parent, ReadMode::Snapshot).await?;
         let mut ids = Vec::with_capacity(names.len());
         for name in names {
             let dentry = store::dentry::load(txn, *parent, name, ReadMode::Snapshot).await?;
             ids.push(dentry.map(|dentry| dentry.inode));
+        }
+        if directory.is_in_snapshot() {
+            let missing = names.iter().zip(&ids).filter(|(_, id)| id.is_none());
+            view::check_missing(
+                txn,
+                &directory,
+                &Vec::from_iter(missing.map(|(name, _)| name.as_slice())),
+            )
+            .await?;
         }
         store::inode::prefetch(txn, ids.iter().flatten().copied()).await?;
         let mut found = vec![None; ids.len()];

@@ -3,6 +3,7 @@
 use async_trait::async_trait;
 use kv::Transaction;
 use types::{
+    dentry::Name,
     inode::{FileKind, InodeData},
     lease::Fact,
     rpc::meta::{Mkdir, MkdirRequest, NewName},
@@ -10,7 +11,7 @@ use types::{
 
 use crate::{
     error::MetaError,
-    ops::{Context, Operation, naming::Naming, new_inode, new_name, resolve, seen_name},
+    ops::{Context, Operation, naming::Naming, new_inode, new_name, resolve, seen_name, snapshots},
     rules::permission,
     store,
 };
@@ -27,9 +28,13 @@ impl Operation for Mkdir {
     fn seen(request: &MkdirRequest, made: &NewName) -> Vec<Fact> {
         let inodes = [&made.inode, &made.directory];
         let mut seen = seen_name(request.parent, &request.name, &inodes);
-        // The new directory has no names.
-        seen.push(Fact::Names(made.inode.id));
+        // The new directory has no names, unless it is a snapshot.
+        seen.extend((!made.inode.is_in_snapshot()).then_some(Fact::Names(made.inode.id)));
         seen
+    }
+
+    fn is_durable(_request: &MkdirRequest, made: &NewName) -> bool {
+        made.inode.is_in_snapshot()
     }
 
     async fn run(
@@ -43,7 +48,12 @@ impl Operation for Mkdir {
             mode,
             umask,
         } = request;
-        let directory = resolve::free_name(txn, ctx.identity(), *parent, name).await?;
+        let directory = match resolve::free_name(txn, ctx.identity(), *parent, name).await {
+            Err(MetaError::InSnapshot) => {
+                return Box::pin(snapshots::mkdir(txn, ctx, Name::new(*parent, name))).await;
+            }
+            found => found?,
+        };
         let (who, kind) = (ctx.identity(), FileKind::Directory);
         let owner = permission::of_new(who, &directory, kind, *mode, *umask);
         let layout = match &directory.data {

@@ -14,6 +14,7 @@ use types::{
     rpc::meta::{ReadDir, ReadDirEntry, ReadDirReply, ReadDirRequest},
 };
 
+use crate::ops::history::view;
 use crate::{
     error::MetaError,
     ops::{Context, Operation, Reading, shown},
@@ -80,7 +81,7 @@ impl Operation for ReadDir {
                 PAGE_MAX
             },
         );
-        let (named, more) = store::dentry::list(txn, request.inode, &request.after, limit).await?;
+        let (named, more) = view::listing(txn, &directory, &request.after, limit).await?;
         if request.attributes && txn.is_remote() {
             txn.prefetch(keys(&named).into()).await?;
         }

@@ -86,10 +86,10 @@ impl Operation for Rename {
                 inodes.push(found.inode.id);
             }
         }
-        if directories
-            .iter()
-            .any(|directory| directory.tree != old.directory.tree)
-        {
+        if directories.iter().any(|directory| {
+            directory.tree != old.directory.tree
+                || old.directory.is_in_snapshot() && !directory.is_in_snapshot()
+        }) {
             return Err(MetaError::OtherTree);
         }
         let held = change(txn, ctx, request, old, new).await?;
@@ -185,8 +185,13 @@ async fn replace(
         [true, false] => return Err(MetaError::NotDirectory { inode }),
         [false, true] => return Err(MetaError::IsDirectory { inode }),
         [true, true] => {
-            rmdir::remove_empty(txn, ctx, &new.inode).await?;
-            store::subdirectories::count(txn, request.new_parent, -1);
+            rmdir::remove_named(
+                txn,
+                ctx,
+                new.inode,
+                Name::new(request.new_parent, &request.new_name),
+            )
+            .await?;
             None
         }
         [false, false] => {
@@ -206,8 +211,7 @@ async fn put(
     old: Found,
     to: &Inode,
 ) -> Result<(), MetaError> {
-    store::dentry::clear(txn, request.parent, &request.name);
-    store::directory_times::raise(txn, request.parent, ctx.now_ns);
+    naming::remove_name(txn, ctx, &old.directory, &request.name).await?;
     let naming = Naming::Rename {
         from: &old.directory,
         name: &request.name,

@@ -5,6 +5,7 @@ use async_trait::async_trait;
 use kv::Transaction;
 use types::{
     dentry::Name,
+    extension::Tag,
     inode::{FileKind, Inode},
     lease::Fact,
     rpc::meta::{ChangedNames, NameRequest, Rmdir},
@@ -12,7 +13,11 @@ use types::{
 
 use crate::{
     error::MetaError,
-    ops::{Context, Operation, resolve, seen_change},
+    ops::{
+        Context, Operation,
+        history::{removal, view},
+        naming, resolve, seen_change, snapshots,
+    },
     rules::permission,
     store,
 };
@@ -37,20 +42,46 @@ impl Operation for Rmdir {
         let NameRequest { parent, name } = request;
         let found = resolve::existing_name(txn, ctx.identity(), *parent, name).await?;
         let inode = found.inode.id;
-        permission::check_remove_empty(ctx.identity(), &found.directory, &found.inode)?;
-        if found.inode.kind() != FileKind::Directory {
-            return Err(MetaError::NotDirectory { inode });
+        if found.directory.extensions.has(Tag::SNAPSHOTS) {
+            Box::pin(snapshots::remove(
+                txn,
+                ctx,
+                &found.directory,
+                name,
+                found.inode,
+            ))
+            .await?;
+        } else {
+            permission::check_remove_empty(ctx.identity(), &found.directory, &found.inode)?;
+            if found.inode.kind() != FileKind::Directory {
+                return Err(MetaError::NotDirectory { inode });
+            }
+            remove_named(txn, ctx, found.inode, Name::new(*parent, name)).await?;
+            naming::remove_name(txn, ctx, &found.directory, name).await?;
         }
-        remove_empty(txn, ctx, &found.inode).await?;
-        store::dentry::clear(txn, *parent, name);
-        store::directory_times::raise(txn, *parent, ctx.now_ns);
-        store::subdirectories::count(txn, *parent, -1);
         Ok(ChangedNames {
             directories: vec![store::merge_content(txn, found.directory).await?],
             inodes: vec![inode],
             held: None,
         })
     }
+}
+
+/// Removes an empty directory that is about to lose this name.
+pub(crate) async fn remove_named(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    mut directory: Inode,
+    name: Name<'_>,
+) -> Result<(), MetaError> {
+    view::check_filled(&directory)?;
+    if directory.has_filesets() {
+        Box::pin(snapshots::remove_directory(txn, ctx, &directory)).await?;
+        directory.nlink = 0;
+        Box::pin(removal::keep_name(txn, ctx, &mut directory, name)).await?;
+    }
+    store::subdirectories::count(txn, name.directory, -1);
+    remove_empty(txn, ctx, &directory).await
 }
 
 /// Removes a directory's inode if the directory is empty.
@@ -63,7 +94,7 @@ pub(crate) async fn remove_empty(
     if !store::dentry::is_empty(txn, inode).await? {
         return Err(MetaError::NotEmpty { inode });
     }
-    store::forget(txn, ctx.node, directory).await?;
+    removal::forget(txn, ctx, directory).await?;
     store::directory_times::clear(txn, inode);
     store::subdirectories::clear(txn, inode);
     if directory.data_set == Some(inode) {

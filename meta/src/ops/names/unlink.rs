@@ -10,6 +10,7 @@ use types::{
     rpc::meta::{ChangedNames, Hold, Unlink, UnlinkRequest},
 };
 
+use crate::ops::{history::removal, naming};
 use crate::{
     error::MetaError,
     ops::{Context, Operation, counting, files::open, resolve, seen_change},
@@ -45,8 +46,7 @@ impl Operation for Unlink {
         if found.inode.kind() == FileKind::Directory {
             return Err(MetaError::IsDirectory { inode });
         }
-        store::dentry::clear(txn, *parent, name);
-        store::directory_times::raise(txn, *parent, ctx.now_ns);
+        naming::remove_name(txn, ctx, &found.directory, name).await?;
         let held = drop_link(
             txn,
             ctx,
@@ -74,6 +74,9 @@ pub(crate) async fn drop_link(
     inode.nlink = inode.nlink.saturating_sub(1);
     inode.times.changed(ctx.now_ns);
     counting::unlinked(txn, &mut inode, name).await?;
+    if inode.has_filesets() {
+        Box::pin(removal::keep_name(txn, ctx, &mut inode, name)).await?;
+    }
     if inode.nlink > 0 {
         store::inode::store(txn, &inode);
         return Ok(None);

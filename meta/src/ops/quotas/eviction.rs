@@ -367,7 +367,7 @@ impl<'a> Eviction<'a> {
             name,
         }: Name<'_>,
     ) -> Result<(), MetaError> {
-        store::dentry::clear(self.txn, parent, name);
+        store::dentry::clear_unsaved(self.txn, parent, name);
         store::directory_times::raise(self.txn, parent, self.ctx.now_ns);
         unlink::drop_link(self.txn, self.ctx, inode, Name::new(parent, name), None).await?;
         limit::add(self.txn, self.id, Counter::Removals, 1);
@@ -414,7 +414,7 @@ impl<'a> Eviction<'a> {
             return Ok(false);
         }
         rmdir::remove_empty(self.txn, self.ctx, &inode).await?;
-        store::dentry::clear(self.txn, parent, name);
+        store::dentry::clear_unsaved(self.txn, parent, name);
         store::directory_times::raise(self.txn, parent, self.ctx.now_ns);
         store::subdirectories::count(self.txn, parent, -1);
         Ok(true)

@@ -15,12 +15,12 @@ use types::{
 
 use crate::{
     error::MetaError,
-    ops::{Context, Operation, counting, resolve},
-    rules::{permission, permission::Access},
-    store,
+    ops::{Context, Operation, counting, history::membership, resolve},
+    rules::permission::{self, Access},
     store::{
-        limit,
-        limit::{AT_ONCE_NS, Counter, Member},
+        self,
+        filesets::fileset::{self, Membership},
+        limit::{self, AT_ONCE_NS, Counter, Member},
     },
 };
 
@@ -84,6 +84,7 @@ pub(crate) async fn set(
 ) -> Result<bool, MetaError> {
     let mode = ReadMode::Serializable;
     let mut top = resolve::directory(txn, ctx.identity(), request.top, mode).await?;
+    permission::check_mutable(&top)?;
     let id = LimitId { kind, top: top.id };
     let (before, old) = (limit::load(txn, id).await?, limit::member(txn, &top).await?);
     let mut new = old.clone();
@@ -102,6 +103,12 @@ pub(crate) async fn set(
             return Err(MetaError::NotEmpty { inode: top.id });
         }
         counting::save(txn, &mut top, &old, &new).await?;
+        if let InodeData::Directory { parent, .. } = top.data
+            && kind == LimitKind::Cache
+        {
+            let parent = store::inode::require(txn, parent, mode).await?;
+            membership::follow(txn, ctx, &mut top, &parent, None).await?;
+        }
         return Ok(false);
     };
     check(kind, &top, wanted)?;
@@ -124,6 +131,9 @@ pub(crate) async fn set(
     permission::check_owner(ctx.identity(), &top)?;
     if before.is_none() && !is_complete && !request.includes_content {
         return Err(MetaError::NotEmpty { inode: top.id });
+    }
+    if kind == LimitKind::Cache {
+        membership::leave_for_cache(txn, &mut top).await?;
     }
     limit::store(txn, id, Some(&limits));
     counting::set_top(&mut new, &top, kind, Some(top.id));
@@ -167,7 +177,9 @@ impl Operation for Recount {
         for (name, dentry) in names {
             // Every change of the name writes the inode, so this read conflicts with it.
             let found = store::inode::load(txn, dentry.inode, mode).await?;
-            let Some(mut inode) = found.filter(|inode| inode.data_set.is_none()) else {
+            let Some(mut inode) =
+                found.filter(|inode| inode.data_set.is_none() && !inode.is_in_snapshot())
+            else {
                 continue;
             };
             let old = limit::member(txn, &inode).await?;
@@ -175,6 +187,12 @@ impl Operation for Recount {
             // A user must not let a cache remove files that this user could not remove.
             let is_foreign = !owns(&directory) || is_directory && !owns(&inode);
             let is_top = *tops.top_mut(kind) == Some(inode.id);
+            // The content of a fileset must not be removed behind the back of its snapshots.
+            let is_foreign = is_foreign
+                || inode.has_filesets()
+                    && !fileset::load_all(txn, &Membership::of(&inode)?.filesets)
+                        .await?
+                        .is_empty();
             if is_top || is_foreign && kind == LimitKind::Cache && above.is_some() {
                 continue;
             }

@@ -12,6 +12,7 @@ use types::{
 use crate::{
     error::MetaError,
     ops::{Context, Operation, resolve, shown},
+    rules::permission,
     store,
 };
 
@@ -32,6 +33,7 @@ impl Operation for CreateTree {
         }
         let (inode, mode) = (request.inode, ReadMode::Serializable);
         let mut top = resolve::directory(txn, ctx.identity(), inode, mode).await?;
+        permission::check_mutable(&top)?;
         if top.is_top_of_tree() {
             return shown(txn, top).await;
         }

@@ -6,6 +6,7 @@ use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
     acl::Acls,
+    fileset::FilesetId,
     id::InodeId,
     inode::Inode,
     limit::{LimitId, LimitKind, Limits},
@@ -18,10 +19,15 @@ use types::{
 
 use crate::{
     error::MetaError,
-    ops::{Context, Operation, quotas::limits, resolve, resolve::NameLookup},
+    ops::{
+        Context, Operation,
+        history::membership,
+        quotas::limits,
+        resolve::{self, NameLookup},
+        snapshots,
+    },
     rules::permission::TREE_NOTE,
-    store,
-    store::limit,
+    store::{self, limit},
 };
 
 /// The longest note. It is part of each reply.
@@ -66,6 +72,10 @@ impl Operation for ProvideTree {
         if wanted.cache_bytes.is_some() {
             let cache = labelled(wanted.cache_bytes, None);
             set(txn, ctx, LimitKind::Cache, top, cache).await?;
+        } else if ctx.has_layers()? {
+            // So its first snapshot needs no walk (protocol KU26).
+            let mut top = store::inode::require(txn, top, ReadMode::Serializable).await?;
+            membership::begin(txn, ctx, &mut top, FilesetId(ctx.fresh.0), &request.label).await?;
         }
         describe(txn, top).await
     }
@@ -152,18 +162,16 @@ impl Operation for RemoveInnerTree {
         ctx: &Context<'_>,
         request: &NameRequest,
     ) -> Result<bool, MetaError> {
-        if find(txn, ctx, request.parent, &request.name)
-            .await?
-            .is_none()
-        {
+        let Some(top) = find(txn, ctx, request.parent, &request.name).await? else {
             return Ok(false);
-        }
+        };
+        snapshots::remove_directory(txn, ctx, &top).await?;
         RemoveTree::run(txn, ctx, request).await.map(|()| true)
     }
 }
 
 /// Checks that the caller may manage the trees in a directory. Returns the top of the one with this name.
-async fn find(
+pub(crate) async fn find(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
     parent: InodeId,

@@ -7,23 +7,23 @@
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
+    dentry::Name,
     inode::{FileKind, Inode},
     rpc::meta::{NameRequest, RemoveSmallTree},
 };
 
-use super::{
-    remove_tree,
-    remove_tree::{DIRECTORIES_MAX, NAMES_MAX, list},
-};
+use super::remove_tree::{self, DIRECTORIES_MAX, NAMES_MAX, list};
 use crate::{
     error::MetaError,
-    ops::{Context, Operation, resolve},
-    rules::{
-        permission,
-        permission::{Access, STICKY},
+    ops::{
+        Context, Operation,
+        history::view,
+        naming,
+        resolve::{self, Found},
+        snapshots,
     },
-    store,
-    store::dentry::Named,
+    rules::permission::{self, Access, STICKY},
+    store::{self, dentry::Named},
 };
 
 #[async_trait]
@@ -39,15 +39,20 @@ impl Operation for RemoveSmallTree {
         ctx: &Context<'_>,
         request: &NameRequest,
     ) -> Result<bool, MetaError> {
-        let top = remove_tree::find(txn, ctx, request).await?;
+        let Found {
+            directory: above,
+            inode: top,
+            ..
+        } = remove_tree::find(txn, ctx, request).await?;
         let Some(below) = check_tree(txn, ctx, &top).await? else {
             return Ok(false);
         };
         for (NameRequest { parent, name }, directory) in below {
-            store::dentry::clear(txn, parent, &name);
-            remove_tree::detach(txn, ctx, directory);
+            let parent = store::inode::require(txn, parent, ReadMode::Serializable).await?;
+            store::dentry::set(txn, &parent, &name, None).await?;
+            remove_tree::close(txn, ctx, directory, Name::new(parent.id, &name)).await?;
         }
-        remove_tree::remove(txn, ctx, request, top);
+        naming::remove_directory(txn, ctx, &above, &request.name, top).await?;
         Ok(true)
     }
 }
@@ -64,6 +69,11 @@ async fn check_tree(
 ) -> Result<Option<Directories>, MetaError> {
     let (mut below, mut unchecked, mut names_left) = (Vec::new(), vec![top.clone()], NAMES_MAX);
     while let Some(directory) = unchecked.pop() {
+        snapshots::remove_directory(txn, ctx, &directory).await?;
+        // Its owner could remove whatever it will get, so a clone is not filled for this (protocol CL3).
+        if permission::check_owner(ctx.identity(), &directory).is_err() {
+            view::check_filled(&directory)?;
+        }
         let Some(names) = list(txn, &directory, names_left).await? else {
             return Ok(None);
         };

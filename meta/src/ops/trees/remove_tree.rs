@@ -17,12 +17,13 @@ use crate::{
     error::MetaError,
     ops::{
         Context, Operation,
+        history::removal,
         names::{rmdir, unlink},
-        resolve,
+        naming,
+        resolve::{self, Found},
     },
     rules::permission,
-    store,
-    store::{dentry::Named, garbage::Garbage},
+    store::{self, dentry::Named},
 };
 
 /// How many names one transaction removes.
@@ -50,12 +51,15 @@ impl Operation for RemoveTree {
                 reason: "only the superuser can remove a whole tree, because permissions inside it are not checked",
             });
         }
-        let top = find(txn, ctx, request).await?;
+        let Found {
+            directory,
+            inode: top,
+            ..
+        } = find(txn, ctx, request).await?;
         if store::protected::any(txn).await? {
             check_unprotected(txn, &top).await?;
         }
-        remove(txn, ctx, request, top);
-        Ok(())
+        naming::remove_directory(txn, ctx, &directory, &request.name, top).await
     }
 }
 
@@ -64,14 +68,14 @@ pub(crate) async fn find(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
     NameRequest { parent, name }: &NameRequest,
-) -> Result<Inode, MetaError> {
+) -> Result<Found, MetaError> {
     let found = resolve::existing_name(txn, ctx.identity(), *parent, name).await?;
     if found.inode.kind() != FileKind::Directory {
         let inode = found.inode.id;
         return Err(MetaError::NotDirectory { inode });
     }
     permission::check_remove(ctx.identity(), &found.directory, &found.inode)?;
-    Ok(found.inode)
+    Ok(found)
 }
 
 /// Checks that nothing below `top` is immutable or append-only (protocol N10). A tree that is too large for this is refused.
@@ -123,26 +127,6 @@ pub(crate) async fn list(
     }
 }
 
-/// Removes the name of a directory, and leaves its content to the collector.
-pub(crate) fn remove(
-    txn: &mut dyn Transaction,
-    ctx: &Context<'_>,
-    NameRequest { parent, name }: &NameRequest,
-    directory: Inode,
-) {
-    store::dentry::clear(txn, *parent, name);
-    store::directory_times::raise(txn, *parent, ctx.now_ns);
-    store::subdirectories::count(txn, *parent, -1);
-    detach(txn, ctx, directory);
-}
-
-/// Closes a directory that has no name any more, and queues it for the collector.
-pub(crate) fn detach(txn: &mut dyn Transaction, ctx: &Context<'_>, mut directory: Inode) {
-    directory.nlink = 0;
-    store::inode::store(txn, &directory);
-    ctx.queue(txn, directory.id, Garbage::Tree);
-}
-
 /// Removes some names from a closed directory, and the directory itself when it is empty. Returns whether it is gone.
 pub async fn empty(
     txn: &mut dyn Transaction,
@@ -154,9 +138,8 @@ pub async fn empty(
         return Ok(true);
     };
     if closed.nlink > 0 {
-        return Err(MetaError::InvalidArgument {
-            reason: "a directory was queued for removal, but still has a name",
-        });
+        // It has come back from the trash.
+        return Ok(true);
     }
     let count = txn.batch_size(NAMES);
     let (names, _more) = store::dentry::list(txn, directory, b"", count).await?;
@@ -164,7 +147,7 @@ pub async fn empty(
         rmdir::remove_empty(txn, ctx, &closed).await?;
         return Ok(true);
     }
-    let fork = &ctx.fork();
+    let (fork, directory) = (&ctx.fork(), &closed);
     kv::rehearse(txn, &names, |txn, named| {
         Box::pin(remove_name(txn, fork, directory, named))
     })
@@ -178,17 +161,29 @@ pub async fn empty(
 async fn remove_name(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
-    directory: InodeId,
+    directory: &Inode,
     (name, dentry): &Named,
 ) -> Result<(), MetaError> {
-    store::dentry::clear(txn, directory, name);
+    store::dentry::set(txn, directory, name, None).await?;
+    let name = Name::new(directory.id, name);
     match store::inode::load(txn, dentry.inode, ReadMode::Serializable).await? {
-        Some(inode) if inode.kind() == FileKind::Directory => detach(txn, ctx, inode),
-        Some(inode) => {
-            let _held =
-                unlink::drop_link(txn, ctx, inode, Name::new(directory, name), None).await?;
-        }
-        None => {}
+        Some(inode) if inode.kind() == FileKind::Directory => close(txn, ctx, inode, name).await,
+        Some(inode) => unlink::drop_link(txn, ctx, inode, name, None)
+            .await
+            .map(drop),
+        None => Ok(()),
     }
+}
+
+/// Closes a directory that has lost its name in a closed one.
+pub(super) async fn close(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    mut directory: Inode,
+    name: Name<'_>,
+) -> Result<(), MetaError> {
+    directory.nlink = 0;
+    removal::keep_name(txn, ctx, &mut directory, name).await?;
+    naming::detach(txn, ctx, directory);
     Ok(())
 }

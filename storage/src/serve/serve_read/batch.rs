@@ -60,7 +60,14 @@ pub(crate) async fn read_all(node: &Node, request: &ReadRequest, incoming: &Inco
             // In a box, because most requests do not need its memory.
             vec![(
                 number,
-                Box::pin(read(node, request.mode, item, incoming)).await,
+                Box::pin(read(
+                    node,
+                    request.mode,
+                    item,
+                    is_frozen(incoming, number),
+                    incoming,
+                ))
+                .await,
             )]
         }
     };
@@ -111,9 +118,12 @@ fn plan(
     let mut groups: SmallVec<[Group; 1]> = SmallVec::new();
     for (number, item) in (0..).zip(&request.reads) {
         let target = is_usual.then(|| serving.target(item)).flatten();
-        let Some((target, mut read)) =
-            target.and_then(|it| Some((it, look_up(node, it, item, incoming)?)))
-        else {
+        let Some((target, mut read)) = target.and_then(|it| {
+            Some((
+                it,
+                look_up(node, it, item, is_frozen(incoming, number), incoming)?,
+            ))
+        }) else {
             groups.push(Group::Single(number));
             continue;
         };
@@ -181,14 +191,25 @@ impl Serving<'_> {
     }
 }
 
+/// Whether the client knows that the layer of this range is frozen.
+fn is_frozen(incoming: &Incoming, number: u16) -> bool {
+    let bits: Option<[u64; 4]> = incoming.caller.extensions.get(Tag::FROZEN).ok().flatten();
+    let word = bits.and_then(|bits| bits.get(usize::from(number / 64)).copied());
+    word.is_some_and(|word| word >> (number % 64) & 1 == 1)
+}
+
 /// `None` if the read needs more than the disk.
 fn look_up(
     node: &Node,
     target: &Target,
     item: &ReadItem,
+    is_frozen: bool,
     incoming: &Incoming,
 ) -> Option<PlannedRead> {
     check_capability(node, item, incoming).ok()?;
+    if !is_frozen && target.marker(item.chunk.inode).ok()?.is_some() {
+        return None;
+    }
     let engine = target.disk.engine().ok()?;
     let read = engine.plan_read(target.key(item.chunk), item.offset, item.length)?;
     let offset = item.destination_offset as usize;
@@ -213,10 +234,8 @@ async fn read_disk(
     let disk = &parts[0].1.disk;
     let _client = disk.pace.client(&node.env);
     let fail_all = |status: Status| {
-        parts
-            .iter()
-            .map(|(number, _)| (*number, counted(Err(status.clone()))))
-            .collect()
+        let failed = |number| (number, counted(Err(status.clone())));
+        parts.iter().map(|it| failed(it.0)).collect()
     };
     // Reserved before reading, so that a caller that accepts no replies cannot fill the memory with them.
     let permit = match pushed {
@@ -268,10 +287,9 @@ async fn read_disk(
         .map(|(number, result)| (number, counted(result)))
         .collect();
     for (number, item) in again {
-        results.push((
-            number,
-            Box::pin(read(node, request.mode, item, incoming)).await,
-        ));
+        let is_frozen = is_frozen(incoming, number);
+        let reading = Box::pin(read(node, request.mode, item, is_frozen, incoming));
+        results.push((number, reading.await));
     }
     results
 }

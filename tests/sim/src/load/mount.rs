@@ -39,6 +39,8 @@ pub(crate) struct Mount {
     root: Identity,
     /// The directory of the files, unless that is the top directory.
     pub(super) directory: Option<InodeId>,
+    /// Whether writes to the files that stay open are synced. Otherwise a snapshot may lack them (protocol SN4).
+    pub(super) syncs: bool,
     /// The files that stay open. Programs lock them for each operation.
     shared: Arc<Mutex<BTreeMap<u32, (HandleId, InodeId)>>>,
     _shutdown: Arc<Shutdown>,
@@ -65,6 +67,7 @@ impl Mount {
             number,
             root: Identity::root(),
             directory: None,
+            syncs: false,
             shared: Arc::default(),
             _shutdown: shutdown,
         };
@@ -112,6 +115,14 @@ impl Mount {
             let done = self.files.operation(self.perform_locked(chunk, action));
             return done.expect("the client is connected").await;
         }
+        self.perform_by_name(chunk, action).await
+    }
+
+    pub(super) async fn perform_by_name(
+        &self,
+        chunk: u32,
+        action: Action,
+    ) -> Result<Vec<u8>, Status> {
         let name = format!("file-{chunk}").into_bytes();
         let done = self.files.operation(async {
             let mut lookups = 0;
@@ -191,8 +202,10 @@ impl Mount {
                     .buffers()
                     .copy_from(&cell_bytes(value).repeat(count));
                 let offset = (first * CELL_BYTES) as u64;
-                let written = self.files.write_behind(handle, offset, data, false).await;
-                written.map(|_| Vec::new())
+                match self.files.write_behind(handle, offset, data, false).await {
+                    Ok(_) if self.syncs => self.files.sync_data(handle).await.map(|()| Vec::new()),
+                    written => written.map(|_| Vec::new()),
+                }
             }
             Action::Truncate { cells } => {
                 self.cut_inode(inode, cells * CELL_BYTES, Some(handle))

@@ -247,3 +247,25 @@ pub struct ListUploadedReply {
     /// Whether there are more.
     pub more: bool,
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn directories_need_inodes_too() {
+        let needed = |keys: &[&str]| {
+            let object = |key: &&str| ListedObject {
+                key: (*key).to_owned(),
+                length: 0,
+                etag: String::new(),
+                modified_ns: 0,
+            };
+            inodes_needed(&keys.iter().map(object).collect::<Vec<_>>())
+        };
+        assert_eq!(needed(&[]), 0);
+        assert_eq!(needed(&["a", "b"]), 2);
+        // The files b, d, e and f, and the directories a, a/c and b.
+        assert_eq!(needed(&["a/", "a/b", "a/c/d", "a/c/e", "b/f"]), 7);
+    }
+}

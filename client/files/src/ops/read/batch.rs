@@ -5,13 +5,13 @@
 
 use std::sync::Arc;
 
-use client::{Found, ReadRange};
+use client::{Found, Layers, ReadRange, is_outdated};
 use common::{
     buf::{BUF_ALIGN, ProgramBuf, RegisteredBuf},
     env::Instant,
 };
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
-use types::status::Status;
+use types::{id::InodeId, layout::Layout, status::Status};
 
 use crate::{
     FileSystem,
@@ -49,7 +49,7 @@ pub struct ReadBatch<'a> {
     files: &'a FileSystem,
     began: Instant,
     /// The reads that the chains were asked for, with their indices.
-    asked: Vec<(usize, BatchRead, Arc<FileHandle>)>,
+    asked: Vec<(usize, BatchRead, Readable)>,
     chains: Option<client::Reads>,
     others: Option<FuturesUnordered<BoxFuture<'a, BatchResult>>>,
 }
@@ -71,14 +71,46 @@ pub enum Landed {
     Nowhere,
 }
 
-/// Up to where the chains have all bytes of a file. 0 if they may not.
-fn on_chains(file: &OpenFile) -> u64 {
-    // The buffer first, because bytes leave it only once they are on the chains.
-    let is_sent = file.data_set.is_none() && file.buffer.lock().is_empty();
-    if is_sent { file.length() } else { 0 }
+/// The layer of an open file that most reads need.
+#[derive(Clone)]
+struct Readable {
+    open: Arc<FileHandle>,
+    layers: Option<Arc<Layers>>,
+    /// Up to where its bytes are those of the file. 0 if they may not be.
+    end: u64,
+}
+
+impl Readable {
+    fn layer(&self) -> (InodeId, &Layout) {
+        let (file, first) = (
+            &self.open.file,
+            self.layers.as_deref().and_then(Layers::first),
+        );
+        first.map_or((file.inode, &file.layout), |(id, layout, _)| (id, layout))
+    }
 }
 
 impl FileSystem {
+    fn first_layer(&self, open: Arc<FileHandle>) -> Readable {
+        let file = &open.file;
+        // The buffer first, because bytes leave it only once they are on the chains.
+        let is_sent = file.data_set.is_none() && file.buffer.lock().is_empty();
+        let (length, layers) = (if is_sent { file.length() } else { 0 }, file.layers());
+        let limit = layers.as_deref().map_or(u64::MAX, |layers| {
+            let is_usable = self.ctx.is_current(file, layers)
+                && self.ctx.client.storage.use_layers(layers).is_ok();
+            layers
+                .first()
+                .filter(|_| is_usable)
+                .map_or(0, |(_, _, limit)| limit)
+        });
+        Readable {
+            open,
+            layers,
+            end: length.min(limit),
+        }
+    }
+
     /// Up to where bytes that a read has just got from the chains are in a file. 0 if the metadata server has to be asked.
     fn unchanged(&self, file: &OpenFile, began: Instant) -> u64 {
         if file.was_changed(self.leases(), began) {
@@ -98,19 +130,16 @@ impl FileSystem {
             chains: None,
             others: None,
         };
-        let (storage, mut last) = (
-            self.ctx.storage().ok(),
-            None::<(HandleId, u64, Arc<FileHandle>)>,
-        );
+        let (storage, mut last) = (self.ctx.storage().ok(), None::<(HandleId, Readable)>);
         let mut bytes = 0;
         for (index, read) in reads.enumerate() {
             if last.as_ref().is_none_or(|(id, ..)| *id != read.handle) {
                 let open = self.ctx.handles.file(read.handle).ok();
-                last = open.map(|open| (read.handle, on_chains(&open.file), open));
+                last = open.map(|open| (read.handle, self.first_layer(open)));
             }
             match &last {
-                Some((_, end, open))
-                    if read.length > 0 && read.end() <= *end && storage.is_some() =>
+                Some((_, open))
+                    if read.length > 0 && read.end() <= open.end && storage.is_some() =>
                 {
                     bytes += (read.length as usize).next_multiple_of(BUF_ALIGN);
                     batch.asked.push((index, read, open.clone()));
@@ -125,12 +154,12 @@ impl FileSystem {
             memory.take_if(|memory| memory.len() < pages);
             let memory = memory
                 .get_or_insert_with(|| self.buffers().allocate(bytes.min(SHARED_BYTES).max(pages)));
-            let (mut buf, file) = (memory.split_to(pages), &open.file);
+            let (mut buf, (inode, layout)) = (memory.split_to(pages), open.layer());
             bytes -= pages;
             buf.truncate(read.length as usize);
             ReadRange {
-                inode: file.inode,
-                layout: &file.layout,
+                inode,
+                layout,
                 offset: read.offset,
                 buf,
             }
@@ -151,14 +180,19 @@ impl FileSystem {
         into: ProgramBuf,
     ) -> Result<Landed, Status> {
         let (open, began) = (self.ctx.handles.file(handle)?, self.env().now());
-        let (file, end) = (&open.file, offset.saturating_add(into.len() as u64));
-        if end > on_chains(file) {
+        let (readable, end) = (
+            self.first_layer(open),
+            offset.saturating_add(into.len() as u64),
+        );
+        let (file, (layer, layout)) = (&readable.open.file, readable.layer());
+        if end > readable.end {
             return Ok(Landed::Nowhere);
         }
         let storage = self.ctx.storage()?;
-        let (found, buf) = storage
-            .read_into(file.inode, &file.layout, offset, into)
-            .await?;
+        let (found, buf) = match storage.read_into(layer, layout, offset, into).await {
+            Err(status) if is_outdated(&status) => return Ok(Landed::Nowhere),
+            read => read?,
+        };
         Ok(
             match found == Found::All && end <= self.unchanged(file, began) {
                 true => buf.map_or(Landed::There, Landed::InBuffer),
@@ -197,7 +231,7 @@ impl ReadBatch<'_> {
     fn take(&mut self, first: client::RangeRead, done: &mut Vec<BatchResult>) {
         let (mut next, mut last) = (Some(first), None);
         while let Some(client::RangeRead { index, result, buf }) = next {
-            let (index, read, open) = &self.asked[index];
+            let (index, read, Readable { open, .. }) = &self.asked[index];
             last.take_if(|(id, _)| *id != read.handle);
             let (_, end) = *last
                 .get_or_insert_with(|| (read.handle, self.files.unchanged(&open.file, self.began)));
@@ -205,8 +239,8 @@ impl ReadBatch<'_> {
                 Ok(Found::All) if read.end() <= end => {
                     done.push((*index, Ok((Some(buf), Found::All))))
                 }
-                Ok(_) => self.read_alone(*index, *read),
-                Err(status) => done.push((*index, Err(status))),
+                Err(status) if !is_outdated(&status) => done.push((*index, Err(status))),
+                _ => self.read_alone(*index, *read),
             }
             next = self.chains.as_mut().and_then(client::Reads::ready);
         }

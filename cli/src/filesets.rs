@@ -1,0 +1,269 @@
+//! `penstock snapshot`, `clone`, `trash` and `fileset`. They work on paths in a mount, with the rights of their user.
+
+pub(crate) mod args;
+mod ioctl;
+mod snapshots;
+mod trash;
+
+use std::{
+    io,
+    path::{Component, Path, PathBuf},
+    time::Duration,
+};
+
+use anyhow::Context as _;
+use client::{CloneOptions, Filesets};
+use common::env::Env;
+use serde_json::json;
+use types::{
+    fileset::{FilesetInfo, Schedule},
+    rpc::meta::{FilesetChange, FilesetsRequest, ListFilesets},
+    status::Status,
+};
+
+use self::args::{CloneArgs, FilesetArgs, FilesetVerb};
+pub(crate) use self::{snapshots::run as snapshot, trash::run as trash};
+use crate::{
+    cluster::{self, ANSWER_LIMIT, Cluster},
+    out,
+};
+
+/// The time between two lines about the progress.
+const PROGRESS_EVERY: Duration = Duration::from_secs(3);
+
+fn connect(env: &Env) -> Filesets {
+    Filesets::new(env, ioctl::Mounts)
+}
+
+/// Makes a path absolute, without symbolic links and `..`. Its last names need not exist.
+fn resolve(path: &Path) -> anyhow::Result<PathBuf> {
+    let whole = std::path::absolute(path).context("find the current directory")?;
+    for existing in whole.ancestors() {
+        let rest = whole.strip_prefix(existing)?;
+        match existing.canonicalize() {
+            Ok(found) if rest.components().all(|it| it != Component::ParentDir) => {
+                return Ok(found.components().chain(rest.components()).collect());
+            }
+            Ok(_) => break,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(error).with_context(|| path.display().to_string()),
+        }
+    }
+    anyhow::bail!("{} does not exist", path.display())
+}
+
+/// Waits for work that can take long, and says now and then how far it is.
+async fn with_progress<T>(
+    env: &Env,
+    work: impl Future<Output = T>,
+    line: impl Fn() -> String,
+) -> T {
+    let progress = async {
+        loop {
+            env.sleep(PROGRESS_EVERY).await;
+            out::progress(&line());
+        }
+    };
+    tokio::select! {
+        done = work => done,
+        never = progress => never,
+    }
+}
+
+/// The error of an action on a path.
+fn failed(action: &str, path: &Path) -> impl FnOnce(Status) -> anyhow::Error {
+    let what = format!("cannot {action} {}", path.display());
+    move |status| anyhow::anyhow!(status.message).context(what)
+}
+
+/// A name or a path in one line. Users choose them.
+fn shown(name: impl AsRef<[u8]>) -> String {
+    let text = String::from_utf8_lossy(name.as_ref());
+    let escape = |it: char| match it.is_control() {
+        true => it.escape_debug().collect(),
+        false => String::from(it),
+    };
+    text.chars().map(escape).collect()
+}
+
+/// Prints a result in one of its forms.
+fn report(is_json: bool, value: &serde_json::Value, line: &str) -> anyhow::Result<()> {
+    if is_json {
+        return out::json(value);
+    }
+    out::say(line);
+    Ok(())
+}
+
+/// Runs `penstock clone`.
+pub(crate) async fn clone(env: &Env, args: &CloneArgs) -> anyhow::Result<()> {
+    let (source, destination) = (resolve(&args.source)?, resolve(&args.destination)?);
+    let options = CloneOptions {
+        is_full: args.full,
+        owner: args.owner,
+    };
+    let (filesets, names) = (connect(env), common::sync::Mutex::new(0));
+    let cloning = filesets.clone(&source, &destination, options, |done| *names.lock() = done);
+    let line = || match *names.lock() {
+        0 => snapshots::WAITING.to_owned(),
+        names => format!("{names} names cloned"),
+    };
+    let action = format!("clone {} as", source.display());
+    with_progress(env, cloning, line)
+        .await
+        .map_err(failed(&action, &destination))?;
+    let (source, destination) = (source.to_string_lossy(), destination.to_string_lossy());
+    report(
+        args.json,
+        &json!({"source": source, "clone": destination}),
+        &format!("{destination} is a clone of {source}"),
+    )
+}
+
+/// Runs `penstock fileset`.
+pub(crate) async fn fileset(env: &Env, args: &FilesetArgs) -> anyhow::Result<()> {
+    match &args.verb {
+        FilesetVerb::Set { directory, trash } => {
+            let change = FilesetChange {
+                trash_seconds: *trash,
+                ..FilesetChange::default()
+            };
+            change_settings(env, directory, change, args.json).await
+        }
+        FilesetVerb::Show { directory } => {
+            let top = resolve(directory)?;
+            let found = connect(env)
+                .get(&top)
+                .await
+                .map_err(failed("inspect", &top))?;
+            let missing = || {
+                format!(
+                    "{} is no fileset; `penstock fileset set` makes it one",
+                    top.display()
+                )
+            };
+            print(&top, &found.with_context(missing)?, args.json)
+        }
+        FilesetVerb::Remove { directory } => {
+            let top = resolve(directory)?;
+            connect(env)
+                .remove(&top)
+                .await
+                .map_err(failed("remove the fileset", &top))?;
+            report(
+                args.json,
+                &json!({}),
+                &format!("{} is an ordinary directory again", top.display()),
+            )
+        }
+        FilesetVerb::List(given) => {
+            list(&Cluster::open(env, &cluster::file(given)?)?, args.json).await
+        }
+    }
+}
+
+async fn change_settings(
+    env: &Env,
+    directory: &Path,
+    change: FilesetChange,
+    is_json: bool,
+) -> anyhow::Result<()> {
+    let top = resolve(directory)?;
+    let info = connect(env).set(&top, change).await;
+    print(
+        &top,
+        &info.map_err(failed("change the settings of", &top))?,
+        is_json,
+    )
+}
+
+fn print(top: &Path, info: &FilesetInfo, is_json: bool) -> anyhow::Result<()> {
+    if is_json {
+        return out::json(info);
+    }
+    out::say(&format!("{} is fileset {}", top.display(), info.id));
+    out::say(&format!("schedule   {}", schedule_text(info.schedule)));
+    out::say(&format!("snapshots  {}", snapshots::kept_text(info)));
+    out::say(&format!("trash      {}", trash_text(info)));
+    for warning in &info.warnings {
+        out::say(&format!("warning    {warning}"));
+    }
+    Ok(())
+}
+
+fn schedule_text(
+    Schedule {
+        hourly,
+        daily,
+        weekly,
+    }: Schedule,
+) -> String {
+    let periods = [(hourly, "hourly"), (daily, "daily"), (weekly, "weekly")];
+    let kept = periods.iter().filter(|(count, _)| *count > 0);
+    let kept = Vec::from_iter(kept.map(|(count, period)| format!("{count} {period}")));
+    match kept.is_empty() {
+        true => "none".to_owned(),
+        false => kept.join(", "),
+    }
+}
+
+fn trash_text(info: &FilesetInfo) -> String {
+    match (info.trash_seconds, out::bytes(info.trash_bytes)) {
+        (0, _) => "off".to_owned(),
+        (seconds, bytes) if seconds % 86_400 == 0 => format!("{bytes}, for {} d", seconds / 86_400),
+        (seconds, bytes) => format!("{bytes}, for {}", out::duration(seconds)),
+    }
+}
+
+/// The filesets of a cluster.
+///
+/// # Errors
+/// When no metadata server answers.
+pub(crate) async fn all(
+    cluster: &Cluster,
+    routing: &types::routing::RoutingInfo,
+    only_with_warnings: bool,
+) -> Result<Vec<FilesetInfo>, Status> {
+    let (mut all, mut next) = (Vec::new(), Some(Default::default()));
+    while let Some(after) = next {
+        let request = FilesetsRequest {
+            after,
+            only_with_warnings,
+        };
+        let page = cluster
+            .ask_meta::<ListFilesets>(routing, &request, ANSWER_LIMIT)
+            .await?;
+        all.extend(page.filesets);
+        next = page.next;
+    }
+    Ok(all)
+}
+
+async fn list(cluster: &Cluster, is_json: bool) -> anyhow::Result<()> {
+    let all = all(cluster, &cluster.routing().await?, false)
+        .await
+        .context("list the filesets")?;
+    if is_json {
+        return out::json(&all);
+    }
+    let row = |it: &FilesetInfo| {
+        vec![
+            it.id.to_string(),
+            shown(&it.label),
+            schedule_text(it.schedule),
+            out::bytes(it.snapshot_bytes),
+            trash_text(it),
+        ]
+    };
+    out::table(
+        &[
+            "FILESET",
+            "MADE AS",
+            "SCHEDULE",
+            "ONLY IN SNAPSHOTS",
+            "TRASH",
+        ],
+        all.iter().map(row).collect(),
+    );
+    Ok(())
+}

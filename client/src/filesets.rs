@@ -1,0 +1,166 @@
+//! Snapshots, clones and the trash, by paths. The commands, and the Rust and Python libraries, all use this.
+//!
+//! Each request is about one directory and does a bounded amount of work. This module repeats them until a whole tree is done.
+
+mod snapshots;
+mod trash;
+
+use std::{
+    ffi::OsStr,
+    fmt,
+    os::unix::ffi::OsStrExt as _,
+    path::{Path, PathBuf},
+};
+
+use common::env::Env;
+use futures::future::BoxFuture;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use types::{
+    codec,
+    fileset::FilesetInfo,
+    rpc::meta::{AtDirectory, FilesetChange, GetFileset, RemoveFileset, SetFileset},
+    status::{Status, StatusCode},
+};
+
+pub use self::{snapshots::CloneOptions, trash::TrashRestored};
+
+/// A request about a directory, as a program passes it to a mount.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FilesetRequest {
+    /// `Rpc::METHOD`, or `NAME_SOURCE`.
+    pub method: u16,
+    /// The encoded `AtDirectory::What`.
+    pub body: Vec<u8>,
+    /// For a clone: what `NAME_SOURCE` has returned.
+    pub source: u128,
+}
+
+impl FilesetRequest {
+    /// Returns a secret that stands for the directory in the next request for a clone.
+    pub const NAME_SOURCE: u16 = 0;
+    /// The size of the argument of the ioctl. It begins with the request, and afterwards with a `Result<Vec<u8>, Status>`.
+    pub const IOCTL_BYTES: usize = (16 << 10) - 8;
+    /// The type and the number of the ioctl.
+    pub const IOCTL: (u8, u8) = (b'p', 0xf5);
+}
+
+/// How requests get to a client of the cluster.
+pub trait FilesetTransport: Send + Sync + fmt::Debug + 'static {
+    /// Returns the encoded response. Fails with `NotFound` or `NotDirectory` if the path leads to no directory.
+    fn send<'a>(
+        &'a self,
+        directory: &'a Path,
+        request: FilesetRequest,
+    ) -> BoxFuture<'a, Result<Vec<u8>, Status>>;
+}
+
+/// See the module documentation. Paths are absolute, and have no `..`.
+#[derive(Debug)]
+pub struct Filesets {
+    env: Env,
+    transport: Box<dyn FilesetTransport>,
+}
+
+impl Filesets {
+    /// Sends its requests through `transport`.
+    pub fn new(env: &Env, transport: impl FilesetTransport) -> Self {
+        Self {
+            env: env.clone(),
+            transport: Box::new(transport),
+        }
+    }
+
+    /// Makes a directory a fileset if it is none, and changes its settings.
+    ///
+    /// # Errors
+    /// `NotPermitted` unless the caller owns the directory, and for the trash unless it is root.
+    pub async fn set(&self, top: &Path, change: FilesetChange) -> Result<FilesetInfo, Status> {
+        self.ask::<SetFileset>(top, &(change, top.display().to_string()))
+            .await
+    }
+
+    /// The fileset whose top a directory is.
+    ///
+    /// # Errors
+    /// When the path leads to no directory.
+    pub async fn get(&self, top: &Path) -> Result<Option<FilesetInfo>, Status> {
+        self.ask::<GetFileset>(top, &()).await
+    }
+
+    /// Makes the top of a fileset an ordinary directory again.
+    ///
+    /// # Errors
+    /// `NotEmpty` while it has snapshots or trash.
+    pub async fn remove(&self, top: &Path) -> Result<(), Status> {
+        self.ask::<RemoveFileset>(top, &()).await
+    }
+
+    async fn ask<M: AtDirectory>(
+        &self,
+        directory: &Path,
+        what: &M::What,
+    ) -> Result<M::Response, Status> {
+        self.send(
+            directory,
+            FilesetRequest {
+                method: M::METHOD,
+                body: codec::encode_body(what),
+                source: 0,
+            },
+        )
+        .await
+    }
+
+    async fn send<T: DeserializeOwned>(
+        &self,
+        directory: &Path,
+        request: FilesetRequest,
+    ) -> Result<T, Status> {
+        loop {
+            match self.transport.send(directory, request.clone()).await {
+                // The first snapshot of a large tree takes longer than one operation may.
+                Err(status) if status.code == StatusCode::InProgress => {}
+                answer => {
+                    return codec::decode_body(&answer?)
+                        .map_err(|error| Status::new(StatusCode::Malformed, error.to_string()));
+                }
+            }
+        }
+    }
+
+    /// The last directory of a path that exists, and the names that follow it.
+    async fn existing<'a>(&self, path: &'a Path) -> Result<(&'a Path, Vec<Vec<u8>>), Status> {
+        let (mut directory, mut names) = (path, Vec::new());
+        loop {
+            match (self.get(directory).await, split(directory)) {
+                (Err(status), Ok((parent, name)))
+                    if matches!(status.code, StatusCode::NotFound | StatusCode::NotDirectory) =>
+                {
+                    names.insert(0, name);
+                    directory = parent;
+                }
+                (found, _) => return found.map(|_| (directory, names)),
+            }
+        }
+    }
+}
+
+/// The directory of a path, and its last name.
+fn split(path: &Path) -> Result<(&Path, Vec<u8>), Status> {
+    let invalid = || {
+        Status::new(
+            StatusCode::InvalidArgument,
+            format!("{} does not end with a name", path.display()),
+        )
+    };
+    let (parent, name) = path.parent().zip(path.file_name()).ok_or_else(invalid)?;
+    Ok((parent, name.as_bytes().to_vec()))
+}
+
+fn joined(names: &[Vec<u8>]) -> PathBuf {
+    names.iter().map(|name| OsStr::from_bytes(name)).collect()
+}
+
+fn with(names: &[Vec<u8>], name: &[u8]) -> Vec<Vec<u8>> {
+    [names, &[name.to_vec()]].concat()
+}

@@ -1,0 +1,84 @@
+//! Filesets: directories that can have snapshots and a trash (protocol VO1).
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    id::{InodeId, ids},
+    namespace::inode::FileKind,
+};
+
+/// The directory in the top of a fileset that has its snapshots. Listings do not show it (protocol SN8).
+pub const SNAPSHOTS: &[u8] = b".snapshots";
+
+ids! {
+    /// A fileset. It comes from the inode ids, so it is never reused.
+    FilesetId(u64);
+}
+
+/// How many snapshots of each period are kept (protocol SN9). With 0, none is taken and none is removed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Schedule {
+    /// One in each hour.
+    pub hourly: u16,
+    /// One on each day, in UTC.
+    pub daily: u16,
+    /// One in each week, which begins on Monday.
+    pub weekly: u16,
+}
+
+/// The settings and the state of a fileset.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FilesetInfo {
+    /// Its id.
+    pub id: FilesetId,
+    /// Its top directory.
+    pub top: InodeId,
+    /// The path of that when it became a fileset, or the name of a clone or a claim.
+    pub label: String,
+    /// Which snapshots are taken by themselves.
+    pub schedule: Schedule,
+    /// For how many seconds removed files are kept; 0 for no trash.
+    pub trash_seconds: u64,
+    /// The data of the files in its trash.
+    pub trash_bytes: u64,
+    /// The data that only snapshots keep, at the last measurement (protocol SN10).
+    pub snapshot_bytes: u64,
+    /// When that was, in nanoseconds since 1970. 0: never
+    pub measured_ns: u64,
+    /// Whether all files below the top belong to it by now (protocol VO3).
+    pub is_complete: bool,
+    /// What is wrong, for people.
+    pub warnings: Vec<String>,
+}
+
+/// A snapshot that has a name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotInfo {
+    /// Its name in `.snapshots`.
+    pub name: Vec<u8>,
+    /// Later snapshots have higher numbers.
+    pub number: u64,
+    /// When it was taken, in nanoseconds since 1970.
+    pub created_ns: u64,
+    /// The user who can remove it, besides root.
+    pub creator: u32,
+    /// The schedule has taken it, and will remove it.
+    pub is_scheduled: bool,
+}
+
+/// A name in the trash.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Trashed {
+    /// The name.
+    pub name: Vec<u8>,
+    /// When it was removed, in nanoseconds since 1970.
+    pub removed_ns: u64,
+    /// The user who has removed it.
+    pub removed_by: u32,
+    /// The kind of its inode.
+    pub kind: FileKind,
+    /// Its length at that time.
+    pub length: u64,
+}

@@ -1,0 +1,345 @@
+//! Does the tasks of filesets and layers when they are due (`store::filesets::tasks`).
+//!
+//! A task is removed after its work, so a crash only repeats it. One that takes long gives way to the others after a while.
+
+mod maintain;
+mod merge;
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use common::{
+    env::Instant,
+    shutdown::ShutdownSignal,
+    worker::{Next, Worker},
+};
+use futures::StreamExt as _;
+use futures::{future::BoxFuture, stream};
+use kv::Kv as _;
+use kv::{ReadMode, Transaction, transact};
+use types::{dentry::Name, id::InodeId};
+
+use crate::{
+    error::{MetaError, Unfilled},
+    ops::{
+        Context,
+        filesets::clones,
+        history::{removal, view},
+    },
+    service::{Namespace, duty},
+    store::{
+        self,
+        filesets::{
+            fileset, past,
+            references::{self, Holder},
+            snapshot::{self, SnapshotId},
+            tasks::{self, Lane, Task},
+            trash,
+        },
+    },
+};
+
+/// The tasks that are read at once.
+const PAGE: usize = 64;
+
+/// The time limit of a transaction, or of a snapshot of a schedule. A silent client keeps its write lease for less.
+const STEP_TIME: Duration = Duration::from_secs(30);
+
+/// How long a task works before others get their turn.
+const SLICE: Duration = Duration::from_secs(1);
+
+/// The pause before a task that has failed is repeated.
+const RETRY: Duration = Duration::from_secs(10);
+
+/// How many records one transaction passes on or removes.
+const BATCH: usize = 128;
+
+/// When the tasks run.
+#[derive(Clone, Copy, Debug)]
+pub struct KeeperTiming {
+    /// How often the tasks are read when nothing has woken the worker.
+    pub scan: Duration,
+    /// How long work waits that only saves space: merges, the fills of clones whose snapshot is gone, and measurements.
+    pub delay: Duration,
+}
+
+/// The background worker of one lane.
+#[derive(Debug)]
+pub struct Keeper {
+    namespace: Arc<Namespace>,
+    lane: Lane,
+    timing: KeeperTiming,
+    shutdown: ShutdownSignal,
+    done: u64,
+    /// Why the last task has failed that did.
+    failure: Option<String>,
+}
+
+/// When a task is due again, in nanoseconds since 1970. `None` if it is done.
+type Again = Result<Option<u64>, MetaError>;
+
+impl Keeper {
+    /// Works on the tasks of `namespace` until shutdown.
+    pub fn new(
+        namespace: Arc<Namespace>,
+        lane: Lane,
+        timing: KeeperTiming,
+        shutdown: ShutdownSignal,
+    ) -> Self {
+        Self {
+            namespace,
+            lane,
+            timing,
+            shutdown,
+            done: 0,
+            failure: None,
+        }
+    }
+
+    /// Runs some tasks that are due. Returns how long to wait before the next call.
+    ///
+    /// # Errors
+    /// When the store fails.
+    pub async fn work(&mut self) -> Result<Duration, MetaError> {
+        let (duty, at_once) = match self.lane {
+            Lane::Merges => (duty::MERGES, 2),
+            Lane::Filesets => (duty::FILESETS, 8),
+        };
+        if !self.namespace.is_in_charge(duty) {
+            return Ok(self.timing.scan);
+        }
+        let (now_ns, mut due) = (
+            self.now_ns(),
+            tasks::list(&mut *self.namespace.kv.begin(), self.lane, PAGE).await?,
+        );
+        let first = due
+            .first()
+            .map(|(due_ns, _)| Duration::from_nanos(due_ns.saturating_sub(now_ns)));
+        due.retain(|(due_ns, _)| *due_ns <= now_ns);
+        // A task that is there twice would conflict with itself.
+        let mut times = BTreeMap::<Task, Vec<u64>>::new();
+        due.into_iter()
+            .for_each(|(due_ns, task)| times.entry(task).or_default().push(due_ns));
+        let runs = Vec::from_iter(times.into_iter().map(|(task, times)| self.run(task, times)));
+        for result in stream::iter(runs)
+            .buffer_unordered(at_once)
+            .collect::<Vec<_>>()
+            .await
+        {
+            self.done += 1;
+            self.failure = result?.or(self.failure.take());
+        }
+        Ok(first.map_or(self.timing.scan, |first| first.min(self.timing.scan)))
+    }
+
+    /// Returns why the task has failed.
+    async fn run(&self, task: Task, times: Vec<u64>) -> Result<Option<String>, MetaError> {
+        let (again, failure) = match self.perform(task).await {
+            Ok(again) => (again, None),
+            Err(error) => {
+                tracing::info!(?task, %error, "a background task has failed, will retry");
+                (
+                    Some(tasks::next(self.now_ns(), RETRY)),
+                    Some(error.to_string()),
+                )
+            }
+        };
+        let (namespace, times) = (&self.namespace, &times);
+        let ended = transact(&namespace.env, &namespace.kv, self.deadline(), |txn| {
+            times
+                .iter()
+                .for_each(|due_ns| tasks::clear(txn, task, *due_ns));
+            again.inspect(|due_ns| tasks::add(txn, task, *due_ns));
+            Box::pin(async { Ok::<_, MetaError>(()) })
+        });
+        ended.await.map(|()| failure)
+    }
+
+    async fn perform(&self, task: Task) -> Again {
+        let namespace = &*self.namespace;
+        match task {
+            Task::Merge(file) => self.merge(file).await,
+            Task::WatchMerge { file, layer } => {
+                namespace
+                    .run_own(self.deadline(), move |txn, ctx| {
+                        Box::pin(merge::watch(txn, ctx, file, layer))
+                    })
+                    .await
+            }
+            Task::Walk(id) => {
+                self.repeat(|| Box::pin(namespace.walk(id, self.deadline())))
+                    .await
+            }
+            Task::Maintain(id) => self.maintain(id).await,
+            Task::Drop(id) => {
+                self.repeat(|| {
+                    Box::pin(namespace.run_own(self.deadline(), move |txn, ctx| {
+                        Box::pin(drop_snapshot(txn, ctx, id))
+                    }))
+                })
+                .await
+            }
+            Task::FillClones(id, since_ns) => self.fill_clones(id, since_ns).await,
+            Task::WatchClone(top) => {
+                namespace
+                    .run_own(self.deadline(), move |txn, ctx| {
+                        Box::pin(clones::watch(txn, ctx, top))
+                    })
+                    .await
+            }
+            Task::EmptyTrash(id) => {
+                self.repeat(|| {
+                    Box::pin(namespace.run_own(self.deadline(), move |txn, ctx| {
+                        Box::pin(empty_trash(txn, ctx, id))
+                    }))
+                })
+                .await
+            }
+        }
+    }
+
+    /// Runs steps while they say that there is more to do, for at most `SLICE`.
+    async fn repeat<'a>(&self, step: impl Fn() -> BoxFuture<'a, Result<bool, MetaError>>) -> Again {
+        let until = self.namespace.env.now() + SLICE;
+        while step().await? {
+            // With a store in memory, nothing else lets requests run.
+            tokio::task::yield_now().await;
+            if self.namespace.env.now() >= until {
+                return Ok(Some(self.now_ns()));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Fills the directories that need a snapshot without a name, so that it can go (protocol CL4).
+    async fn fill_clones(&self, id: SnapshotId, since_ns: u64) -> Again {
+        let due_ns = since_ns
+            .saturating_add(u64::try_from(self.timing.delay.as_nanos()).unwrap_or(u64::MAX));
+        let (namespace, until) = (&*self.namespace, self.namespace.env.now() + SLICE);
+        let (mut last, mut has_filled) = (Holder::present(InodeId(0)), false);
+        loop {
+            let holders =
+                references::of_snapshot(&mut *namespace.kv.begin(), id.number, last, BATCH).await?;
+            match holders.last() {
+                None if has_filled => return Ok(Some(self.now_ns())),
+                // A holder can come back from the trash, or pass its origin on to a clone.
+                None => {
+                    return Ok((last.inode != InodeId(0))
+                        .then(|| tasks::next(self.now_ns(), self.timing.delay.max(RETRY))));
+                }
+                Some(_) if self.now_ns() < due_ns => return Ok(Some(due_ns)),
+                Some(holder) => last = *holder,
+            }
+            // The others are in snapshots or in the trash, and go with these.
+            for holder in holders.into_iter().filter(|it| it.copy == 0) {
+                let found = store::inode::load(
+                    &mut *namespace.kv.begin(),
+                    holder.inode,
+                    ReadMode::Snapshot,
+                )
+                .await?;
+                if found.is_some_and(|it| view::check_filled(&it).is_err()) {
+                    namespace
+                        .fill(holder.inode, Unfilled::All, self.deadline())
+                        .await?;
+                    has_filled = true;
+                }
+                if has_filled && namespace.env.now() >= until {
+                    return Ok(Some(self.now_ns()));
+                }
+            }
+        }
+    }
+
+    fn now_ns(&self) -> u64 {
+        self.namespace.env.wall().0
+    }
+
+    fn deadline(&self) -> Instant {
+        self.namespace.env.now() + STEP_TIME
+    }
+}
+
+/// One step of the removal of a snapshot that has no reference (protocol SN7). Returns whether there is more to do.
+async fn drop_snapshot(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    id: SnapshotId,
+) -> Result<bool, MetaError> {
+    if let Some(mut record) = fileset::load(txn, id.fileset)
+        .await?
+        .filter(|it| it.newest == id.number)
+    {
+        record.newest = snapshot::before(txn, id.fileset, id.number).await?;
+        fileset::store(txn, id.fileset, &record);
+        if record.top.is_none() {
+            ctx.add_task(txn, Task::Maintain(id.fileset));
+        }
+        snapshot::clear(txn, id);
+        // Only now, no operation saves a record under it any more.
+        return Ok(true);
+    }
+    snapshot::clear(txn, id);
+    let (limit, now_ns) = (txn.batch_size(BATCH), ctx.now_ns);
+    ctx.queued.store(true, Ordering::Relaxed);
+    past::pass_on(txn, id.number, limit, now_ns).await
+}
+
+async fn empty_trash(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    directory: InodeId,
+) -> Result<bool, MetaError> {
+    let limit = txn.batch_size(BATCH);
+    let entries = trash::list(txn, Name::new(directory, b""), limit).await?;
+    for entry in &entries {
+        removal::purge(txn, ctx, entry).await?;
+    }
+    Ok(!entries.is_empty())
+}
+
+impl Worker for Keeper {
+    fn name(&self) -> &'static str {
+        match self.lane {
+            Lane::Merges => "layer-merger",
+            Lane::Filesets => "fileset-keeper",
+        }
+    }
+
+    async fn step(&mut self) -> Next {
+        let (namespace, mut shutdown, lane, scan) = (
+            self.namespace.clone(),
+            self.shutdown.clone(),
+            self.lane,
+            self.timing.scan,
+        );
+        let round = async {
+            let wait = self.work().await.inspect_err(
+                |error| tracing::info!(%error, "cannot work on background tasks now, will retry"),
+            );
+            let wait = wait.unwrap_or(scan);
+            if !wait.is_zero() {
+                let _is_woken = namespace
+                    .env
+                    .timeout(wait, namespace.tasks[lane as usize].notified())
+                    .await
+                    .is_ok();
+            }
+        };
+        tokio::select! {
+            () = round => {}
+            () = shutdown.wait() => {}
+        }
+        Next::Again
+    }
+
+    fn status(&self) -> String {
+        match &self.failure {
+            Some(reason) => format!("{} tasks run, one has failed because {reason}", self.done),
+            None => format!("{} tasks run", self.done),
+        }
+    }
+}

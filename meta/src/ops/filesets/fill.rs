@@ -1,0 +1,215 @@
+//! Copies entries of a snapshot into a directory of a clone or of `.snapshots` (protocol CL2).
+//!
+//! No client can know the names and inodes that this adds, so none is told. That matters: the one that waits for the fill could not
+//! answer a notice about its directory.
+
+use std::collections::BTreeSet;
+
+use kv::{ReadMode, Transaction};
+use types::{
+    dentry::Dentry,
+    extension::Tag,
+    id::InodeId,
+    inode::{FileKind, Inode},
+    lease::Fact,
+};
+
+use crate::{
+    error::{MetaError, Need, Unfilled},
+    ops::{
+        Context, counting,
+        history::{
+            copies,
+            view::{self, Seen},
+        },
+    },
+    store::{
+        self,
+        dentry::Named,
+        filesets::{
+            cloning::{self, Part},
+            past::Saved,
+            references::{self, Holder},
+            set_extension,
+            snapshot::Origin,
+        },
+    },
+};
+
+/// One transaction copies about this many bytes at most.
+const BYTES_MAX: usize = 1 << 20;
+
+/// Fills some entries, and returns their number.
+///
+/// # Errors
+/// `Need::Inodes`.
+pub(crate) async fn step(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    id: InodeId,
+    part: &Unfilled,
+) -> Result<usize, MetaError> {
+    let Some(mut directory) = store::inode::load(txn, id, ReadMode::Serializable).await? else {
+        return Ok(0);
+    };
+    let Some(mut origin) = Origin::of(&directory)? else {
+        return Ok(0);
+    };
+    let (entries, mut next) = wanted(txn, &directory, &origin, part).await?;
+    let Some(ids) = ctx.more_inodes.get(..entries.len()) else {
+        return Err(MetaError::Needs(Need::Inodes(entries.len())));
+    };
+    let snapshot = origin.snapshot;
+    kv::rehearse(txn, &entries, |txn, (_, it)| {
+        Box::pin(view::inode(txn, snapshot, it.inode, ReadMode::Snapshot))
+    })
+    .await;
+    let (mut bytes, mut count) = (0, 0);
+    for ((name, dentry), id) in entries.iter().zip(ids) {
+        let saved = match view::inode(txn, snapshot, dentry.inode, ReadMode::Serializable).await? {
+            Some(Seen::Saved(saved)) => saved,
+            Some(Seen::Present(inode)) => copies::source(txn, inode).await?,
+            None => continue,
+        };
+        bytes += saved
+            .xattrs
+            .iter()
+            .map(|(name, value)| name.len() + value.len())
+            .sum::<usize>();
+        bytes += 4 * saved
+            .inode
+            .extensions
+            .bytes(Tag::LAYERS)
+            .map_or(0, <[u8]>::len);
+        let inode = copy(txn, ctx, &directory, &origin, saved, *id).await?;
+        ctx.open_elsewhere
+            .note_unknown(Fact::Name(directory.id, name.clone()));
+        store::dentry::set(
+            txn,
+            &directory,
+            name,
+            Some(&Dentry {
+                inode,
+                kind: dentry.kind,
+            }),
+        )
+        .await?;
+        count += 1;
+        if bytes > BYTES_MAX {
+            next = Some(name.clone());
+            break;
+        }
+    }
+    if directory.is_in_snapshot() {
+        ctx.open_elsewhere.note_unknown(Fact::Directory(id));
+        return Ok(count);
+    }
+    if let Some(next) = next {
+        origin.filled = next;
+        set_extension(&mut directory, Tag::ORIGIN, &origin)?;
+    } else {
+        references::release_all(txn, &directory, Holder::present(id), ctx.now_ns).await?;
+        directory.extensions.remove(Tag::ORIGIN);
+        origin
+            .whole
+            .inspect(|top| cloning::set_part(txn, *top, Part::Unfilled, id, None));
+    }
+    store::inode::store(txn, &directory);
+    Ok(count)
+}
+
+/// The entries of the snapshot that are to be copied now, and the name after which a clone goes on.
+async fn wanted(
+    txn: &mut dyn Transaction,
+    directory: &Inode,
+    origin: &Origin,
+    part: &Unfilled,
+) -> Result<(Vec<Named>, Option<Vec<u8>>), MetaError> {
+    let limit = txn.batch_size(view::FILLED_AT_ONCE);
+    let Unfilled::Names(names) = part else {
+        return view::entries(txn, origin, &origin.filled, limit).await;
+    };
+    kv::rehearse(txn, names, |txn, name| {
+        Box::pin(view::entry(txn, origin, name))
+    })
+    .await;
+    txn.prefetch(
+        Vec::from_iter(
+            names
+                .iter()
+                .map(|name| store::dentry::key(directory.id, name)),
+        )
+        .into(),
+    )
+    .await?;
+    let mut entries = Vec::new();
+    for name in BTreeSet::from_iter(names).into_iter().take(limit) {
+        if store::dentry::load(txn, directory.id, name, ReadMode::Serializable)
+            .await?
+            .is_none()
+        {
+            entries.extend(
+                view::entry(txn, origin, name)
+                    .await?
+                    .map(|dentry| (name.clone(), dentry)),
+            );
+        }
+    }
+    Ok((entries, None))
+}
+
+/// Stores the inode for a new name, and returns its id.
+async fn copy(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    directory: &Inode,
+    origin: &Origin,
+    mut saved: Saved,
+    id: InodeId,
+) -> Result<InodeId, MetaError> {
+    let (source, names, is_directory) = (
+        saved.inode.id,
+        saved.inode.nlink,
+        saved.inode.kind() == FileKind::Directory,
+    );
+    let mut whole = origin
+        .whole
+        .filter(|_| names > 1 && !is_directory && origin.keeps_links);
+    if let Some(top) = whole {
+        if let Some(known) = cloning::copy_of(txn, top, source).await?
+            && let Some(mut known) = store::inode::load(txn, known, ReadMode::Serializable).await?
+        {
+            known.nlink += 1;
+            store::inode::store(txn, &known);
+            return Ok(known.id);
+        }
+        // The map goes with the top, which a removed snapshot loses first.
+        whole = store::inode::load_unsaved(txn, top, ReadMode::Serializable)
+            .await?
+            .map(|it| it.id);
+    }
+    let below = is_directory
+        .then(|| origin.below(&saved.inode))
+        .transpose()?;
+    copies::adapt_saved(origin, &mut saved);
+    let mut inode = copies::make(txn, saved, id, directory, below.as_ref())?;
+    if let Some(top) = whole {
+        cloning::set_part(txn, top, Part::Linked, source, Some(&id.0.to_le_bytes()));
+        if inode.is_in_snapshot() {
+            set_extension(&mut inode, Tag::NAMES, &names)?;
+        }
+    }
+    if is_directory {
+        store::subdirectories::count(txn, directory.id, 1);
+    }
+    if let Some(top) = origin
+        .whole
+        .filter(|_| is_directory && !inode.is_in_snapshot())
+    {
+        cloning::set_part(txn, top, Part::Unfilled, id, Some(b""));
+    }
+    ctx.open_elsewhere.note_unknown(Fact::Inode(id));
+    counting::adopt(txn, ctx, &mut inode, directory)
+        .await
+        .map(|()| id)
+}

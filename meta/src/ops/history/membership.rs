@@ -1,0 +1,278 @@
+//! Which filesets an inode is in (protocol VO1 to VO3).
+
+use kv::{ReadMode, Transaction};
+use types::{
+    extension::Tag,
+    fileset::{FilesetId, Schedule},
+    id::InodeId,
+    inode::{FileKind, Inode, InodeData},
+};
+
+use super::writers;
+use crate::{
+    error::MetaError,
+    ops::Context,
+    store::{
+        self,
+        filesets::{
+            fileset::{self, Fileset, Membership},
+            set_extension,
+            tasks::Task,
+            work::{self, Work},
+        },
+    },
+};
+
+/// The most filesets of one inode.
+pub(crate) const FILESETS_MAX: usize = 16;
+
+/// So many of them are kept for root, so that no user can prevent the snapshots of an operator.
+const KEPT_FOR_ROOT: usize = 4;
+
+/// How many names one transaction adds to a fileset.
+const WALKED_AT_ONCE: usize = 128;
+
+/// The longest label. It is part of replies that have to be short.
+const LABEL_CHARACTERS_MAX: usize = 1024;
+
+fn most_for(ctx: &Context<'_>) -> usize {
+    FILESETS_MAX
+        - if ctx.identity().uid == 0 {
+            0
+        } else {
+            KEPT_FOR_ROOT
+        }
+}
+
+/// Whether filesets leave an inode out: it belongs to a cache or a data set, or lies in `.snapshots`.
+pub(crate) async fn is_left_out(
+    txn: &mut dyn Transaction,
+    inode: &Inode,
+) -> Result<bool, MetaError> {
+    Ok(inode.data_set.is_some()
+        || inode.is_in_snapshot()
+        || store::limit::member(txn, inode).await?.tops.cache.is_some())
+}
+
+/// Gives an inode this list, and stores it if that changes it. The caller has read it for conflict. Returns the filesets that it has
+/// joined. A directory gets an entry in `WORK` for each of them, which the caller has to follow up.
+///
+/// # Errors
+/// TooManyFilesets.
+pub(crate) async fn set(
+    txn: &mut dyn Transaction,
+    inode: &mut Inode,
+    mut wanted: Vec<FilesetId>,
+    most: usize,
+) -> Result<Vec<FilesetId>, MetaError> {
+    let old = Membership::of(inode)?;
+    wanted.sort_unstable();
+    wanted.dedup();
+    if wanted == old.filesets {
+        return Ok(Vec::new());
+    }
+    let existing = fileset::load_all(txn, &wanted).await?;
+    let new = Membership {
+        filesets: existing.iter().map(|(id, _)| *id).collect(),
+        stamp: existing
+            .iter()
+            .map(|(_, it)| it.newest)
+            .fold(old.stamp, u64::max),
+    };
+    let joined = Vec::from_iter(
+        new.filesets
+            .iter()
+            .copied()
+            .filter(|id| !old.filesets.contains(id)),
+    );
+    if !joined.is_empty() && new.filesets.len() > most {
+        return Err(MetaError::TooManyFilesets {
+            inode: inode.id,
+            most,
+        });
+    }
+    for id in old.filesets.iter().filter(|id| !new.filesets.contains(id)) {
+        work::clear(txn, *id, Work::Freeze, inode.id);
+    }
+    new.give_to(inode)?;
+    store::inode::store(txn, inode);
+    for id in joined
+        .iter()
+        .filter(|_| inode.kind() == FileKind::Directory)
+    {
+        work::store(txn, *id, Work::Walk, inode.id, b"");
+    }
+    writers::update(txn, inode).await?;
+    Ok(joined)
+}
+
+/// To be called when an inode has got another name in `directory`, or has moved there from the directory `from`.
+///
+/// # Errors
+/// LeavesFileset, TooManyFilesets.
+pub(crate) async fn follow(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    inode: &mut Inode,
+    directory: &Inode,
+    from: Option<&Inode>,
+) -> Result<(), MetaError> {
+    if is_left_out(txn, inode).await? && !inode.has_filesets() {
+        return Ok(());
+    }
+    let (mut wanted, is_directory) = (
+        Membership::of(directory)?.filesets,
+        inode.kind() == FileKind::Directory,
+    );
+    if let Some(from) = from.filter(|_| is_directory) {
+        check_stays(txn, from, directory).await?;
+    }
+    if is_directory || inode.nlink > 1 {
+        wanted.extend(Membership::of(inode)?.filesets);
+    }
+    for id in set(txn, inode, wanted, most_for(ctx))
+        .await?
+        .into_iter()
+        .filter(|_| is_directory)
+    {
+        ctx.add_task(txn, Task::Walk(id));
+    }
+    // It may have had no name so far.
+    if from.is_none() && writers::is_busy(txn, inode).await? {
+        writers::enter(txn, ctx, inode).await?;
+    }
+    Ok(())
+}
+
+/// Refuses to move a directory out of a fileset. All inodes below it would have to leave it too.
+async fn check_stays(txn: &mut dyn Transaction, from: &Inode, to: &Inode) -> Result<(), MetaError> {
+    let left = fileset::load_all(txn, &Membership::of(from)?.filesets).await?;
+    let mut left = Vec::from_iter(
+        left.into_iter()
+            .filter(|(_, it)| it.top.is_some())
+            .map(|(id, _)| id),
+    );
+    let mut above = to.clone();
+    loop {
+        let stays = Membership::of(&above)?.filesets;
+        left.retain(|id| !stays.contains(id));
+        // A walk may not have reached the new directory yet.
+        match above.data {
+            _ if left.is_empty() => return Ok(()),
+            InodeData::Directory { parent, .. }
+                if parent != above.id && !is_left_out(txn, &above).await? =>
+            {
+                above = store::inode::require(txn, parent, ReadMode::Snapshot).await?;
+            }
+            _ => return Err(MetaError::LeavesFileset),
+        }
+    }
+}
+
+/// Makes a directory the top of a new fileset, and stores it.
+///
+/// # Errors
+/// TooManyFilesets.
+pub(crate) async fn begin(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    top: &mut Inode,
+    id: FilesetId,
+    label: &str,
+) -> Result<(), MetaError> {
+    let label = label.chars().take(LABEL_CHARACTERS_MAX).collect();
+    fileset::store(
+        txn,
+        id,
+        &Fileset {
+            top: Some(top.id),
+            label,
+            ..Fileset::default()
+        },
+    );
+    set_extension(top, Tag::FILESET_TOP, &id)?;
+    let wanted = [Membership::of(top)?.filesets, vec![id]].concat();
+    set(txn, top, wanted, most_for(ctx)).await?;
+    match store::dentry::is_empty(txn, top.id).await? {
+        true => work::clear(txn, id, Work::Walk, top.id),
+        false => ctx.add_task(txn, Task::Walk(id)),
+    }
+    Ok(())
+}
+
+/// Notes that a fileset has no top any more. Its record goes after its last snapshot.
+pub(crate) async fn end(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    id: FilesetId,
+) -> Result<(), MetaError> {
+    if let Some(old) = fileset::load(txn, id).await? {
+        fileset::store(
+            txn,
+            id,
+            &Fileset {
+                top: None,
+                schedule: Schedule::default(),
+                trash_seconds: 0,
+                ..old
+            },
+        );
+        ctx.add_task(txn, Task::Maintain(id));
+    }
+    Ok(())
+}
+
+/// Takes a directory out of its filesets, because it becomes a cache. Its removals would free nothing otherwise.
+///
+/// # Errors
+/// InvalidArgument if it has content, or is the top of a fileset.
+pub(crate) async fn leave_for_cache(
+    txn: &mut dyn Transaction,
+    top: &mut Inode,
+) -> Result<(), MetaError> {
+    if fileset::load_all(txn, &Membership::of(top)?.filesets)
+        .await?
+        .is_empty()
+    {
+        return Ok(());
+    }
+    if fileset::of_top(top)?.is_some() || !store::dentry::is_empty(txn, top.id).await? {
+        return Err(MetaError::InvalidArgument {
+            reason: "snapshots and the trash would keep what the cache removes; in a fileset, only an empty directory below the top can become a cache",
+        });
+    }
+    set(txn, top, Vec::new(), FILESETS_MAX).await.map(drop)
+}
+
+/// Adds a fileset to some entries of its directories in `WORK`. Returns whether there were any.
+///
+/// # Errors
+/// TooManyFilesets.
+pub(crate) async fn walk(txn: &mut dyn Transaction, id: FilesetId) -> Result<bool, MetaError> {
+    let mut left = txn.batch_size(WALKED_AT_ONCE);
+    // Not those that this transaction adds: a name that is created in one of them meanwhile would be missed.
+    let directories = work::list(txn, id, Work::Walk, InodeId(0), left.div_ceil(4)).await?;
+    for (directory, last) in &directories {
+        let (names, more) = store::dentry::list(txn, *directory, last, left.max(1)).await?;
+        store::inode::prefetch(txn, names.iter().map(|(_, it)| it.inode)).await?;
+        for (_, dentry) in &names {
+            let found = store::inode::load(txn, dentry.inode, ReadMode::Serializable).await?;
+            if let Some(mut inode) = found
+                && !is_left_out(txn, &inode).await?
+            {
+                let wanted = [Membership::of(&inode)?.filesets, vec![id]].concat();
+                set(txn, &mut inode, wanted, FILESETS_MAX).await?;
+            }
+        }
+        match names.last() {
+            Some((name, _)) if more => work::store(txn, id, Work::Walk, *directory, name),
+            None if more => {}
+            _ => work::clear(txn, id, Work::Walk, *directory),
+        }
+        left = left.saturating_sub(names.len());
+        if left == 0 {
+            break;
+        }
+    }
+    Ok(!directories.is_empty())
+}

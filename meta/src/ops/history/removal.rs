@@ -1,0 +1,204 @@
+//! The end of names and inodes: the trash, and the references to layers and snapshots (protocol TS1, LY8).
+
+use std::{sync::atomic::Ordering, time::Duration};
+
+use kv::{ReadMode, Transaction};
+use types::{
+    dentry::Name,
+    extension::{Extensions, Tag},
+    fileset::Trashed,
+    inode::{FileKind, Inode},
+};
+
+use super::membership;
+use crate::{
+    error::MetaError,
+    ops::Context,
+    store::{
+        self,
+        filesets::{
+            cloning, extension,
+            fileset::{self, Fileset, Membership},
+            past::Saved,
+            references::{self, Holder, Release},
+            set_extension,
+            snapshot::SnapshotTop,
+            tasks::{self, Task},
+            trash::{self, TrashEntry},
+            work::{self, Work},
+        },
+    },
+};
+
+/// How often the trash of a fileset is looked at while it has entries.
+pub(crate) fn trash_period(fileset: &Fileset) -> Duration {
+    Duration::from_secs(fileset.trash_seconds.clamp(1, 60))
+}
+
+/// Puts a name into the trash, if a fileset of its inode has one. The number of names is the new one. The caller stores the inode.
+pub(crate) async fn keep_name(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    inode: &mut Inode,
+    name: Name<'_>,
+) -> Result<(), MetaError> {
+    if !inode.has_filesets() {
+        return Ok(());
+    }
+    let filesets = fileset::load_all(txn, &Membership::of(inode)?.filesets).await?;
+    let longest = filesets.into_iter().max_by_key(|(_, it)| it.trash_seconds);
+    let Some((id, fileset)) = longest.filter(|(_, it)| it.trash_seconds > 0) else {
+        return Ok(());
+    };
+    let (is_last, removed_ns) = (inode.nlink == 0, ctx.now_ns);
+    let entry = TrashEntry {
+        fileset: id,
+        directory: name.directory,
+        inode: inode.id,
+        is_last,
+        bytes: if is_last {
+            store::limit::data_of(inode)
+        } else {
+            0
+        },
+        shown: Trashed {
+            name: name.name.to_vec(),
+            removed_ns,
+            removed_by: ctx.identity().uid,
+            kind: inode.kind(),
+            length: inode.length(),
+        },
+    };
+    entry.store(txn);
+    tasks::add(
+        txn,
+        Task::Maintain(id),
+        tasks::next(removed_ns, trash_period(&fileset)),
+    );
+    match is_last {
+        true => set_extension(inode, Tag::TRASHED, &removed_ns),
+        false => Ok(()),
+    }
+}
+
+/// Whether the end of an inode needs more than `store::forget`, and than the removal of the chunks with its id.
+pub(crate) fn is_special(inode: &Inode) -> bool {
+    inode.has_layers() || inode.extensions.has(Tag::TRASHED)
+}
+
+/// Removes an inode that has no names and no sessions. It moves into the trash if its last name is there.
+pub(crate) async fn forget(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    inode: &Inode,
+) -> Result<(), MetaError> {
+    if inode.extensions != Extensions::NONE {
+        Box::pin(forget_history(txn, ctx, inode)).await?;
+    }
+    store::forget(txn, ctx.node, inode).await
+}
+
+async fn forget_history(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    inode: &Inode,
+) -> Result<(), MetaError> {
+    let work = if inode.kind() == FileKind::Directory {
+        Work::Walk
+    } else {
+        Work::Freeze
+    };
+    for id in Membership::of(inode)?.filesets {
+        work::clear(txn, id, work, inode.id);
+    }
+    let Some(removed_ns) = extension(inode, Tag::TRASHED)? else {
+        return release(txn, ctx, inode).await;
+    };
+    if removed_ns != ctx.now_ns && inode.kind() == FileKind::File {
+        measure_again(txn, inode, removed_ns).await?;
+    }
+    let mut saved = Saved::of(txn, inode.clone()).await?;
+    if !inode.has_layers() {
+        // Without a reference, its chunks would count as orphans.
+        references::restack(
+            txn,
+            &mut saved.inode,
+            inode.stack(),
+            Release::at(ctx.now_ns),
+        )
+        .await?;
+    }
+    trash::store_inode(txn, &saved);
+    Ok(())
+}
+
+/// Corrects the entry of a file that was still open when it was removed.
+async fn measure_again(
+    txn: &mut dyn Transaction,
+    file: &Inode,
+    removed_ns: u64,
+) -> Result<(), MetaError> {
+    for id in Membership::of(file)?.filesets {
+        if let Some(mut entry) = trash::of_removal(txn, id, removed_ns, file.id).await? {
+            entry.clear(txn);
+            (entry.bytes, entry.shown.length) = (store::limit::data_of(file), file.length());
+            entry.store(txn);
+        }
+    }
+    Ok(())
+}
+
+/// Ends what an inode keeps alive.
+async fn release(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    inode: &Inode,
+) -> Result<(), MetaError> {
+    if inode.has_layers() || inode.extensions.has(Tag::ORIGIN) {
+        references::release_all(txn, inode, Holder::present(inode.id), ctx.now_ns).await?;
+        ctx.queued.store(true, Ordering::Relaxed);
+    }
+    if let Some(id) = fileset::of_top(inode)? {
+        membership::end(txn, ctx, id).await?;
+    }
+    if let Some(top) = extension::<SnapshotTop>(inode, Tag::SNAPSHOT_TOP)? {
+        cloning::clear(txn, inode.id);
+        ctx.add_task(txn, Task::FillClones(top.id, ctx.now_ns));
+    }
+    Ok(())
+}
+
+/// Removes an entry of the trash for good, and its inode if it is the one that keeps it.
+pub(crate) async fn purge(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    entry: &TrashEntry,
+) -> Result<(), MetaError> {
+    entry.clear(txn);
+    let is_kept = |inode: &Inode| {
+        Ok::<_, MetaError>(
+            entry.is_last && extension(inode, Tag::TRASHED)? == Some(entry.shown.removed_ns),
+        )
+    };
+    if let Some(saved) = trash::load_inode(txn, entry.inode).await? {
+        if is_kept(&saved.inode)? {
+            trash::clear_inode(txn, entry.inode);
+            release(txn, ctx, &saved.inode).await?;
+            if entry.shown.kind == FileKind::Directory
+                && !trash::list(txn, Name::new(entry.inode, b""), 1)
+                    .await?
+                    .is_empty()
+            {
+                ctx.add_task(txn, Task::EmptyTrash(entry.inode));
+            }
+        }
+    } else if let Some(mut inode) =
+        store::inode::load_unsaved(txn, entry.inode, ReadMode::Serializable).await?
+        && is_kept(&inode)?
+    {
+        // A session or the collector has it, and will remove it.
+        inode.extensions.remove(Tag::TRASHED);
+        store::inode::store(txn, &inode);
+    }
+    Ok(())
+}

@@ -1,0 +1,280 @@
+//! Takes and removes snapshots (protocol SN1, SN8). A snapshot has a name as long as its directory is in `.snapshots`.
+
+use std::{sync::atomic::Ordering, time::Duration};
+
+use kv::{ReadMode, Transaction};
+use types::{
+    acl::Acls,
+    dentry::{Dentry, Name},
+    extension::Tag,
+    fileset::{SNAPSHOTS, SnapshotInfo},
+    inode::{FileKind, Inode, InodeData, InodeFlags},
+    limit::LimitKind,
+    rpc::meta::NewName,
+};
+
+use super::{
+    history::{copies, view},
+    naming::{self, Naming},
+    new_inode,
+};
+use crate::{
+    error::{MetaError, Need},
+    ops::{Context, resolve},
+    rules::permission::{self, Ownership},
+    store::{
+        self,
+        filesets::{
+            extension, fileset,
+            past::Saved,
+            set_extension,
+            snapshot::{self, Origin, SnapshotId, SnapshotTop},
+            tasks::{self, Task},
+            work,
+        },
+    },
+};
+
+/// The most snapshots with names of one fileset.
+pub const SNAPSHOTS_MAX: usize = 1024;
+
+/// Takes a snapshot without a name. The caller has to give it a reference, and must read again what it is about to change.
+///
+/// # Errors
+/// `Need::Settle` unless `WORK` of the fileset is empty.
+pub(crate) async fn take(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    top: &Inode,
+) -> Result<SnapshotId, MetaError> {
+    let id = fileset::of_top(top)?.ok_or(NO_FILESET)?;
+    let mut record = fileset::load(txn, id).await?.ok_or(NO_FILESET)?;
+    if let Some(quota) = store::limit::member(txn, top)
+        .await?
+        .tops
+        .get(LimitKind::Quota)
+    {
+        let most = store::limit::load(txn, quota)
+            .await?
+            .and_then(|it| it.bytes);
+        let kept = fileset::state(txn, id).await?.snapshot_bytes;
+        if let Some(most) = most.filter(|most| kept > *most && record.newest > 0) {
+            return Err(MetaError::SnapshotsTooLarge { kept, most });
+        }
+    }
+    if !work::is_empty(txn, id).await? {
+        return Err(MetaError::Needs(Need::Settle(id)));
+    }
+    let snapshot = snapshot::add(txn, id).await?;
+    record.newest = snapshot.number;
+    record.pause.end = record.pause.end.min(ctx.now_ns);
+    fileset::store(txn, id, &record);
+    ctx.has_tasks.store(true, Ordering::Relaxed);
+    tasks::add(
+        txn,
+        Task::Maintain(id),
+        tasks::next(ctx.now_ns, Duration::from_secs(10)),
+    );
+    Ok(snapshot)
+}
+
+pub(crate) const NO_FILESET: MetaError = MetaError::InvalidArgument {
+    reason: "the directory is not the top of a fileset",
+};
+
+/// Takes a snapshot with a name. `scheduled_by` is the user whose schedule does that. Returns its directory, and `.snapshots`.
+pub(crate) async fn create(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    top: &Inode,
+    name: &[u8],
+    scheduled_by: Option<u32>,
+) -> Result<NewName, MetaError> {
+    resolve::check_name(name)?;
+    permission::check_owner(ctx.identity(), top)?;
+    view::check_filled(top)?;
+    let directory = provide_directory(txn, ctx, top).await?;
+    if store::dentry::load(txn, directory.id, name, ReadMode::Serializable)
+        .await?
+        .is_some()
+    {
+        return Err(MetaError::Exists {
+            parent: directory.id,
+        });
+    }
+    let directory = store::merge_content(txn, directory).await?;
+    if directory.nlink as usize >= SNAPSHOTS_MAX + store::subdirectories::LINKS_MIN as usize {
+        return Err(MetaError::TooManySnapshots {
+            most: SNAPSHOTS_MAX,
+        });
+    }
+    let saved = Saved::of(txn, top.clone()).await?;
+    let id = take(txn, ctx, top).await?;
+    let origin = Origin {
+        whole: Some(ctx.fresh),
+        ..Origin::new(id, top.id)
+    };
+    let mut shown = copies::make(txn, saved, ctx.fresh, &directory, Some(&origin))?;
+    let (creator, is_scheduled) = (
+        scheduled_by.unwrap_or(ctx.identity().uid),
+        scheduled_by.is_some(),
+    );
+    set_extension(
+        &mut shown,
+        Tag::SNAPSHOT_TOP,
+        &SnapshotTop {
+            id,
+            created_ns: ctx.now_ns,
+            creator,
+            is_scheduled,
+        },
+    )?;
+    let inode = naming::give_name(txn, ctx, shown, &directory, name, Naming::Create).await?;
+    let directory = store::inode::require(txn, directory.id, ReadMode::Snapshot).await?;
+    Ok(NewName {
+        inode,
+        directory: store::merge_content(txn, directory).await?,
+    })
+}
+
+/// The directory `.snapshots`, which the first snapshot makes.
+async fn provide_directory(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    top: &Inode,
+) -> Result<Inode, MetaError> {
+    if let Some(directory) = view::snapshots_of(txn, top, ReadMode::Serializable).await? {
+        return Ok(directory);
+    }
+    check_name_is_free(txn, top).await?;
+    let id = *ctx
+        .more_inodes
+        .first()
+        .ok_or(MetaError::Needs(Need::Inodes(1)))?;
+    // The kernel checks the mode before it passes on a mkdir. The server decides who may take and remove snapshots.
+    let owner = Ownership {
+        uid: 0,
+        gid: 0,
+        mode: 0o777,
+        acls: Acls::default(),
+        tree: top.tree,
+        extensions: top.extensions.only(&[Tag::OUTER_TREE]),
+    };
+    let data = InodeData::Directory {
+        parent: top.id,
+        layout: None,
+    };
+    let mut directory = Inode {
+        id,
+        flags: InodeFlags::IN_SNAPSHOT,
+        ..new_inode(ctx, owner, data)
+    };
+    set_extension(
+        &mut directory,
+        Tag::SNAPSHOTS,
+        &fileset::of_top(top)?.ok_or(NO_FILESET)?,
+    )?;
+    store::inode::store(txn, &directory);
+    store::dentry::store_unsaved(
+        txn,
+        top.id,
+        SNAPSHOTS,
+        &Dentry {
+            inode: id,
+            kind: FileKind::Directory,
+        },
+    );
+    store::subdirectories::count(txn, top.id, 1);
+    store::server::counters::count(txn, ctx.node, 1);
+    Ok(directory)
+}
+
+/// Refuses a directory in which a user has something with the name `.snapshots`.
+pub(crate) async fn check_name_is_free(
+    txn: &mut dyn Transaction,
+    top: &Inode,
+) -> Result<(), MetaError> {
+    match store::dentry::load(txn, top.id, SNAPSHOTS, ReadMode::Serializable).await? {
+        Some(_) => Err(MetaError::OwnSnapshotsDirectory),
+        None => Ok(()),
+    }
+}
+
+/// mkdir(2) in a directory that is read-only, which may be `.snapshots`.
+pub(crate) async fn mkdir(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    name: Name<'_>,
+) -> Result<NewName, MetaError> {
+    let directory = store::inode::require(txn, name.directory, ReadMode::Serializable).await?;
+    match directory.data {
+        InodeData::Directory { parent, .. } if directory.extensions.has(Tag::SNAPSHOTS) => {
+            let top =
+                resolve::directory(txn, ctx.identity(), parent, ReadMode::Serializable).await?;
+            create(txn, ctx, &top, name.name, None).await
+        }
+        _ => Err(MetaError::InSnapshot),
+    }
+}
+
+/// What users see of a directory in `.snapshots`.
+pub(crate) fn describe(name: &[u8], shown: &Inode) -> Result<SnapshotInfo, MetaError> {
+    let SnapshotTop {
+        id,
+        created_ns,
+        creator,
+        is_scheduled,
+    } = top_of(shown)?;
+    Ok(SnapshotInfo {
+        name: name.to_vec(),
+        number: id.number,
+        created_ns,
+        creator,
+        is_scheduled,
+    })
+}
+
+pub(crate) fn top_of(shown: &Inode) -> Result<SnapshotTop, MetaError> {
+    extension(shown, Tag::SNAPSHOT_TOP)?.ok_or(MetaError::InSnapshot)
+}
+
+/// Takes the name of a snapshot away. The collector removes its directory, and with that its references.
+pub(crate) async fn remove(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    directory: &Inode,
+    name: &[u8],
+    shown: Inode,
+) -> Result<(), MetaError> {
+    if ![0, top_of(&shown)?.creator].contains(&ctx.identity().uid) {
+        return Err(MetaError::NotPermitted {
+            reason: "only root and the user who has taken a snapshot can remove it",
+        });
+    }
+    naming::remove_directory(txn, ctx, directory, name, shown).await
+}
+
+/// Removes `.snapshots` from a directory that is about to go, or to be no fileset any more.
+///
+/// # Errors
+/// HasSnapshots.
+pub(crate) async fn remove_directory(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    top: &Inode,
+) -> Result<(), MetaError> {
+    if !top.extensions.has(Tag::FILESET_TOP) {
+        return Ok(());
+    }
+    let Some(directory) = view::snapshots_of(txn, top, ReadMode::Serializable).await? else {
+        return Ok(());
+    };
+    if !store::dentry::is_empty(txn, directory.id).await? {
+        return Err(MetaError::HasSnapshots { inode: top.id });
+    }
+    store::dentry::clear_unsaved(txn, top.id, SNAPSHOTS);
+    store::subdirectories::count(txn, top.id, -1);
+    store::directory_times::clear(txn, directory.id);
+    store::subdirectories::clear(txn, directory.id);
+    store::forget(txn, ctx.node, &directory).await
+}

@@ -1,0 +1,196 @@
+//! Which layers of a file are rewritten as one (protocol RW2). All functions are pure.
+
+use std::{collections::BTreeMap, ops::Range};
+
+use types::layer::{Layer, Stack};
+
+/// What is known of a frozen layer.
+#[derive(Clone, Debug)]
+pub struct Measured {
+    /// The layer.
+    pub layer: Layer,
+    /// The lengths of its chunks, by their indices.
+    pub chunks: BTreeMap<u32, u32>,
+    /// Another record has it too, so a merge does not free it.
+    pub is_shared: bool,
+}
+
+impl Measured {
+    fn bytes(&self) -> u64 {
+        self.chunks.values().copied().map(u64::from).sum()
+    }
+}
+
+/// The chunks that neighbouring layers show together, each with the position of its layer and its length.
+pub fn sources(layers: &[Measured]) -> BTreeMap<u32, (usize, u32)> {
+    let mut shown = BTreeMap::new();
+    for (position, it) in layers.iter().enumerate() {
+        for (index, length) in it
+            .chunks
+            .iter()
+            .filter(|(index, _)| it.layer.bytes_of(**index) > 0)
+        {
+            shown
+                .entry(*index)
+                .or_insert((position, it.layer.bytes_of(*index).min(*length)));
+        }
+    }
+    shown
+}
+
+/// Whether the first of these layers hides all others, so that they can go without a copy.
+pub fn is_hidden_by_first(layers: &[Measured]) -> bool {
+    layers.len() > 1 && sources(layers).values().all(|(position, _)| *position == 0)
+}
+
+/// The neighbouring layers that are to become one. With more than `most` layers, these are the smallest ones. Otherwise a rewrite has to
+/// free a tenth more than it writes, so a small change never rewrites a large file.
+pub fn choose(layers: &[Measured], most: usize) -> Option<Range<usize>> {
+    let sizes = Vec::from_iter(layers.iter().map(Measured::bytes));
+    if layers.len() > most {
+        // More than necessary, so that the next snapshots need no merge.
+        let count = layers.len() - most + most / 4 + 1;
+        let start = (0..=layers.len() - count)
+            .min_by_key(|start| sizes[*start..start + count].iter().sum::<u64>())?;
+        return Some(start..start + count);
+    }
+    let all =
+        (0..layers.len()).flat_map(|start| (start + 1..=layers.len()).map(move |end| start..end));
+    let gains = all.filter_map(|range| {
+        let run = &layers[range.clone()];
+        let (kept, written) = match is_hidden_by_first(run) {
+            true => (1, 0),
+            false => (
+                0,
+                sources(run)
+                    .values()
+                    .map(|(_, length)| u64::from(*length))
+                    .sum(),
+            ),
+        };
+        let freed = run
+            .iter()
+            .zip(&sizes[range.clone()])
+            .skip(kept)
+            .filter(|(it, _)| !it.is_shared);
+        let freed: u64 = freed.map(|(_, bytes)| bytes).sum();
+        (freed > written + written / 10).then(|| (freed - written, range))
+    });
+    gains
+        .max_by_key(|(gain, range)| (*gain, range.len()))
+        .map(|(_, range)| range)
+}
+
+/// The stack in which `new` stands for the layers `old`. `None` unless it still has them, with limits that are equal or were cut since.
+pub fn swapped(stack: &Stack, old: &[Layer], new: Layer) -> Option<Stack> {
+    let start = stack
+        .frozen
+        .iter()
+        .position(|it| Some(it.id) == old.first().map(|it| it.id))?;
+    let now = stack.frozen.get(start..start + old.len())?;
+    let limit = now[0].limit;
+    if !now
+        .iter()
+        .zip(old)
+        .all(|(now, old)| now.id == old.id && now.limit == old.limit.min(limit))
+    {
+        return None;
+    }
+    let mut stack = stack.clone();
+    stack.frozen.splice(
+        start..start + old.len(),
+        [Layer {
+            limit,
+            is_cut: new.is_cut || limit < new.limit,
+            ..new
+        }],
+    );
+    Some(stack)
+}
+
+#[cfg(test)]
+mod tests {
+    use types::{
+        extension::Extensions,
+        id::{ChainTableId, InodeId},
+        layout::Layout,
+        version::ChainTableVersion,
+    };
+
+    use super::*;
+
+    const SIZE: u32 = 1 << 20;
+
+    fn layer(id: u64, chunks: Range<u32>, limit: u32, is_shared: bool) -> Measured {
+        let layout = Layout {
+            table: ChainTableId(1),
+            table_version: ChainTableVersion(1),
+            chunk_size: SIZE,
+            stripe_size: 1,
+            base: 0,
+            seed: 0,
+            extensions: Extensions::NONE,
+        };
+        let layer = Layer {
+            id: InodeId(id),
+            limit: u64::from(limit * SIZE),
+            is_cut: false,
+            layout,
+        };
+        Measured {
+            layer,
+            chunks: chunks.map(|index| (index, SIZE)).collect(),
+            is_shared,
+        }
+    }
+
+    #[test]
+    fn a_rewrite_has_to_free_more_than_it_writes() {
+        let below = |is_shared| layer(1, 0..100, 100, is_shared);
+        assert_eq!(choose(&[layer(2, 0..1, 100, false), below(false)], 8), None);
+        assert_eq!(
+            choose(&[layer(2, 0..20, 100, false), below(false)], 8),
+            Some(0..2)
+        );
+        assert_eq!(choose(&[layer(2, 0..20, 100, false), below(true)], 8), None);
+        assert_eq!(choose(&[layer(1, 0..100, 50, false)], 8), Some(0..1));
+        assert_eq!(choose(&[below(false)], 8), None);
+        let hiding = [layer(2, 0..100, 100, true), below(false)];
+        assert!(choose(&hiding, 8) == Some(0..2) && is_hidden_by_first(&hiding));
+    }
+
+    #[test]
+    fn with_too_many_layers_the_smallest_neighbours_are_merged() {
+        let sizes = [50, 1, 1, 2, 1, 30, 1, 1, 100];
+        let layers = Vec::from_iter(
+            (1..)
+                .zip(sizes)
+                .map(|(id, size)| layer(id, 0..size, 100, true)),
+        );
+        assert_eq!(choose(&layers, 8), Some(1..5));
+    }
+
+    #[test]
+    fn a_swap_follows_a_cut_and_fails_for_other_layers() {
+        let old = [
+            layer(2, 0..1, 9, false).layer,
+            layer(1, 0..1, 4, false).layer,
+        ];
+        let mut stack = Stack {
+            frozen: old.to_vec(),
+            ..Stack::default()
+        };
+        stack.cut(u64::from(SIZE));
+        let new = || layer(3, 0..1, 9, false).layer;
+        let after = swapped(&stack, &old, new()).unwrap().frozen;
+        assert_eq!(
+            after,
+            [Layer {
+                is_cut: true,
+                ..layer(3, 0..1, 1, false).layer
+            }]
+        );
+        stack.frozen.pop();
+        assert_eq!(swapped(&stack, &old, new()), None);
+    }
+}

@@ -1,0 +1,30 @@
+//! The records of filesets, snapshots, layers and the trash (protocol VO, SN, CL, TS and LY).
+//!
+//! Numbers in their keys are big-endian. A namespace that uses none of these features has none of these records.
+
+pub mod cloning;
+pub mod fileset;
+mod keys;
+pub mod past;
+pub mod references;
+pub mod snapshot;
+pub mod tasks;
+pub mod trash;
+pub mod work;
+
+pub(crate) use self::keys::{extension, set_extension};
+
+/// The prefixes of the records that `store::record` does not decode.
+pub(super) const OTHER_PREFIXES: [[u8; 4]; 11] = [
+    fileset::PREFIX,
+    fileset::STATE,
+    snapshot::COUNTER,
+    past::NAMES,
+    past::LIST,
+    work::PREFIX,
+    tasks::PREFIX,
+    trash::NAMES,
+    trash::BY_TIME,
+    trash::BYTES,
+    cloning::PARTS,
+];

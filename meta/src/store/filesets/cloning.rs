@@ -1,0 +1,117 @@
+//! Full clones that have no name yet, and the hard links in them and in `.snapshots` (protocol CL6).
+//!
+//! - `CLON` + top -> `Cloning`.
+//! - `CLNP` + top + kind + inode id -> see `Part`.
+
+use kv::{ReadMode, Transaction};
+use serde::{Deserialize, Serialize};
+use types::{
+    codec::{self, Versioned},
+    id::InodeId,
+};
+
+use super::keys::{self, first, key_of, range_of, split};
+use crate::error::MetaError;
+
+pub(in crate::store) const PREFIX: [u8; 4] = *b"CLON";
+pub(in crate::store) const PARTS: [u8; 4] = *b"CLNP";
+
+/// A clone under way.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cloning {
+    /// The directory in which it gets its name, or whose entries it replaces.
+    pub parent: InodeId,
+    /// Empty in the second case.
+    pub name: Vec<u8>,
+    /// The user who makes it.
+    pub creator: u32,
+    /// The names that were filled so far.
+    pub names: u64,
+    /// When its last step was made, in nanoseconds since 1970.
+    pub alive_ns: u64,
+    /// A restore has begun to change the directory. The names up to this one are in the snapshot too.
+    pub replaced: Option<Vec<u8>>,
+}
+
+impl Versioned for Cloning {
+    const VERSION: u16 = 1;
+}
+
+/// The kinds of the other records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Part {
+    /// A directory of the clone that is not filled yet. The value is empty.
+    Unfilled = 0,
+    /// A directory whose content a restore has to check before it replaces it. The value is the last name that is checked.
+    Unchecked = 1,
+    /// A file of the snapshot that has several names. The value is the id of its copy, little-endian.
+    Linked = 2,
+}
+
+/// A clone under way. Conflicts when it changes.
+pub async fn load(txn: &mut dyn Transaction, top: InodeId) -> Result<Option<Cloning>, MetaError> {
+    keys::load(txn, &key_of(PREFIX, &[top.0]), ReadMode::Serializable).await
+}
+
+/// Writes it.
+pub fn store(txn: &mut dyn Transaction, top: InodeId, cloning: &Cloning) {
+    txn.set(&key_of(PREFIX, &[top.0]), &codec::encode(cloning));
+}
+
+/// Removes all records of a top.
+pub fn clear(txn: &mut dyn Transaction, top: InodeId) {
+    txn.clear(&key_of(PREFIX, &[top.0]));
+    txn.clear_range(range_of(PARTS, &[top.0]));
+}
+
+/// The top in a key.
+pub fn read(key: &[u8]) -> Result<InodeId, MetaError> {
+    Ok(InodeId(split::<1>(key)?.0[0]))
+}
+
+/// Writes or removes a part.
+pub fn set_part(
+    txn: &mut dyn Transaction,
+    top: InodeId,
+    part: Part,
+    inode: InodeId,
+    value: Option<&[u8]>,
+) {
+    let key = key_of(PARTS, &[top.0, part as u64, inode.0]);
+    match value {
+        Some(value) => txn.set(&key, value),
+        None => txn.clear(&key),
+    }
+}
+
+/// The first part of a kind, with its value.
+pub async fn next_part(
+    txn: &mut dyn Transaction,
+    top: InodeId,
+    part: Part,
+) -> Result<Option<(InodeId, Vec<u8>)>, MetaError> {
+    let items = first(
+        txn,
+        range_of(PARTS, &[top.0, part as u64]),
+        1,
+        ReadMode::Serializable,
+    )
+    .await?;
+    items
+        .first()
+        .map(|(key, value)| Ok((InodeId(split::<3>(key)?.0[2]), value.to_vec())))
+        .transpose()
+}
+
+/// The copy of a file that has several names.
+pub async fn copy_of(
+    txn: &mut dyn Transaction,
+    top: InodeId,
+    file: InodeId,
+) -> Result<Option<InodeId>, MetaError> {
+    let key = key_of(PARTS, &[top.0, Part::Linked as u64, file.0]);
+    let value = txn.get(&key, ReadMode::Serializable).await?;
+    value
+        .map(|value| crate::store::server::counters::number(&key, &value).map(InodeId))
+        .transpose()
+}

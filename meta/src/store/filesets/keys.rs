@@ -1,0 +1,109 @@
+//! What the files of this module have in common.
+
+use bytes::Bytes;
+use kv::{KeyRange, RangeOptions, ReadMode, Transaction, key::successor};
+use serde::{Serialize, de::DeserializeOwned};
+use types::{codec::Versioned, dentry::Name, extension::Tag, inode::Inode};
+
+use crate::{
+    error::MetaError,
+    store::{bad_key, decode},
+};
+
+/// A prefix and numbers.
+pub(super) fn key_of(prefix: [u8; 4], numbers: &[u64]) -> Vec<u8> {
+    let numbers = numbers.iter().flat_map(|number| number.to_be_bytes());
+    prefix.into_iter().chain(numbers).collect()
+}
+
+/// All keys that begin like this.
+pub(super) fn range_of(prefix: [u8; 4], numbers: &[u64]) -> KeyRange {
+    KeyRange::prefix(&key_of(prefix, numbers))
+}
+
+/// The first numbers of a key, and its rest.
+pub(super) fn split<const N: usize>(bytes: &[u8]) -> Result<([u64; N], &[u8]), MetaError> {
+    let (mut numbers, mut rest) = ([0; N], bytes.get(4..).unwrap_or_default());
+    for number in &mut numbers {
+        (*number, rest) = kv::key::split_u64(rest).ok_or_else(|| bad_key(bytes))?;
+    }
+    Ok((numbers, rest))
+}
+
+/// The key of a name in a directory. No name has a NUL, so the keys of one name are neighbours, and names keep their order.
+pub(super) fn name_key(prefix: [u8; 4], name: Name<'_>, numbers: &[u64]) -> Vec<u8> {
+    let numbers = numbers.iter().flat_map(|number| number.to_be_bytes());
+    let mut bytes = key_of(prefix, &[name.directory.0]);
+    bytes.extend(name.name.iter().copied().chain([0]).chain(numbers));
+    bytes
+}
+
+/// The keys of the names in a directory that follow this one.
+pub(super) fn names_after(prefix: [u8; 4], name: Name<'_>) -> KeyRange {
+    let mut range = range_of(prefix, &[name.directory.0]);
+    range.begin = KeyRange::prefix(&name_key(prefix, name, &[])).end;
+    range
+}
+
+/// The name in such a key.
+pub(super) fn name_in(bytes: &[u8]) -> Result<&[u8], MetaError> {
+    let (_, rest) = split::<1>(bytes)?;
+    Ok(rest.split(|byte| *byte == 0).next().unwrap_or_default())
+}
+
+/// The part of a range that follows a key.
+pub(super) fn after(mut range: KeyRange, bytes: &[u8]) -> KeyRange {
+    range.begin = successor(bytes);
+    range
+}
+
+pub(super) async fn load<T: Versioned>(
+    txn: &mut dyn Transaction,
+    bytes: &[u8],
+    mode: ReadMode,
+) -> Result<Option<T>, MetaError> {
+    let value = txn.get(bytes, mode).await?;
+    value.map(|value| decode(bytes, &value)).transpose()
+}
+
+/// The first items of a range. There are fewer than `limit` only at its end.
+pub(super) async fn first(
+    txn: &mut dyn Transaction,
+    range: KeyRange,
+    limit: usize,
+    mode: ReadMode,
+) -> Result<Vec<(Bytes, Bytes)>, MetaError> {
+    let (mut items, mut left) = (Vec::new(), Some(range));
+    while let Some(range) = left.filter(|_| items.len() < limit) {
+        let options = RangeOptions {
+            limit: limit - items.len(),
+            reverse: false,
+        };
+        let page = txn.get_range(range.clone(), options, mode).await?;
+        left = page.rest(&range, false);
+        items.extend(page.items);
+    }
+    Ok(items)
+}
+
+/// An optional field of an inode.
+pub(crate) fn extension<T: DeserializeOwned>(
+    inode: &Inode,
+    tag: Tag,
+) -> Result<Option<T>, MetaError> {
+    let key = || format!("of inode {}", inode.id);
+    inode
+        .extensions
+        .get(tag)
+        .map_err(|source| MetaError::Corrupt { key: key(), source })
+}
+
+/// Sets an optional field of an inode.
+pub(crate) fn set_extension<T: Serialize>(
+    inode: &mut Inode,
+    tag: Tag,
+    value: &T,
+) -> Result<(), MetaError> {
+    let full = MetaError::AttributesFull { inode: inode.id };
+    inode.extensions.set(tag, value).map_err(|_| full)
+}

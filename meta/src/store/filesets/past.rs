@@ -1,0 +1,307 @@
+//! Records as they were before their first change after a snapshot (protocol SN5 to SN7).
+//!
+//! - `PSTI` + inode id + number of the snapshot -> `Saved`.
+//! - `PSTN` + directory + name + NUL + number of the snapshot -> `SavedName`.
+//! - `PSTL` + number of the snapshot + one of these keys without its number -> nothing.
+//!
+//! A record with the stamp `a` that is saved under `b` belongs to the snapshots above `a` up to `b`.
+
+use std::collections::BTreeMap;
+
+use kv::{KeyRange, ReadMode, Transaction};
+use serde::{Deserialize, Serialize};
+use types::{
+    codec::{self, Versioned},
+    dentry::{Dentry, Name},
+    extension::Tag,
+    id::InodeId,
+    inode::{FileKind, Inode},
+    layer::Stack,
+};
+
+use super::{
+    fileset::{self, Membership},
+    keys::{after, first, key_of, name_in, name_key, names_after, range_of, set_extension, split},
+    references::{self, Holder, Release},
+    snapshot,
+};
+use crate::{
+    error::MetaError,
+    store::{decode, directory_times, lacking, xattr},
+};
+
+pub(in crate::store) const INODES: [u8; 4] = *b"PSTI";
+pub(in crate::store) const NAMES: [u8; 4] = *b"PSTN";
+pub(in crate::store) const LIST: [u8; 4] = *b"PSTL";
+
+/// An inode with all that belongs to it, in one record.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Saved {
+    /// The encoded inode, which has a version of its own. A directory has the times of its content.
+    #[serde(with = "versioned")]
+    pub inode: Inode,
+    /// Its extended attributes.
+    pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
+    /// It has lost chunks.
+    pub is_lacking: bool,
+}
+
+impl Versioned for Saved {
+    const VERSION: u16 = 1;
+}
+
+mod versioned {
+    use serde::{Deserialize as _, Deserializer, Serialize as _, Serializer, de::Error as _};
+    use types::{codec, inode::Inode};
+
+    pub(super) fn serialize<S: Serializer>(
+        inode: &Inode,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        codec::encode(inode).serialize(serializer)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Inode, D::Error> {
+        codec::decode(&Vec::<u8>::deserialize(deserializer)?).map_err(D::Error::custom)
+    }
+}
+
+impl Saved {
+    /// Reads what belongs to a present inode.
+    pub async fn of(txn: &mut dyn Transaction, inode: Inode) -> Result<Self, MetaError> {
+        let (xattrs, is_lacking) = match inode.has_extras() {
+            true => (
+                xattr::all(txn, inode.id).await?,
+                lacking::is_set(txn, inode.id).await?,
+            ),
+            false => (Vec::new(), false),
+        };
+        let inode = directory_times::merge(txn, inode).await?;
+        Ok(Self {
+            inode,
+            xattrs,
+            is_lacking,
+        })
+    }
+
+    /// Writes what belongs to the inode. The caller stores that.
+    pub fn unpack(self, txn: &mut dyn Transaction) -> Inode {
+        let mut inode = self.inode;
+        for (name, value) in &self.xattrs {
+            xattr::store(txn, inode.id, name, value);
+        }
+        if self.is_lacking {
+            lacking::set(txn, &mut inode, b"");
+        }
+        inode
+    }
+
+    /// The holder of its references, if it is in `PSTI`.
+    pub fn holder(&self) -> Result<Holder, MetaError> {
+        let copy = Membership::of(&self.inode)?.stamp.saturating_add(1);
+        Ok(Holder {
+            inode: self.inode.id,
+            copy,
+        })
+    }
+}
+
+/// A name as it was.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedName {
+    /// The directory entry.
+    pub dentry: Dentry,
+    /// The filesets of its directory, and its own stamp.
+    pub membership: Membership,
+}
+
+impl Versioned for SavedName {
+    const VERSION: u16 = 1;
+}
+
+/// Freezes the top layer of a file that has no writer, and returns the stack for a copy of it (protocol SN5). The caller stores the file.
+pub async fn share(txn: &mut dyn Transaction, file: &mut Inode) -> Result<Stack, MetaError> {
+    let mut stack = file.stack();
+    // An empty file keeps its top, because no copy needs it.
+    if let Some(layout) = file
+        .layout()
+        .filter(|_| stack.top.is_some() && file.length() > 0)
+    {
+        stack.freeze(layout, file.length());
+        stack.lacks_seal = true;
+        references::restack(txn, file, stack.clone(), Release::at(0)).await?;
+    }
+    Ok(Stack {
+        version: 1,
+        frozen: stack.frozen,
+        ..Stack::default()
+    })
+}
+
+/// Saves an inode that is older than a snapshot of its filesets. Returns whether it has changed; the caller stores it then.
+pub async fn save_inode(txn: &mut dyn Transaction, inode: &mut Inode) -> Result<bool, MetaError> {
+    let mut membership = Membership::of(inode)?;
+    let newest = fileset::newest(txn, &membership.filesets).await?;
+    if membership.stamp >= newest {
+        return Ok(false);
+    }
+    // It was saved when it lost its last name, so the later snapshots do not have it.
+    if inode.nlink > 0 {
+        let mut saved = Saved::of(txn, inode.clone()).await?;
+        if inode.kind() == FileKind::File {
+            set_extension(&mut saved.inode, Tag::LAYERS, &share(txn, inode).await?)?;
+        }
+        references::add_all(txn, &saved.inode, saved.holder()?)?;
+        put(
+            txn,
+            &key_of(INODES, &[inode.id.0]),
+            newest,
+            &codec::encode(&saved),
+        );
+    }
+    membership.stamp = newest;
+    membership.give_to(inode)?;
+    Ok(true)
+}
+
+/// Saves a name that is older than a snapshot of these filesets.
+pub async fn save_name(
+    txn: &mut dyn Transaction,
+    name: Name<'_>,
+    saved: SavedName,
+) -> Result<(), MetaError> {
+    let newest = fileset::newest(txn, &saved.membership.filesets).await?;
+    if saved.membership.stamp < newest {
+        put(
+            txn,
+            &name_key(NAMES, name, &[]),
+            newest,
+            &codec::encode(&saved),
+        );
+    }
+    Ok(())
+}
+
+fn numbered(start: &[u8], number: u64) -> Vec<u8> {
+    [start, &number.to_be_bytes()].concat()
+}
+
+fn put(txn: &mut dyn Transaction, start: &[u8], number: u64, value: &[u8]) {
+    txn.set(&numbered(start, number), value);
+    txn.set(&[&key_of(LIST, &[number]), start].concat(), b"");
+}
+
+/// The first record of a key from this snapshot on.
+async fn from<T: Versioned>(
+    txn: &mut dyn Transaction,
+    start: &[u8],
+    number: u64,
+) -> Result<Option<T>, MetaError> {
+    let range = KeyRange::new(numbered(start, number), KeyRange::prefix(start).end);
+    let items = first(txn, range, 1, ReadMode::Snapshot).await?;
+    items
+        .first()
+        .map(|(key, value)| decode(key, value))
+        .transpose()
+}
+
+/// The record that counts for a snapshot, if the inode has changed since.
+pub async fn inode(
+    txn: &mut dyn Transaction,
+    inode: InodeId,
+    number: u64,
+) -> Result<Option<Saved>, MetaError> {
+    let saved: Option<Saved> = from(txn, &key_of(INODES, &[inode.0]), number).await?;
+    saved.iter().try_for_each(|it| it.inode.check_supported())?;
+    Ok(saved)
+}
+
+/// The same for a name.
+pub async fn name(
+    txn: &mut dyn Transaction,
+    name: Name<'_>,
+    number: u64,
+) -> Result<Option<SavedName>, MetaError> {
+    from(txn, &name_key(NAMES, name, &[]), number).await
+}
+
+/// Names with saved records that follow this one in its directory, and whether there may be more.
+pub async fn names(
+    txn: &mut dyn Transaction,
+    last: Name<'_>,
+    limit: usize,
+) -> Result<(Vec<Vec<u8>>, bool), MetaError> {
+    let items = first(txn, names_after(NAMES, last), limit, ReadMode::Snapshot).await?;
+    let names = items.iter().map(|(key, _)| Ok(name_in(key)?.to_vec()));
+    let mut names = names.collect::<Result<Vec<_>, MetaError>>()?;
+    names.dedup();
+    Ok((names, items.len() == limit))
+}
+
+/// Up to `limit` inodes that are saved under a snapshot and follow this one.
+pub async fn inodes_of(
+    txn: &mut dyn Transaction,
+    number: u64,
+    last: InodeId,
+    limit: usize,
+) -> Result<Vec<InodeId>, MetaError> {
+    let listed = |numbers| [key_of(LIST, &[number]), key_of(INODES, numbers)].concat();
+    let range = after(KeyRange::prefix(&listed(&[])), &listed(&[last.0]));
+    let items = first(txn, range, limit, ReadMode::Snapshot).await?;
+    items
+        .iter()
+        .map(|(key, _)| Ok(InodeId(split::<1>(split::<1>(key)?.1)?.0[0])))
+        .collect()
+}
+
+/// Passes some records of a removed snapshot on to older ones, or deletes them. Returns whether there were any.
+pub async fn pass_on(
+    txn: &mut dyn Transaction,
+    number: u64,
+    limit: usize,
+    now_ns: u64,
+) -> Result<bool, MetaError> {
+    let listed = first(
+        txn,
+        range_of(LIST, &[number]),
+        limit,
+        ReadMode::Serializable,
+    )
+    .await?;
+    let mut older = BTreeMap::new();
+    for (entry, _) in &listed {
+        let start = split::<1>(entry)?.1;
+        let key = numbered(start, number);
+        let value = txn.get(&key, ReadMode::Serializable).await?;
+        txn.clear(entry);
+        txn.clear(&key);
+        let Some(value) = value else { continue };
+        let saved: Option<Saved> = start
+            .starts_with(&INODES)
+            .then(|| decode(&key, &value))
+            .transpose()?;
+        let membership = match &saved {
+            Some(saved) => Membership::of(&saved.inode)?,
+            None => decode::<SavedName>(&key, &value)?.membership,
+        };
+        let mut heir = 0;
+        for fileset in membership.filesets {
+            let known = match older.get(&fileset) {
+                Some(known) => *known,
+                None => snapshot::before(txn, fileset, number).await?,
+            };
+            older.insert(fileset, known);
+            heir = heir.max(known);
+        }
+        match saved {
+            _ if heir > membership.stamp => put(txn, start, heir, &value),
+            Some(saved) => {
+                references::release_all(txn, &saved.inode, saved.holder()?, now_ns).await?
+            }
+            None => {}
+        }
+    }
+    Ok(!listed.is_empty())
+}

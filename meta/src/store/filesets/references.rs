@@ -1,0 +1,261 @@
+//! Which records need a layer or a snapshot (protocol LY8, CL1).
+//!
+//! - `REFS` + layer + holder -> nothing, or `Merging` for a layer that is being built.
+//! - `SREF` + number of the snapshot + holder -> nothing.
+//!
+//! Invariant: each record of an inode has a reference to each of its layers, unless it is an ordinary file, and to its origin. The
+//! transaction that removes the last one queues the removal.
+
+use std::time::Duration;
+
+use kv::{ReadMode, Transaction};
+use serde::{Deserialize, Serialize};
+use types::{
+    codec::{self, Versioned},
+    extension::Tag,
+    id::InodeId,
+    inode::Inode,
+    layer::Stack,
+    layout::Layout,
+};
+
+use super::{
+    keys::{self, after, first, key_of, range_of, set_extension, split},
+    snapshot::Origin,
+    tasks::{self, Task},
+};
+use crate::{
+    error::MetaError,
+    store::garbage::{self, Entry, Garbage},
+};
+
+pub(in crate::store) const LAYERS: [u8; 4] = *b"REFS";
+pub(in crate::store) const SNAPSHOTS: [u8; 4] = *b"SREF";
+
+/// One record of an inode.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Holder {
+    /// The inode.
+    pub inode: InodeId,
+    /// 0 for the present record, also in the trash. For a saved one, its stamp + 1.
+    pub copy: u64,
+}
+
+impl Holder {
+    /// The present record of an inode.
+    pub fn present(inode: InodeId) -> Self {
+        Self { inode, copy: 0 }
+    }
+
+    /// The merge of a file.
+    pub fn merge(inode: InodeId) -> Self {
+        Self {
+            inode,
+            copy: u64::MAX,
+        }
+    }
+
+    fn key(self, prefix: [u8; 4], held: u64) -> Vec<u8> {
+        key_of(prefix, &[held, self.inode.0, self.copy])
+    }
+}
+
+/// A layer that is being built.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Merging {
+    /// Where its chunks are.
+    pub layout: Layout,
+    /// When the merge has last made progress, in nanoseconds since 1970.
+    pub alive_ns: u64,
+}
+
+impl Versioned for Merging {
+    const VERSION: u16 = 1;
+}
+
+/// When and why references are removed.
+#[derive(Clone, Copy, Debug)]
+pub struct Release {
+    /// The present time, in nanoseconds since 1970.
+    pub now_ns: u64,
+    /// What becomes of a layer without references.
+    pub garbage: Garbage,
+}
+
+impl Release {
+    /// The usual case.
+    pub fn at(now_ns: u64) -> Self {
+        Self {
+            now_ns,
+            garbage: Garbage::Layer,
+        }
+    }
+}
+
+/// Adds all references of a record.
+pub fn add_all(txn: &mut dyn Transaction, inode: &Inode, holder: Holder) -> Result<(), MetaError> {
+    if let Some(layout) = inode.layout().filter(|_| inode.has_layers()) {
+        inode
+            .stack()
+            .all(layout)
+            .for_each(|(layer, _)| txn.set(&holder.key(LAYERS, layer.0), b""));
+    }
+    if let Some(origin) = Origin::of(inode)? {
+        txn.set(&holder.key(SNAPSHOTS, origin.snapshot.number), b"");
+    }
+    Ok(())
+}
+
+/// Removes all references of a record. An ordinary file counts as the only holder of its layer.
+pub async fn release_all(
+    txn: &mut dyn Transaction,
+    inode: &Inode,
+    holder: Holder,
+    now_ns: u64,
+) -> Result<(), MetaError> {
+    if let Some(layout) = inode.layout() {
+        let stack = inode.stack();
+        for (layer, layout) in Vec::from_iter(stack.all(layout)) {
+            release(txn, layer, layout, holder, Release::at(now_ns)).await?;
+        }
+    }
+    if let Some(origin) = Origin::of(inode)? {
+        let number = origin.snapshot.number;
+        txn.clear(&holder.key(SNAPSHOTS, number));
+        if first(
+            txn,
+            range_of(SNAPSHOTS, &[number]),
+            1,
+            ReadMode::Serializable,
+        )
+        .await?
+        .is_empty()
+        {
+            tasks::add(txn, Task::Drop(origin.snapshot), now_ns);
+        }
+    }
+    Ok(())
+}
+
+/// Removes one reference to a layer.
+pub async fn release(
+    txn: &mut dyn Transaction,
+    layer: InodeId,
+    layout: &Layout,
+    holder: Holder,
+    why: Release,
+) -> Result<(), MetaError> {
+    txn.clear(&holder.key(LAYERS, layer.0));
+    match holders(txn, layer, ReadMode::Serializable).await?[..] {
+        [] => {
+            let entry = Entry {
+                queued_ns: why.now_ns,
+                inode: layer,
+                garbage: why.garbage,
+            };
+            garbage::store_removed(txn, entry, layout);
+        }
+        [Holder { inode, copy: 0 }] => queue_merge(txn, inode, why.now_ns),
+        _ => {}
+    }
+    Ok(())
+}
+
+/// Has the layers of a file looked at soon.
+pub fn queue_merge(txn: &mut dyn Transaction, file: InodeId, now_ns: u64) {
+    tasks::add(
+        txn,
+        Task::Merge(file),
+        tasks::next(now_ns, Duration::from_secs(1)),
+    );
+}
+
+/// Gives the present record of a file another stack. The caller stores it.
+pub async fn restack(
+    txn: &mut dyn Transaction,
+    file: &mut Inode,
+    mut stack: Stack,
+    why: Release,
+) -> Result<(), MetaError> {
+    let Some(layout) = file.layout().cloned() else {
+        return Ok(());
+    };
+    let (old, holder) = (file.stack(), Holder::present(file.id));
+    for (layer, _) in stack
+        .all(&layout)
+        .filter(|(layer, _)| !file.has_layers() || !old.has(*layer))
+    {
+        txn.set(&holder.key(LAYERS, layer.0), b"");
+    }
+    for (layer, layout) in Vec::from_iter(old.all(&layout).filter(|(layer, _)| !stack.has(*layer)))
+    {
+        release(txn, layer, layout, holder, why).await?;
+    }
+    stack.version = old.version + 1;
+    set_extension(file, Tag::LAYERS, &stack)
+}
+
+/// Makes a file ordinary again if it has only its own layer, as its top. The caller stores it.
+pub fn simplify(txn: &mut dyn Transaction, file: &mut Inode) {
+    let stack = file.stack();
+    if stack.top == Some(file.id) && stack.frozen.is_empty() {
+        txn.clear(&Holder::present(file.id).key(LAYERS, file.id.0));
+        file.extensions.remove(Tag::LAYERS);
+    }
+}
+
+/// Up to two holders of a layer.
+pub async fn holders(
+    txn: &mut dyn Transaction,
+    layer: InodeId,
+    mode: ReadMode,
+) -> Result<Vec<Holder>, MetaError> {
+    let items = first(txn, range_of(LAYERS, &[layer.0]), 2, mode).await?;
+    items.iter().map(|(key, _)| Ok(read(key)?.1)).collect()
+}
+
+/// Up to `limit` holders of a snapshot that follow this one.
+pub async fn of_snapshot(
+    txn: &mut dyn Transaction,
+    number: u64,
+    last: Holder,
+    limit: usize,
+) -> Result<Vec<Holder>, MetaError> {
+    let range = after(range_of(SNAPSHOTS, &[number]), &last.key(SNAPSHOTS, number));
+    let items = first(txn, range, limit, ReadMode::Snapshot).await?;
+    items.iter().map(|(key, _)| Ok(read(key)?.1)).collect()
+}
+
+/// The reference of a merge, unless it has lost it.
+pub async fn merging(
+    txn: &mut dyn Transaction,
+    file: InodeId,
+    layer: InodeId,
+) -> Result<Option<Merging>, MetaError> {
+    keys::load(
+        txn,
+        &Holder::merge(file).key(LAYERS, layer.0),
+        ReadMode::Serializable,
+    )
+    .await
+}
+
+/// Writes the reference of a merge.
+pub fn store_merging(txn: &mut dyn Transaction, file: InodeId, layer: InodeId, merging: &Merging) {
+    txn.set(
+        &Holder::merge(file).key(LAYERS, layer.0),
+        &codec::encode(merging),
+    );
+}
+
+/// Decodes a key: the layer or the number of the snapshot, and its holder.
+pub fn read(key: &[u8]) -> Result<(u64, Holder), MetaError> {
+    let ([held, inode, copy], _) = split(key)?;
+    Ok((
+        held,
+        Holder {
+            inode: InodeId(inode),
+            copy,
+        },
+    ))
+}

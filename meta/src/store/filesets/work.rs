@@ -1,0 +1,73 @@
+//! `WORK` + fileset + kind + inode id -> what keeps a fileset from having a snapshot now (protocol VO3, SN2).
+//!
+//! Kind 0 is a directory whose entries may lack the fileset. The value is the last name that has it. Kind 1 is a file whose top layer may
+//! still be written.
+
+use kv::{ReadMode, Transaction};
+use types::{fileset::FilesetId, id::InodeId};
+
+use super::keys::{after, first, key_of, range_of, split};
+use crate::error::MetaError;
+
+pub(in crate::store) const PREFIX: [u8; 4] = *b"WORK";
+
+/// See the module documentation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Work {
+    /// A directory.
+    Walk = 0,
+    /// A file.
+    Freeze = 1,
+}
+
+/// Writes an entry. This conflicts only with a snapshot.
+pub fn store(
+    txn: &mut dyn Transaction,
+    fileset: FilesetId,
+    work: Work,
+    inode: InodeId,
+    last: &[u8],
+) {
+    txn.set(&key_of(PREFIX, &[fileset.0, work as u64, inode.0]), last);
+}
+
+/// Removes an entry.
+pub fn clear(txn: &mut dyn Transaction, fileset: FilesetId, work: Work, inode: InodeId) {
+    txn.clear(&key_of(PREFIX, &[fileset.0, work as u64, inode.0]));
+}
+
+/// Removes all entries of a fileset.
+pub fn clear_all(txn: &mut dyn Transaction, fileset: FilesetId) {
+    txn.clear_range(range_of(PREFIX, &[fileset.0]));
+}
+
+/// Conflicts when an entry is added meanwhile.
+pub async fn is_empty(txn: &mut dyn Transaction, fileset: FilesetId) -> Result<bool, MetaError> {
+    Ok(first(
+        txn,
+        range_of(PREFIX, &[fileset.0]),
+        1,
+        ReadMode::Serializable,
+    )
+    .await?
+    .is_empty())
+}
+
+/// Up to `limit` entries that follow this inode, with their values. Conflicts with nothing.
+pub async fn list(
+    txn: &mut dyn Transaction,
+    fileset: FilesetId,
+    work: Work,
+    last: InodeId,
+    limit: usize,
+) -> Result<Vec<(InodeId, Vec<u8>)>, MetaError> {
+    let range = after(
+        range_of(PREFIX, &[fileset.0, work as u64]),
+        &key_of(PREFIX, &[fileset.0, work as u64, last.0]),
+    );
+    let items = first(txn, range, limit, ReadMode::Snapshot).await?;
+    items
+        .iter()
+        .map(|(key, value)| Ok((InodeId(split::<3>(key)?.0[2]), value.to_vec())))
+        .collect()
+}

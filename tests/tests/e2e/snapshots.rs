@@ -1,0 +1,254 @@
+//! Snapshots, clones and the trash with real programs (protocol LY, SN, CL and TS).
+
+use std::{path::Path, process::Command, time::Duration};
+
+use tests::{
+    binary,
+    cluster::Cluster,
+    run,
+    second_mount::SecondMount,
+    tree::{self, TreeShape},
+    wait,
+};
+
+const PAGE: &str = include_str!("../../../docs/use/snapshots.md");
+const SMALL: [&str; 4] = ["--storage", "1", "--replicas", "1"];
+
+/// A cluster that frees space at once, and whose sessions end soon.
+fn impatient(options: &[&str]) -> Cluster {
+    let cluster = Cluster::up(options);
+    for (service, key, value) in [
+        ("meta-1", "cleanup_delay_s", "1"),
+        ("mgmtd-1", "client_session_ms", "15000"),
+    ] {
+        cluster.configure(service, key, value);
+        cluster.kill(service);
+        cluster.start(service);
+    }
+    cluster
+}
+
+fn run_script(cluster: &Cluster, script: &str) {
+    let second = SecondMount::new(cluster);
+    let mut python = Command::new("python3");
+    python.args([
+        "-c",
+        &[include_str!("snapshots/common.py"), script].concat(),
+    ]);
+    python
+        .args([
+            &binary::path(),
+            cluster.dir(),
+            &cluster.mount(),
+            second.path(),
+        ])
+        .arg(second.serving_pid().to_string());
+    run::run(&mut python).expect_ok("the script");
+    check(cluster);
+}
+
+/// Returns the number of chunks.
+fn check(cluster: &Cluster) -> u64 {
+    cluster.wait_all_serving();
+    let report = cluster
+        .command(&["admin", "check", "--json"])
+        .expect_ok("admin check")
+        .stdout;
+    let report: serde_json::Value =
+        serde_json::from_str(&report).expect("its JSON is as documented");
+    report["chunks"].as_u64().expect("it counts chunks")
+}
+
+fn until_chunks(cluster: &Cluster, most: u64) {
+    wait::until(
+        "the space to be freed",
+        Duration::from_secs(90),
+        || match check(cluster) {
+            chunks if chunks <= most => Ok(()),
+            chunks => Err(format!("{chunks} chunks instead of {most}")),
+        },
+    );
+}
+
+fn shell(directory: &Path, script: &str) -> String {
+    let program = binary::path();
+    let programs = format!(
+        "{}:/usr/bin:/bin",
+        program.parent().expect("it is in a directory").display()
+    );
+    let mut bash = Command::new("bash");
+    bash.args(["-euxo", "pipefail", "-c", script])
+        .env("PATH", programs)
+        .env("LC_ALL", "C");
+    run::run(bash.current_dir(directory))
+        .expect_ok(script)
+        .stdout
+}
+
+/// The lines with a prompt are run. Each other line of such a block must be printed, except for the parts that are `...`.
+#[test]
+fn the_commands_of_the_page_work() {
+    let cluster = Cluster::up(&SMALL);
+    let mount = cluster.mount().display().to_string();
+    let blocks = Vec::from_iter(
+        PAGE.split("```console\n")
+            .skip(1)
+            .filter_map(|it| it.split("```").next()),
+    );
+    assert!(blocks.len() >= 4);
+    for block in blocks.into_iter().map(|it| it.replace("/mnt", &mount)) {
+        let (commands, expected): (Vec<_>, Vec<_>) =
+            block.lines().partition(|line| line.starts_with("$ "));
+        let printed = shell(
+            &cluster.mount(),
+            &Vec::from_iter(commands.iter().map(|it| &it[2..])).join("\n"),
+        );
+        for line in expected {
+            let is_shown = |shown: &str| line.split("...").all(|part| shown.contains(part.trim()));
+            assert!(
+                printed.lines().any(is_shown),
+                "`{line}` is not in:\n{printed}"
+            );
+        }
+    }
+    check(&cluster);
+}
+
+#[test]
+fn a_snapshot_is_one_moment_for_all_mounts() {
+    run_script(
+        &Cluster::up(&SMALL),
+        include_str!("snapshots/one_moment.py"),
+    );
+}
+
+#[test]
+fn a_file_that_is_frozen_all_the_time_equals_a_plain_one() {
+    run_script(
+        &impatient(&["--storage", "3", "--replicas", "2"]),
+        include_str!("snapshots/random_changes.py"),
+    );
+}
+
+#[test]
+fn a_mount_that_has_lost_its_session_changes_no_snapshot() {
+    run_script(
+        &impatient(&SMALL),
+        include_str!("snapshots/lost_session.py"),
+    );
+}
+
+#[test]
+fn a_file_is_copied_while_it_grows() {
+    run_script(
+        &Cluster::up(&SMALL),
+        include_str!("snapshots/copied_log.py"),
+    );
+}
+
+#[test]
+fn a_full_quota_refuses_clones() {
+    let cluster = Cluster::up(&SMALL);
+    shell(&cluster.mount(), "mkdir team");
+    cluster
+        .command(&["admin", "quota", "set", "/team", "--bytes", "10MiB"])
+        .expect_ok("admin quota set");
+    let script = "cd team; mkdir base; head -c 8M /dev/zero > base/file; sync base/file; penstock clone --full base one";
+    shell(&cluster.mount(), script);
+    for option in ["--full", "--json"] {
+        let (source, clone) = (
+            cluster.mount().join("team/base"),
+            cluster.mount().join("team/two"),
+        );
+        run::penstock([Path::new("clone"), Path::new(option), &source, &clone])
+            .expect_error(1, &["quota"]);
+    }
+}
+
+#[test]
+fn clones_outlive_their_source_and_all_space_comes_back() {
+    let cluster = impatient(&SMALL);
+    let (mount, local) = (cluster.mount(), cluster.local("tree"));
+    tree::make(
+        &local,
+        1,
+        TreeShape {
+            files: 200,
+            bytes: 20 << 20,
+        },
+    )
+    .expect("a tree can be made");
+    let empty = check(&cluster);
+    shell(
+        &mount,
+        &format!(
+            "cp -a {} base; head -c 9M /dev/urandom > large; sync large",
+            local.display()
+        ),
+    );
+    let full = check(&cluster);
+    shell(
+        &mount,
+        "penstock snapshot create base v1; penstock clone base/.snapshots/v1 lazy; penstock clone --full base full; cp large copy",
+    );
+    assert!(check(&cluster) <= full + 1, "something was copied");
+    shell(
+        &mount,
+        "penstock snapshot remove base v1; cmp large copy; md5sum copy > sum; echo new | tee large $(find base -type f) > /dev/null; md5sum -c sum",
+    );
+    shell(
+        &mount,
+        "penstock fileset set full --trash 1d; rm -rf full/*; test -z \"$(ls full)\"; penstock trash restore full",
+    );
+    cluster.remount();
+    for clone in ["lazy", "full"] {
+        tree::expect_equal(&local, &mount.join(clone));
+    }
+    shell(
+        &mount,
+        "rm -rf base lazy full/* large copy sum; penstock trash empty full",
+    );
+    // The log of the namespace may have grown.
+    until_chunks(&cluster, empty + 2);
+}
+
+/// Protocol RW5.
+#[test]
+fn a_backup_from_before_a_merge_restores_all_files() {
+    let cluster = impatient(&SMALL);
+    let (mount, backup) = (cluster.mount(), cluster.dir().join("backup"));
+    let grow = |numbers: &str| {
+        format!(
+            "for n in {numbers}; do echo $n >> lab/log; penstock clone lab/log lab/copy-$n; done"
+        )
+    };
+    let layers = || {
+        cluster
+            .command(&["admin", "file", "show", "/lab/log"])
+            .expect_ok("admin file show")
+            .stdout
+            .matches("frozen layer")
+            .count()
+    };
+    shell(
+        &mount,
+        "mkdir lab other; echo old > other/file; penstock snapshot create other v1; echo new > other/file; sync other/file",
+    );
+    shell(&mount, &grow("1 2 3 4 5"));
+    super::backups::admin(&cluster, "create", &backup, &[]).expect_ok("backup create");
+    shell(&mount, "rm lab/copy-*");
+    wait::until("a merge", Duration::from_secs(60), || match layers() {
+        1 => Ok(()),
+        count => Err(format!("{count} layers")),
+    });
+    super::backups::lose_and_restore(&cluster, &backup);
+    assert_eq!(
+        shell(
+            &mount,
+            "cat lab/log lab/copy-3 other/.snapshots/v1/file other/file | xargs"
+        ),
+        "1 2 3 4 5 1 2 3 old new\n"
+    );
+    shell(&mount, &grow("6 7"));
+    assert_eq!(shell(&mount, "xargs < lab/copy-6"), "1 2 3 4 5 6\n");
+}

@@ -1,0 +1,80 @@
+"""Two mounts change a file at random, and it is frozen or copied every 100 ms, while servers are killed. All equals plain copies."""
+
+CHUNK = 64 << 10
+SECONDS = int(os.environ.get("PENSTOCK_SECONDS", 12))
+seed = int(os.environ.get("PENSTOCK_SEED", random.randrange(1 << 32)))
+print("seed", seed, flush=True)
+dice, plain, copies = random.Random(seed), bytearray(), {}
+penstock("admin", "file", "set-layout", "/lab", "--chunk-size", CHUNK, "--stripe", 3, "--cluster", f"{DATA}/cluster.toml")
+(ONE / "file").touch()
+penstock("snapshot", "create", ONE, "empty")
+
+
+def change(file):
+    start, length = dice.randrange(24 * CHUNK), 1 + dice.randrange(dice.choice([100, 3 * CHUNK]))
+    kind = dice.choice(["write"] * 6 + ["read"] * 3 + ["truncate", "punch"])
+    if kind == "write":
+        data = dice.randbytes(length)
+        assert os.pwrite(file, data, start) == length
+        plain.extend(bytes(max(0, start - len(plain))))
+        plain[start : start + length] = data
+    elif kind == "read":
+        assert os.pread(file, length, start) == plain[start : start + length], (start, length)
+    elif kind == "truncate":
+        os.ftruncate(file, start)
+        plain[:] = plain[:start].ljust(start, b"\0")
+    else:
+        subprocess.run(["fallocate", "-p", f"-o{start}", f"-l{length}", f"/proc/self/fd/{file}"], pass_fds=[file], check=True)
+        plain[start : start + length] = bytes(len(plain[start : start + length]))
+
+
+def keep(top, number):
+    name = dice.choice([f".snapshots/{number}", f"clone-{number}", f"copy-{number}"])
+    if name.startswith("."):
+        os.mkdir(top / name)
+        name += "/file"
+    elif name.startswith("clone"):
+        penstock("clone", top / "file", top / name)
+    else:
+        subprocess.run(["cp", "--sparse=never", top / "file", top / name], check=True)
+    copies[name] = bytes(plain)
+
+
+def drop(top, name):
+    assert (top / name).read_bytes() == copies.pop(name), name
+    (top / name).parent.rmdir() if name.startswith(".") else (top / name).unlink()
+
+
+def work():
+    end, number = time.monotonic() + SECONDS, 0
+    while time.monotonic() < end or number < 30:
+        file = os.open(dice.choice([ONE, TWO]) / "file", os.O_RDWR)
+        for _ in range(dice.randrange(1, 3)):
+            for _ in range(dice.randrange(8)):
+                change(file)
+            os.fsync(file)
+            keep(dice.choice([ONE, TWO]), number := number + 1)
+        os.close(file)
+        while len(copies) > 12:
+            drop(dice.choice([ONE, TWO]), dice.choice(list(copies)))
+        assert (dice.choice([ONE, TWO]) / "file").read_bytes() == plain
+
+
+def freeze():
+    """Also in the middle of writes."""
+    os.mkdir(TWO / ".snapshots/short")
+    os.rmdir(TWO / ".snapshots/short")
+    stop.wait(0.1)
+
+
+def kill():
+    if not stop.wait(3):
+        name = random.choice(["meta-1", "storage-1", "storage-2", "storage-3"])
+        penstock("dev", "kill", name, "--data", DATA)
+        penstock("dev", "start", name, "--data", DATA)
+
+
+beside(work, freeze, kill)
+for name in list(copies):
+    drop(ONE, name)
+assert (TWO / "file").read_bytes() == plain
