@@ -31,10 +31,11 @@ fn impatient(options: &[&str]) -> Cluster {
 fn run_script(cluster: &Cluster, script: &str) {
     let second = SecondMount::new(cluster);
     let mut python = Command::new("python3");
-    python.args([
-        "-c",
-        &[include_str!("snapshots/common.py"), script].concat(),
-    ]);
+    python.arg("-B").arg(
+        binary::workspace()
+            .join("tests/tests/e2e/snapshots")
+            .join(script),
+    );
     python
         .args([
             &binary::path(),
@@ -116,34 +117,25 @@ fn the_commands_of_the_page_work() {
 
 #[test]
 fn a_snapshot_is_one_moment_for_all_mounts() {
-    run_script(
-        &Cluster::up(&SMALL),
-        include_str!("snapshots/one_moment.py"),
-    );
+    run_script(&Cluster::up(&SMALL), "one_moment.py");
 }
 
 #[test]
 fn a_file_that_is_frozen_all_the_time_equals_a_plain_one() {
     run_script(
         &impatient(&["--storage", "3", "--replicas", "2"]),
-        include_str!("snapshots/random_changes.py"),
+        "random_changes.py",
     );
 }
 
 #[test]
 fn a_mount_that_has_lost_its_session_changes_no_snapshot() {
-    run_script(
-        &impatient(&SMALL),
-        include_str!("snapshots/lost_session.py"),
-    );
+    run_script(&impatient(&SMALL), "lost_session.py");
 }
 
 #[test]
 fn a_file_is_copied_while_it_grows() {
-    run_script(
-        &Cluster::up(&SMALL),
-        include_str!("snapshots/copied_log.py"),
-    );
+    run_script(&Cluster::up(&SMALL), "copied_log.py");
 }
 
 #[test]

@@ -1,14 +1,8 @@
-"""What the scripts of snapshots.rs begin with. They get the program, the directory of the cluster, and two mounts."""
+"""What the scripts of snapshots.rs share. They get the program, the directory of the cluster, and two mounts."""
 
-import json
-import os
-import random
-import signal
-import sqlite3
 import subprocess
 import sys
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 

@@ -1,5 +1,11 @@
 """`cp` copies a file again and again, while a program on the same mount appends to it (protocol LY11)."""
 
+import os
+import random
+import subprocess
+
+from common import ONE, TWO, beside, stop
+
 log, written = os.open(ONE / "log", os.O_WRONLY | os.O_CREAT | os.O_APPEND), bytearray(random.randbytes(2 << 20))
 os.write(log, written)
 

@@ -1,5 +1,14 @@
 """A mount is stopped in the middle of writes until its session is lost. After it continues, a snapshot is as it was (protocol SN2)."""
 
+import os
+import random
+import signal
+import subprocess
+import sys
+import time
+
+from common import DATA, ONE, TWO, penstock
+
 # In a process of its own, because each child of this one would wait for the stopped mount when it closes the file.
 WRITER = """
 import os, sys

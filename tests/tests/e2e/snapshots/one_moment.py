@@ -1,5 +1,12 @@
 """Two mounts take turns in writing a counter to two files, and SQLite works, while 100 snapshots are taken (protocol SN4)."""
 
+import os
+import random
+import sqlite3
+import time
+
+from common import ONE, TWO, beside, penstock
+
 files = [os.open(top / name, os.O_RDWR | os.O_CREAT) for top, name in [(ONE, "first"), (TWO, "second")]]
 database = sqlite3.connect(TWO / "db", isolation_level=None, check_same_thread=False)
 database.execute("create table t (id integer primary key, amount integer, word text)")

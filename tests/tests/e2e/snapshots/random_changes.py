@@ -1,5 +1,12 @@
 """Two mounts change a file at random, and it is frozen or copied every 100 ms, while servers are killed. All equals plain copies."""
 
+import os
+import random
+import subprocess
+import time
+
+from common import DATA, ONE, TWO, beside, penstock, stop
+
 CHUNK = 64 << 10
 SECONDS = int(os.environ.get("PENSTOCK_SECONDS", 12))
 seed = int(os.environ.get("PENSTOCK_SEED", random.randrange(1 << 32)))
