@@ -22,11 +22,13 @@ def change(file):
     kind = dice.choice(["write"] * 6 + ["read"] * 3 + ["truncate", "punch"])
     if kind == "write":
         data = dice.randbytes(length)
-        assert os.pwrite(file, data, start) == length
+        written = os.pwrite(file, data, start)
+        assert written == length, (start, written, length)
         plain.extend(bytes(max(0, start - len(plain))))
         plain[start : start + length] = data
     elif kind == "read":
-        assert os.pread(file, length, start) == plain[start : start + length], (start, length)
+        read, expected = os.pread(file, length, start), plain[start : start + length]
+        assert read == expected, (start, len(read), len(expected), [(at, a, b) for at, (a, b) in enumerate(zip(read, expected)) if a != b][:9])
     elif kind == "truncate":
         os.ftruncate(file, start)
         plain[:] = plain[:start].ljust(start, b"\0")
