@@ -16,17 +16,18 @@ use client::{CloneOptions, Filesets};
 use common::env::Env;
 use serde_json::json;
 use types::{
-    fileset::{FilesetInfo, Schedule},
+    fileset::FilesetInfo,
     rpc::meta::{FilesetChange, FilesetsRequest, ListFilesets},
     status::Status,
 };
 
 use self::args::{CloneArgs, FilesetArgs, FilesetVerb};
-pub(crate) use self::{snapshots::run as snapshot, trash::run as trash};
 use crate::{
     cluster::{self, ANSWER_LIMIT, Cluster},
     out,
 };
+
+pub(crate) use self::{snapshots::run as snapshot, trash::run as trash};
 
 /// The time between two lines about the progress.
 const PROGRESS_EVERY: Duration = Duration::from_secs(3);
@@ -156,8 +157,13 @@ pub(crate) async fn fileset(env: &Env, args: &FilesetArgs) -> anyhow::Result<()>
                 &format!("{} is an ordinary directory again", top.display()),
             )
         }
-        FilesetVerb::List(given) => {
-            list(&Cluster::open(env, &cluster::file(given)?)?, args.json).await
+        FilesetVerb::List { cluster, warnings } => {
+            list(
+                &Cluster::open(env, &cluster::file(cluster)?)?,
+                *warnings,
+                args.json,
+            )
+            .await
         }
     }
 }
@@ -182,44 +188,20 @@ fn print(top: &Path, info: &FilesetInfo, is_json: bool) -> anyhow::Result<()> {
         return out::json(info);
     }
     out::say(&format!("{} is fileset {}", top.display(), info.id));
-    out::say(&format!("schedule   {}", schedule_text(info.schedule)));
+    out::say(&format!("schedule   {}", info.schedule));
     out::say(&format!("snapshots  {}", snapshots::kept_text(info)));
-    out::say(&format!("trash      {}", trash_text(info)));
+    out::say(&format!("trash      {}", common::text::trash(info)));
     for warning in &info.warnings {
         out::say(&format!("warning    {warning}"));
     }
     Ok(())
 }
 
-fn schedule_text(
-    Schedule {
-        hourly,
-        daily,
-        weekly,
-    }: Schedule,
-) -> String {
-    let periods = [(hourly, "hourly"), (daily, "daily"), (weekly, "weekly")];
-    let kept = periods.iter().filter(|(count, _)| *count > 0);
-    let kept = Vec::from_iter(kept.map(|(count, period)| format!("{count} {period}")));
-    match kept.is_empty() {
-        true => "none".to_owned(),
-        false => kept.join(", "),
-    }
-}
-
-fn trash_text(info: &FilesetInfo) -> String {
-    match (info.trash_seconds, out::bytes(info.trash_bytes)) {
-        (0, _) => "off".to_owned(),
-        (seconds, bytes) if seconds % 86_400 == 0 => format!("{bytes}, for {} d", seconds / 86_400),
-        (seconds, bytes) => format!("{bytes}, for {}", out::duration(seconds)),
-    }
-}
-
 /// The filesets of a cluster.
 ///
 /// # Errors
 /// When no metadata server answers.
-pub(crate) async fn all(
+async fn all(
     cluster: &Cluster,
     routing: &types::routing::RoutingInfo,
     only_with_warnings: bool,
@@ -239,8 +221,8 @@ pub(crate) async fn all(
     Ok(all)
 }
 
-async fn list(cluster: &Cluster, is_json: bool) -> anyhow::Result<()> {
-    let all = all(cluster, &cluster.routing().await?, false)
+async fn list(cluster: &Cluster, only_with_warnings: bool, is_json: bool) -> anyhow::Result<()> {
+    let all = all(cluster, &cluster.routing().await?, only_with_warnings)
         .await
         .context("list the filesets")?;
     if is_json {
@@ -250,9 +232,9 @@ async fn list(cluster: &Cluster, is_json: bool) -> anyhow::Result<()> {
         vec![
             it.id.to_string(),
             shown(&it.label),
-            schedule_text(it.schedule),
+            it.schedule.to_string(),
             out::bytes(it.snapshot_bytes),
-            trash_text(it),
+            common::text::trash(it),
         ]
     };
     out::table(

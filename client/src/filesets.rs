@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use types::{
     codec,
     fileset::FilesetInfo,
-    rpc::meta::{AtDirectory, FilesetChange, GetFileset, RemoveFileset, SetFileset},
+    rpc::meta::{AtDirectory, FilesetChange, GetFileset, RemoveFileset, SetFileset, TrashRequest},
     status::{Status, StatusCode},
 };
 
@@ -141,6 +141,52 @@ impl Filesets {
                 }
                 (found, _) => return found.map(|_| (directory, names)),
             }
+        }
+    }
+}
+
+/// The order in which the pages of a tree are requested: all of a directory, and then the directories in it.
+struct Pages {
+    /// The length of the path of the top.
+    depth: usize,
+    left: Vec<TrashRequest>,
+    /// The directories in the pages of the present one.
+    below: Vec<Vec<Vec<u8>>>,
+}
+
+impl Pages {
+    fn new(top: Vec<Vec<u8>>) -> Self {
+        Self {
+            depth: top.len(),
+            left: vec![TrashRequest {
+                path: top,
+                after: Vec::new(),
+            }],
+            below: Vec::new(),
+        }
+    }
+
+    fn next(&mut self) -> Option<TrashRequest> {
+        self.left.pop()
+    }
+
+    /// The path of a name in a page, from the top.
+    fn path_of(&self, page: &TrashRequest, name: &[u8]) -> PathBuf {
+        joined(&with(&page.path, name)[self.depth..])
+    }
+
+    /// Notes the directories in a page, and the name after which the next one begins.
+    fn follow(&mut self, page: TrashRequest, directories: Vec<Vec<u8>>, next: Option<Vec<u8>>) {
+        self.below
+            .extend(directories.into_iter().map(|name| with(&page.path, &name)));
+        match next {
+            Some(after) => self.left.push(TrashRequest { after, ..page }),
+            None => self
+                .left
+                .extend(self.below.drain(..).rev().map(|path| TrashRequest {
+                    path,
+                    after: Vec::new(),
+                })),
         }
     }
 }

@@ -59,6 +59,14 @@ groups:
         annotations:
           summary: A directory has used 90 % of its quota.
           remedy: Run `penstock status`.
+      - alert: PenstockFilesetFailing
+        expr: max without (instance) (penstock_cluster_check{check="fileset-failing"}) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: A scheduled snapshot is missing, or files have left a trash early.
+          remedy: Run `penstock status`.
       - alert: PenstockNodeAway
         expr: max without (instance) (penstock_cluster_check{check="node-away"}) > 0
         for: 5m

@@ -255,6 +255,14 @@ pub enum MetaError {
         inode: InodeId,
     },
     /// ENOTEMPTY
+    #[error(
+        "directory {inode} keeps the trash of its fileset; root can turn that off with `penstock fileset set --trash off`"
+    )]
+    KeepsTrash {
+        /// The top of the fileset.
+        inode: InodeId,
+    },
+    /// ENOTEMPTY
     #[error("the trash of directory {inode} has entries; `penstock trash list` shows them")]
     HasTrash {
         /// The directory.
@@ -428,7 +436,7 @@ impl MetaError {
             Self::TooManySnapshots { .. } => StatusCode::LinkLimit,
             Self::SnapshotsTooLarge { .. } => StatusCode::QuotaExceeded,
             Self::HasSnapshots { .. } => StatusCode::NotEmpty,
-            Self::HasTrash { .. } => StatusCode::NotEmpty,
+            Self::HasTrash { .. } | Self::KeepsTrash { .. } => StatusCode::NotEmpty,
             Self::OwnSnapshotsDirectory => StatusCode::Exists,
             Self::NoSnapshot => StatusCode::NotFound,
             Self::NotInTrash => StatusCode::NotFound,

@@ -182,6 +182,8 @@ pub async fn attempt<M: Operation>(
 /// The input of an operation besides its request. It is the same in every attempt of one request.
 #[derive(Debug)]
 pub struct Context<'a> {
+    /// Only for planted mistakes. Operations get times and random numbers from the other fields.
+    pub env: &'a common::env::Env,
     /// The client and the user that sent the request.
     pub caller: &'a Caller,
     /// This server.

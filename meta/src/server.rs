@@ -24,6 +24,7 @@ use types::{
     node::NodeKind,
 };
 
+use crate::startup::fileset_reports::FilesetReports;
 use crate::{
     background::{
         cache_trimmer::CacheTrimmer,
@@ -140,7 +141,7 @@ impl Role for MetaConfig {
             }
             let data = open_data(&self, &env).await?;
             let mut settings = self.embedded.clone();
-            settings.short_lived = store::short_lived();
+            (settings.short_lived, settings.queues) = (store::short_lived(), store::queues());
             let (store, closed): (_, BoxFuture<'static, _>) = if settings.sync == SyncPolicy::Chains
             {
                 let caches = Arc::new(Directories::new(
@@ -433,6 +434,7 @@ async fn start(
         quotas: Arc::default(),
         log: log.as_ref().map(|it| it.activity.clone()),
     };
+    starting.start(settled.then(FilesetReports::new(&namespace, mgmtd)));
     start_reports(config, links, check, &mut starting, settled.clone());
     start_lease_workers(config, &namespace, kv, &mut starting, &settled, refuse);
     start_workers(config, &namespace, &mut starting, &settled);

@@ -371,6 +371,7 @@ impl Namespace {
 
     pub(crate) fn context<'a>(&'a self, caller: &'a Caller, fresh: InodeId) -> Context<'a> {
         Context {
+            env: &self.env,
             caller,
             node: self.cluster.node(),
             now_ns: self.clock.now(&self.env),

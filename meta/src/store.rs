@@ -47,6 +47,21 @@ pub fn short_lived() -> Vec<KeyRange> {
     prefixes.map(|prefix| KeyRange::prefix(&prefix)).into()
 }
 
+/// The ranges whose first records are read again and again, while they are being removed. The embedded store skips the removed ones.
+pub fn queues() -> Vec<KeyRange> {
+    use filesets::{cloning, past, references, tasks, trash, work};
+    let prefixes = [
+        cloning::PARTS,
+        past::LIST,
+        references::SNAPSHOTS,
+        tasks::PREFIX,
+        trash::NAMES,
+        trash::BY_TIME,
+        work::PREFIX,
+    ];
+    prefixes.map(|prefix| KeyRange::prefix(&prefix)).into()
+}
+
 /// The number of inodes whose records are neighbours: files that are created together are often read and removed
 /// together.
 const NEIGHBOURS: u64 = 64;

@@ -77,6 +77,7 @@ async fn in_context<T>(work: impl AsyncFnOnce(&Context<'_>) -> T) -> T {
     };
     let picker = ChainPicker::new(1 << 20, 1, 0);
     let ctx = Context {
+        env: &common::env::Env::seeded(1),
         node: NodeId(1),
         caller: &caller,
         now_ns: NOW_NS,

@@ -1,5 +1,6 @@
 //! Filesets, snapshots, clones and the trash (protocol VO, SN, CL and TS).
 
+mod mistakes;
 mod model;
 mod plain;
 mod real;
@@ -23,7 +24,11 @@ const LAB: &str = "/lab";
 
 /// With the file /lab/file, all of user 7.
 async fn lab() -> Real {
-    let real = Real::new().await;
+    lab_with(None).await
+}
+
+async fn lab_with(mistake: Option<&'static str>) -> Real {
+    let real = Real::new(mistake).await;
     let top = real.world.mkdir_as(&real.who, ROOT, "lab", 0o777).await;
     let change = types::rpc::meta::AttrChange {
         uid: Some(7),
@@ -51,6 +56,12 @@ async fn nothing_in_a_snapshot_can_be_changed() {
         .create_snapshot(Path::new(LAB), b"one")
         .await
         .unwrap();
+    // The name was never looked up.
+    let unused = real.find("/lab/.snapshots/one").await.unwrap().id;
+    assert_eq!(
+        real.world.unlink(unused, "file").await,
+        Err(StatusCode::ReadOnly)
+    );
     let (top, file) = (
         real.find("/lab/.snapshots/one").await.unwrap().id,
         real.find("/lab/.snapshots/one/file").await.unwrap().id,
@@ -302,4 +313,102 @@ async fn the_trash_counts_what_is_written_to_a_removed_file() {
         .close_removed(file.id, session, Some(crate::support::report(end, &file)))
         .await;
     assert_eq!(filesets.get(top).await.unwrap().unwrap().trash_bytes, 5000);
+}
+
+/// Protocol TS4. After `rm -rf` of a directory above, no path led to the trash any more.
+#[tokio::test(start_paused = true)]
+async fn the_top_of_a_trash_is_removed_only_into_an_outer_one() {
+    let (real, top) = (lab().await, Path::new(LAB));
+    let change = FilesetChange {
+        trash_seconds: Some(3600),
+        schedule: None,
+    };
+    real.filesets().set(top, change).await.unwrap();
+    real.wait(DELAY).await;
+    real.world
+        .unlink(real.find(LAB).await.unwrap().id, "file")
+        .await
+        .unwrap();
+    let remove = async || real.world.run::<Rmdir>(named(ROOT, "lab")).await.map(drop);
+    assert_eq!(remove().await, Err(StatusCode::NotEmpty));
+    real.filesets().set(Path::new("/"), change).await.unwrap();
+    real.wait(DELAY).await;
+    assert_eq!(remove().await, Ok(()));
+    assert_eq!(
+        real.filesets()
+            .restore_trash(top, None, drop)
+            .await
+            .unwrap()
+            .restored,
+        2
+    );
+}
+
+/// Protocol TS3.
+#[tokio::test(start_paused = true)]
+async fn each_restore_of_a_name_brings_back_an_earlier_removal() {
+    let real = lab().await;
+    let (lab, change) = (
+        real.find(LAB).await.unwrap().id,
+        FilesetChange {
+            trash_seconds: Some(3600),
+            schedule: None,
+        },
+    );
+    real.filesets().set(Path::new(LAB), change).await.unwrap();
+    let mut removed = Vec::new();
+    for _ in 0..3 {
+        removed.push(real.world.file(lab, "out").await.id);
+        real.world.unlink(lab, "out").await.unwrap();
+        real.wait(DELAY).await;
+    }
+    for inode in removed.into_iter().rev() {
+        real.filesets()
+            .restore_trash(Path::new("/lab/out"), None, drop)
+            .await
+            .unwrap();
+        assert_eq!(real.find("/lab/out").await.unwrap().id, inode);
+        real.world
+            .rename(
+                (lab, "out"),
+                (lab, &inode.to_string()),
+                types::rpc::meta::RenameMode::Replace,
+            )
+            .await
+            .unwrap();
+    }
+}
+
+/// Protocol CL5.
+#[tokio::test(start_paused = true)]
+async fn the_clone_of_a_file_gets_the_group_of_a_setgid_directory() {
+    let real = lab().await;
+    let change = types::rpc::meta::AttrChange {
+        gid: Some(40),
+        mode: Some(0o2777),
+        ..Default::default()
+    };
+    real.world
+        .set_attr(
+            &real.who,
+            crate::support::set_attr(real.find(LAB).await.unwrap().id, change),
+        )
+        .await
+        .unwrap();
+    let other = Real {
+        who: user(8),
+        ..real.clone()
+    }
+    .filesets();
+    other
+        .clone(
+            Path::new("/lab/file"),
+            Path::new("/lab/copy"),
+            CloneOptions::default(),
+            drop,
+        )
+        .await
+        .unwrap();
+    let copy = real.find("/lab/copy").await.unwrap();
+    assert_eq!((copy.uid, copy.gid), (8, 40));
 }

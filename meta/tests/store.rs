@@ -69,6 +69,7 @@ impl Threaded {
         let dir = tempfile::tempdir().unwrap();
         let config = EmbeddedConfig {
             short_lived: meta::store::short_lived(),
+            queues: meta::store::queues(),
             ..EmbeddedConfig::default()
         };
         let signal = Shutdown::new().signal();

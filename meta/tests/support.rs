@@ -208,9 +208,14 @@ impl World {
     }
 
     pub(crate) async fn on(kv: Arc<dyn Kv>) -> Self {
+        Self::mistaken(kv, None).await
+    }
+
+    /// The same with a planted mistake (`Env::makes_mistake`).
+    pub(crate) async fn mistaken(kv: Arc<dyn Kv>, mistake: Option<&'static str>) -> Self {
         let cluster = Arc::new(FakeCluster::default());
         *cluster.routing.lock() = Arc::new(routing());
-        Self::with(kv, Arc::default(), cluster).await
+        Self::with(Env::seeded_with(1, mistake), kv, Arc::default(), cluster).await
     }
 
     /// Another namespace in a new store, with the same chunks and manager.
@@ -220,7 +225,13 @@ impl World {
 
     /// Another namespace in this store, with the same chunks and manager.
     pub(crate) async fn with_store(&self, kv: Arc<dyn Kv>) -> Self {
-        let world = Self::with(kv, self.chunks.clone(), self.cluster.clone()).await;
+        let world = Self::with(
+            Env::seeded(1),
+            kv,
+            self.chunks.clone(),
+            self.cluster.clone(),
+        )
+        .await;
         // The store may have results of the requests that were sent so far.
         world
             .next
@@ -228,8 +239,12 @@ impl World {
         world
     }
 
-    async fn with(kv: Arc<dyn Kv>, chunks: Arc<MemChunks>, cluster: Arc<FakeCluster>) -> Self {
-        let env = Env::seeded(1);
+    async fn with(
+        env: Env,
+        kv: Arc<dyn Kv>,
+        chunks: Arc<MemChunks>,
+        cluster: Arc<FakeCluster>,
+    ) -> Self {
         let owner = Owner {
             cluster: ClusterId(1),
             namespace: NamespaceId(1),

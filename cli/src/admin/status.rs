@@ -7,7 +7,6 @@ use std::time::Duration;
 use clap::Args as ClapArgs;
 use common::env::Env;
 use serde::Serialize;
-use types::fileset::FilesetInfo;
 use types::{
     data_set::{DataSet, DataSetUse},
     health::{ChainCount, Check, Kind, Overview, Severity},
@@ -147,8 +146,7 @@ pub(crate) async fn run(env: &Env, args: &StatusArgs) -> anyhow::Result<()> {
     let backup = backup.await;
     let sets = cluster.ask_meta::<ListDataSets>(&routing, &(), BACKUP_LIMIT);
     let uploads = cluster.ask_meta::<ListUploads>(&routing, &(), BACKUP_LIMIT);
-    let filesets = env.timeout(BACKUP_LIMIT, crate::filesets::all(&cluster, &routing, true));
-    let (sets, uploads, filesets) = tokio::join!(sets, uploads, filesets);
+    let (sets, uploads) = tokio::join!(sets, uploads);
     let (sets, uploads) = (sets.unwrap_or_default(), uploads.unwrap_or_default());
     let mut overview = cluster.ask::<GetOverview>(&()).await?;
     let last_backup = backup
@@ -172,9 +170,6 @@ pub(crate) async fn run(env: &Env, args: &StatusArgs) -> anyhow::Result<()> {
     overview
         .checks
         .extend(check_buckets(&sets, &uploads, env.wall().0 / 1_000_000_000));
-    overview
-        .checks
-        .extend(filesets.iter().flatten().flatten().flat_map(check_fileset));
     let jobs = std::mem::take(&mut overview.jobs);
     let mut details = cluster.details().await;
     let leader = managers.leader.and_then(|leader| details.remove(&leader));
@@ -258,19 +253,6 @@ fn check_buckets(sets: &[(DataSet, DataSetUse)], uploads: &[Upload], now_s: u64)
         }
     }
     checks
-}
-
-fn check_fileset(fileset: &FilesetInfo) -> Vec<Check> {
-    let subject = format!("fileset {}", fileset.label.escape_debug());
-    let failing = |warning| {
-        check(
-            Kind::FilesetFailing,
-            &subject,
-            format!("{subject}: {warning}"),
-            "penstock fileset show PATH",
-        )
-    };
-    fileset.warnings.iter().map(failing).collect()
 }
 
 /// Checks the other things that the metadata servers store.

@@ -190,7 +190,13 @@ pub(super) enum FilesetVerb {
         directory: PathBuf,
     },
     /// List all filesets of the cluster. This needs the cluster file of an operator, and no mount.
-    List(ClusterArgs),
+    List {
+        #[command(flatten)]
+        cluster: ClusterArgs,
+        /// List only those with warnings.
+        #[arg(long)]
+        warnings: bool,
+    },
 }
 
 fn parse_trash(text: &str) -> Result<u64, String> {

@@ -171,7 +171,7 @@ impl Writes {
         // A snapshot waits for buffered data only if the server knows that the file is written (protocol LY6).
         if check_end(&file.layout, offset, bytes).is_err()
             || !file.layout.is_valid()
-            || file.top().is_none()
+            || file.top().is_none() && !self.ctx.env().makes_mistake("buffer-without-top")
         {
             return Err(source);
         }

@@ -17,7 +17,7 @@ use types::{
     status::{Status, StatusCode},
 };
 
-use super::{FilesetRequest, Filesets, joined, split, with};
+use super::{FilesetRequest, Filesets, Pages, joined, split};
 
 /// How to clone.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -112,28 +112,23 @@ impl Filesets {
         mut found: impl FnMut(PathBuf, Difference, bool) + Send,
     ) -> Result<(), Status> {
         let (top, start) = self.find_snapshot(path, from).await?;
-        let (depth, mut left) = (start.len(), vec![start]);
-        while let Some(path) = left.pop() {
-            let mut request = DiffRequest {
+        let mut pages = Pages::new(start);
+        while let Some(at) = pages.next() {
+            let request = DiffRequest {
                 from: from.to_vec(),
                 to: to.map(<[u8]>::to_vec),
-                path,
-                after: Vec::new(),
+                path: at.path.clone(),
+                after: at.after.clone(),
             };
-            let mut below = Vec::new();
-            loop {
-                let page = self.ask::<DiffSnapshots>(top, &request).await?;
-                for entry in page.entries {
-                    let names = with(&request.path, &entry.name);
-                    entry
-                        .difference
-                        .inspect(|it| found(joined(&names[depth..]), *it, entry.is_directory));
-                    below.extend(entry.is_directory.then_some(names));
-                }
-                let Some(next) = page.next else { break };
-                request.after = next;
+            let (page, mut directories) =
+                (self.ask::<DiffSnapshots>(top, &request).await?, Vec::new());
+            for entry in page.entries {
+                entry
+                    .difference
+                    .inspect(|it| found(pages.path_of(&at, &entry.name), *it, entry.is_directory));
+                directories.extend(entry.is_directory.then_some(entry.name));
             }
-            left.extend(below.into_iter().rev());
+            pages.follow(at, directories, page.next);
         }
         Ok(())
     }

@@ -13,7 +13,7 @@ use types::{
     status::{Status, StatusCode},
 };
 
-use super::{Filesets, joined, with};
+use super::{Filesets, Pages};
 
 /// `rm -rf` removes a directory after its content. What was removed this long before it comes back with it.
 const TOGETHER_NS: u64 = 3600 * 1_000_000_000;
@@ -63,32 +63,13 @@ impl Filesets {
         M: AtDirectory<What = TrashRequest, Response = TrashPage>,
     {
         let (directory, start) = self.existing(path).await?;
-        let (depth, mut left) = (start.len(), vec![start]);
-        while let Some(path) = left.pop() {
-            let (mut request, mut below) = (
-                TrashRequest {
-                    path,
-                    after: Vec::new(),
-                },
-                Vec::new(),
-            );
-            loop {
-                let page = match self.ask::<M>(directory, &request).await {
-                    Err(status) if request.path.len() > depth && is_skipped(&status) => break,
-                    page => page?,
-                };
-                for entry in page.entries {
-                    found(joined(&with(&request.path, &entry.name)[depth..]), entry);
-                }
-                below.extend(
-                    page.directories
-                        .iter()
-                        .map(|name| with(&request.path, name)),
-                );
-                let Some(next) = page.next else { break };
-                request.after = next;
+        let mut pages = Pages::new(start);
+        while let Some(request) = pages.next() {
+            let page = unless_skipped(self.ask::<M>(directory, &request).await, &pages, &request)?;
+            for entry in page.entries {
+                found(pages.path_of(&request, &entry.name), entry);
             }
-            left.extend(below.into_iter().rev());
+            pages.follow(request, page.directories, page.next);
         }
         Ok(())
     }
@@ -129,41 +110,37 @@ impl Filesets {
             }
         }
         let since_ns = since_ns.unwrap_or(removed_ns.saturating_sub(TOGETHER_NS));
-        let (depth, mut left) = (names.len(), Vec::from_iter(is_directory.then_some(names)));
-        while let Some(path) = left.pop() {
-            let mut request = RestoreTrashRequest {
-                page: TrashRequest {
-                    path,
-                    after: Vec::new(),
-                },
+        let mut pages = Pages::new(names);
+        while let Some(page) = pages.next().filter(|_| is_directory) {
+            let request = RestoreTrashRequest {
+                page,
                 name: None,
                 since_ns,
             };
-            loop {
-                let Restored { page, skipped } = match self
-                    .ask::<RestoreTrash>(directory, &request)
-                    .await
-                {
-                    Err(status) if request.page.path.len() > depth && is_skipped(&status) => break,
-                    restored => restored?,
-                };
-                done.restored += page.entries.len() as u64;
-                done.skipped += u64::from(skipped);
-                progress(done);
-                left.extend(
-                    page.directories
-                        .iter()
-                        .map(|name| with(&request.page.path, name)),
-                );
-                let Some(next) = page.next else { break };
-                request.page.after = next;
-            }
+            let answer = self.ask::<RestoreTrash>(directory, &request).await;
+            let Restored { page, skipped } = unless_skipped(answer, &pages, &request.page)?;
+            done.restored += page.entries.len() as u64;
+            done.skipped += u64::from(skipped);
+            progress(done);
+            pages.follow(request.page, page.directories, page.next);
         }
         Ok(done)
     }
 }
 
-/// Whether a directory is closed to the caller, or was removed during the walk.
-fn is_skipped(status: &Status) -> bool {
-    matches!(status.code, StatusCode::AccessDenied | StatusCode::NotFound)
+/// A directory below the top counts as empty if it is closed to the caller, or was removed during the walk.
+fn unless_skipped<T: Default>(
+    answer: Result<T, Status>,
+    pages: &Pages,
+    page: &TrashRequest,
+) -> Result<T, Status> {
+    match answer {
+        Err(status)
+            if page.path.len() > pages.depth
+                && matches!(status.code, StatusCode::AccessDenied | StatusCode::NotFound) =>
+        {
+            Ok(T::default())
+        }
+        answer => answer,
+    }
 }

@@ -27,6 +27,15 @@ pub fn duration(seconds: u64) -> String {
     }
 }
 
+/// Says how much a trash keeps, and for how long.
+pub fn trash(fileset: &types::fileset::FilesetInfo) -> String {
+    match (fileset.trash_seconds, bytes(fileset.trash_bytes)) {
+        (0, _) => "off".to_owned(),
+        (seconds, bytes) if seconds % 86_400 == 0 => format!("{bytes}, for {} d", seconds / 86_400),
+        (seconds, bytes) => format!("{bytes}, for {}", duration(seconds)),
+    }
+}
+
 /// Formats a time in nanoseconds since 1970, like `2026-12-24 18:00:00 UTC`.
 pub fn date(ns: u64) -> String {
     let time = std::time::UNIX_EPOCH + std::time::Duration::from_nanos(ns);

@@ -147,7 +147,6 @@ impl Kind {
             Self::DatasetFailing,
             Self::UploadFailing,
             Self::UploadBehind,
-            Self::FilesetFailing,
         ];
         Self::ALL
             .iter()

@@ -91,6 +91,9 @@ pub struct ServerDetails {
 /// See `ServerDetails::quotas`.
 pub const QUOTAS_MAX: usize = 256;
 
+/// See `SendFilesets`.
+pub const FILESETS_MAX: usize = 20;
+
 /// A disk of a storage node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskDetails {

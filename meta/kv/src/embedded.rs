@@ -18,6 +18,7 @@ mod committer;
 mod config;
 mod engine;
 mod failure;
+mod gaps;
 mod journal;
 mod open;
 mod record_cache;
@@ -42,6 +43,7 @@ use self::{
     committer::{Committer, DiskWork, Job},
     engine::Engine,
     failure::Failure,
+    gaps::Gaps,
     record_cache::RecordCache,
     rotator::RotationState,
     space::Space,
@@ -54,7 +56,7 @@ pub use self::{
 use crate::{
     batch::CommitRequest,
     error::KvError,
-    key::KeyRange,
+    key::{KeyRange, successor},
     optimistic::{Backend, OptimisticTransaction, Snapshot},
     transaction::{CommitVersion, Frozen, Kv, RangeOptions, RangePage, Transaction},
 };
@@ -90,6 +92,7 @@ struct OpenStore {
     failure: Failure,
     space: Space,
     cache: RecordCache,
+    gaps: Gaps,
     engine: Engine,
     /// The last field, so that the directory stays locked until the engine is dropped.
     dir: DataDir,
@@ -224,6 +227,40 @@ impl Frozen for SharedView {
 }
 
 impl OpenStore {
+    /// Reads a page. In a queue, this skips the known gaps, and notes those before and behind the page.
+    fn page(
+        &self,
+        view: &View,
+        range: &KeyRange,
+        options: RangeOptions,
+    ) -> Result<RangePage, KvError> {
+        let read =
+            |parts: &[KeyRange]| self.checked(self.engine.page(&view.snapshot, parts, options));
+        if options.reverse || !self.gaps.is_in_queue(range) {
+            return read(std::slice::from_ref(range)).map(|(page, _)| page);
+        }
+        let parts = self.gaps.rest(range, view.version);
+        let (page, next) = read(&parts)?;
+        let end = next.unwrap_or_else(|| range.end.clone());
+        let first = page.items.first().map_or(&end, |(key, _)| key);
+        let before = KeyRange::new(range.begin.clone(), first.clone());
+        let behind = page
+            .items
+            .last()
+            .map(|(key, _)| KeyRange::new(successor(key), end));
+        for gap in [before].into_iter().chain(behind) {
+            // A read never waits for the committer. The next one will find the gap again.
+            if !gap.is_empty()
+                && parts.iter().any(|part| part.overlaps(&gap))
+                && let Some(committer) = self.committer.try_lock()
+                && committer.is_unchanged(&gap, view.version)
+            {
+                self.gaps.add(gap, view.version);
+            }
+        }
+        Ok(page)
+    }
+
     /// Stops a cache when a read has failed, so that its owner replaces it (protocol NL6).
     fn checked<T>(&self, read: Result<T, KvError>) -> Result<T, KvError> {
         if let (Err(error), SyncPolicy::Chains) = (&read, self.config.sync) {
@@ -295,13 +332,12 @@ impl Snapshot for SharedView {
     async fn page(&self, range: &KeyRange, options: RangeOptions) -> Result<RangePage, KvError> {
         self.shared.failure.check()?;
         if options.limit <= INLINE_ITEMS_MAX {
-            let engine = &self.shared.engine;
-            return self
-                .shared
-                .checked(engine.page(&self.view.snapshot, range, options));
+            return self.shared.page(&self.view, range, options);
         }
         let (shared, view, range) = (self.shared.clone(), self.view.clone(), range.clone());
-        let work = move || shared.engine.page(&view.snapshot, &range, options);
-        self.shared.checked(self.shared.env.blocking(work).await)
+        self.shared
+            .env
+            .blocking(move || shared.page(&view, &range, options))
+            .await
     }
 }

@@ -76,6 +76,7 @@ async fn embedded(sync: SyncPolicy) {
     ];
     let config = EmbeddedConfig {
         sync,
+        queues: vec![KeyRange::all()],
         short_lived: short_lived
             .map(|(begin, end)| KeyRange::new(begin, end))
             .into(),

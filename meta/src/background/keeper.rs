@@ -285,7 +285,7 @@ async fn drop_snapshot(
     snapshot::clear(txn, id);
     let (limit, now_ns) = (txn.batch_size(BATCH), ctx.now_ns);
     ctx.queued.store(true, Ordering::Relaxed);
-    past::pass_on(txn, id.number, limit, now_ns).await
+    past::pass_on(txn, ctx.env, id.number, limit, now_ns).await
 }
 
 async fn empty_trash(

@@ -214,7 +214,17 @@ pub async fn existing_name(
 ) -> Result<Found, MetaError> {
     match lookup_name(txn, who, parent, name).await? {
         NameLookup::Taken(found) => Ok(*found),
-        NameLookup::Free(_directory) => Err(MetaError::NotFound { parent }),
+        NameLookup::Free(directory) => {
+            if directory.is_in_snapshot() {
+                Box::pin(super::history::view::check_missing(
+                    txn,
+                    &directory,
+                    &[name],
+                ))
+                .await?;
+            }
+            Err(MetaError::NotFound { parent })
+        }
     }
 }
 

@@ -30,7 +30,7 @@ use crate::{
             set_extension,
             snapshot::{self, Origin, SnapshotId, SnapshotTop},
             tasks::{self, Task},
-            work,
+            work::{self, Work},
         },
     },
 };
@@ -62,7 +62,16 @@ pub(crate) async fn take(
             return Err(MetaError::SnapshotsTooLarge { kept, most });
         }
     }
-    if !work::is_empty(txn, id).await? {
+    let is_overlooked = |work| {
+        ctx.env.makes_mistake(match work {
+            Work::Walk => "snapshot-during-walk",
+            Work::Freeze => "snapshot-with-writers",
+        })
+    };
+    if work::any(txn, id)
+        .await?
+        .is_some_and(|work| !is_overlooked(work))
+    {
         return Err(MetaError::Needs(Need::Settle(id)));
     }
     let snapshot = snapshot::add(txn, id).await?;
@@ -254,6 +263,29 @@ pub(crate) async fn remove(
     naming::remove_directory(txn, ctx, directory, name, shown).await
 }
 
+/// To be called before a user removes a directory. If it is the top of a fileset, no path would lead to its snapshots and its trash any more,
+/// unless an outer trash keeps it.
+///
+/// # Errors
+/// HasSnapshots, KeepsTrash.
+pub(crate) async fn release_top(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    directory: &Inode,
+) -> Result<(), MetaError> {
+    let Some(own) = fileset::of_top(directory)? else {
+        return Ok(());
+    };
+    let filesets = fileset::load_all(txn, &fileset::Membership::of(directory)?.filesets).await?;
+    let with_trash = filesets.iter().filter(|(_, it)| it.trash_seconds > 0);
+    if with_trash.map(|(id, _)| *id).eq([own]) {
+        return Err(MetaError::KeepsTrash {
+            inode: directory.id,
+        });
+    }
+    remove_directory(txn, ctx, directory).await
+}
+
 /// Removes `.snapshots` from a directory that is about to go, or to be no fileset any more.
 ///
 /// # Errors
@@ -263,9 +295,6 @@ pub(crate) async fn remove_directory(
     ctx: &Context<'_>,
     top: &Inode,
 ) -> Result<(), MetaError> {
-    if !top.extensions.has(Tag::FILESET_TOP) {
-        return Ok(());
-    }
     let Some(directory) = view::snapshots_of(txn, top, ReadMode::Serializable).await? else {
         return Ok(());
     };

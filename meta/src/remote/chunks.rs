@@ -144,21 +144,25 @@ const FOUND_MAX: usize = 3;
 /// The chain of all chunks.
 const CHAIN: ChainId = ChainId(2);
 
-/// A step at which a truncate can be paused.
+/// A step at which a truncate or a merge can be paused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Before it searches for chunks.
     Find,
     /// Before it cuts the chunks.
     Cut,
+    /// Before a merge copies a chunk.
+    Copy,
+    /// After it has listed the chunks of a layer.
+    Listed,
 }
 
-/// A paused truncate.
+/// A paused truncate or merge.
 #[derive(Debug, Default)]
 pub struct Held {
-    /// Notified when the truncate has reached the step.
+    /// Notified when it has reached the step.
     pub reached: Notify,
-    /// Notify this to continue the truncate.
+    /// Notify this to continue it.
     pub release: Notify,
 }
 
@@ -228,7 +232,7 @@ impl MemChunks {
         *self.broken.lock() = broken;
     }
 
-    /// Pauses the next truncate that reaches this step.
+    /// Pauses the next truncate or merge that reaches this step.
     pub fn hold(&self, step: Step) -> Arc<Held> {
         let held = Arc::<Held>::default();
         *self.held.lock() = Some((step, held.clone()));
@@ -291,8 +295,9 @@ impl Chunks for MemChunks {
         _layout: &Layout,
     ) -> Result<BTreeMap<u32, u32>, Status> {
         self.check()?;
-        Ok(self
-            .of(layer, 0)
+        let found = self.of(layer, 0);
+        self.wait(Step::Listed).await;
+        Ok(found
             .iter()
             .map(|(id, chunk)| (id.index, chunk.length))
             .collect())
@@ -300,6 +305,7 @@ impl Chunks for MemChunks {
 
     async fn copy(&self, from: &Layer, to: ChunkId, _layout: &Layout) -> Result<(), Status> {
         self.check()?;
+        self.wait(Step::Copy).await;
         let mut chunks = self.chunks.lock();
         if let Some(chunk) = chunks
             .get(&ChunkId {

@@ -171,11 +171,13 @@ impl Freezer {
     }
 
     fn kv_for(&self, author: Option<Author>) -> LeasedKv {
-        let author = author.map(|it| Author {
-            reading: Reading::Content,
-            fresh: InodeId(0),
-            ..it
-        });
+        let author = author
+            .filter(|_| !self.env.makes_mistake("freeze-without-recall"))
+            .map(|it| Author {
+                reading: Reading::Content,
+                fresh: InodeId(0),
+                ..it
+            });
         self.kv.on_behalf_of(author, &Arc::default())
     }
 
@@ -209,7 +211,7 @@ impl Freezer {
             BTreeMap::<ChainId, Vec<(usize, InodeId)>>::new(),
         );
         for (position, file) in files.into_iter().enumerate() {
-            let needed = needed_seal(&map, &file)?;
+            let needed = needed_seal(&self.env, &map, &file)?;
             for (layer, chain) in needed
                 .iter()
                 .flat_map(|(layer, chains)| chains.iter().map(move |chain| (*layer, *chain)))
@@ -239,6 +241,7 @@ impl Freezer {
             let it = &mut sealed[position];
             let end = last
                 .zip(it.file.layout())
+                .filter(|_| !self.env.makes_mistake("length-from-reports"))
                 .map_or(0, |(last, layout)| last.file_length(layout));
             it.end = it.end.max(end.min(FILE_LENGTH_MAX));
         }
@@ -251,11 +254,16 @@ impl Freezer {
 /// # Errors
 /// InProgress if the map lacks its chains.
 pub(super) fn needed_seal(
+    env: &Env,
     map: &RoutingInfo,
     file: &Inode,
 ) -> Result<Option<(InodeId, BTreeSet<ChainId>)>, MetaError> {
     let stack = file.stack();
     let (layer, layout, end) = match (stack.top.zip(file.layout()), stack.frozen.first()) {
+        (Some((top, layout)), _) if env.makes_mistake("seal-one-chain") => (top, layout, 1),
+        (Some((top, layout)), _) if env.makes_mistake("seal-below-length") => {
+            (top, layout, file.length())
+        }
         (Some((top, layout)), _) => (top, layout, u64::MAX),
         // It has no writer, and a reader learns of the new stack together with a greater length.
         (None, Some(layer)) if stack.lacks_seal => (layer.id, &layer.layout, layer.limit),

@@ -197,7 +197,9 @@ impl Namespace {
     fn check_chains(&self, file: &Inode) -> Result<(), MetaError> {
         let map = self.cluster.routing();
         let is_away = |chain: &ChainId| map.chains.get(chain).is_none_or(|it| it.head().is_none());
-        match needed_seal(&map, file)?.and_then(|(_, chains)| chains.into_iter().find(is_away)) {
+        match needed_seal(&self.env, &map, file)?
+            .and_then(|(_, chains)| chains.into_iter().find(is_away))
+        {
             Some(chain) => Err(MetaError::ChainAway {
                 chain,
                 inode: file.id,

@@ -1,16 +1,16 @@
 //! Random operations on two servers give what plain copies give. Afterwards, nothing is left of snapshots, clones and the trash.
 
-use std::{collections::BTreeSet, panic::AssertUnwindSafe, path::Path, time::Duration};
+use std::{collections::BTreeSet, path::Path, time::Duration};
 
 use client::{CloneOptions, Filesets};
 use common::{env::Env, testing::by_effort};
-use futures::FutureExt as _;
 use types::{
     rpc::meta::{AttrChange, FilesetChange, Link, LinkRequest, RemoveTree, RenameMode},
     user::Identity,
 };
 
 use super::{
+    mistakes::skip_saving,
     plain::{Plain, Shown, Tree, below, part},
     real::{DELAY, Real},
 };
@@ -33,7 +33,7 @@ struct Run {
     real: Real,
     filesets: Filesets,
     plain: Plain,
-    /// The servers forget all keys of this kind after each step.
+    /// See the module `mistakes`.
     mistake: Option<&'static str>,
     step: u32,
 }
@@ -142,6 +142,9 @@ impl Run {
             .and_modify(|it| *it += more)
             .or_insert(more);
         eprintln!("write {file}, chunk {index} to {length}");
+        if self.mistake == Some("open-without-save") {
+            skip_saving(&self.real, &file).await;
+        }
         let (session, inode, end) = self.real.write(&file, index, length).await;
         shown.length = shown.length.max(end);
         // Only the chains know the length then.
@@ -237,6 +240,9 @@ impl Run {
             return None;
         }
         eprintln!("rename {old} to {new}, {mode:?}");
+        if self.mistake == Some("leave-before-save") && !self.plain.at(&old).is_directory {
+            skip_saving(&self.real, &old).await;
+        }
         let renamed = self
             .real
             .world
@@ -473,9 +479,9 @@ impl Run {
     }
 }
 
-async fn run(seed: u64, mistake: Option<&'static str>) {
+pub(super) async fn run(seed: u64, mistake: Option<&'static str>) {
     eprintln!("seed {seed}");
-    let real = Real::new().await;
+    let real = Real::new(mistake).await;
     let mut run = Run {
         dice: Env::seeded(seed),
         filesets: real.filesets(),
@@ -488,12 +494,12 @@ async fn run(seed: u64, mistake: Option<&'static str>) {
     for step in 0..STEPS {
         run.step = step;
         run.step().await;
-        if let Some(kind) = run.mistake {
+        if let Some(kind) = mistake.filter(|it| KEYS.contains(it)) {
             run.real
                 .world
                 .write(|txn| txn.clear_range(kv::KeyRange::prefix(kind.as_bytes())))
                 .await;
-        } else if step % 16 == 0 {
+        } else if mistake.is_none() && step % 16 == 0 {
             check(&*run.real.world.kv).await;
         }
     }
@@ -516,24 +522,4 @@ async fn snapshots_clones_and_the_trash_equal_plain_copies() {
 #[tokio::test(start_paused = true)]
 async fn seed_71_frees_the_snapshot_of_a_clone_that_was_in_the_trash() {
     run(71, None).await;
-}
-
-/// The mistakes: inodes or names are not saved (SN5), walks and writers are not waited for (SN2), references are not kept (LY8, CL1), and
-/// the trash does not keep its inodes (TS1).
-#[tokio::test(start_paused = true)]
-async fn planted_mistakes_are_found() {
-    'mistakes: for kind in [
-        "PSTI", "PSTN", "PSTL", "WORK", "REFS", "SREF", "TRSI", "TASK",
-    ] {
-        for seed in 1..=50 {
-            if AssertUnwindSafe(run(seed, Some(kind)))
-                .catch_unwind()
-                .await
-                .is_err()
-            {
-                continue 'mistakes;
-            }
-        }
-        panic!("the loss of the keys {kind} was not noticed");
-    }
 }

@@ -58,8 +58,8 @@ impl FilesetTransport for Real {
 }
 
 impl Real {
-    pub(super) async fn new() -> Self {
-        let world = Arc::new(World::new().await);
+    pub(super) async fn new(mistake: Option<&'static str>) -> Self {
+        let world = Arc::new(World::mistaken(crate::store::open(), mistake).await);
         let chain = |id| Chain {
             id: ChainId(id),
             version: ChainVersion(1),
@@ -218,6 +218,12 @@ impl Real {
     /// Lets some time pass, and does the background work that is due then.
     pub(super) async fn wait(&self, time: Duration) {
         self.world.env.sleep(time).await;
+        self.run_tasks().await;
+        self.world.collect().await;
+    }
+
+    /// Does the tasks of filesets and layers that are due.
+    pub(super) async fn run_tasks(&self) {
         let (timing, shutdown) = (
             KeeperTiming {
                 scan: Duration::from_secs(5),
@@ -234,6 +240,5 @@ impl Real {
                 }
             }
         }
-        self.world.collect().await;
     }
 }

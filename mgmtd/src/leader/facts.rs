@@ -5,6 +5,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::Arc,
     time::Duration,
 };
 
@@ -12,6 +13,7 @@ use common::env::Instant;
 use documented::DocumentedFields;
 use serde::{Deserialize, Serialize};
 use types::{
+    fileset::FilesetInfo,
     id::{DiskIndex, NodeId, TargetId},
     job::Goal,
     node::NodeStatus,
@@ -109,6 +111,8 @@ pub(crate) struct Facts {
     pub(crate) overfull: BTreeSet<Location>,
     pub(crate) reports: ServerReports,
     pub(crate) details: AllDetails,
+    /// The most notable filesets, in the order of `FilesetInfo::rank`.
+    pub(crate) filesets: Arc<[FilesetInfo]>,
     /// Clients, each with a server that it cannot reach.
     pub(crate) unreachable: Vec<(String, NodeId)>,
     /// For how long some server has not reported the release of this manager, or the cluster has had a lower level.
@@ -289,6 +293,7 @@ impl Timers {
     fn add_reports(&mut self, now: Instant, cluster: &Cluster, facts: &mut Facts) {
         facts.reports = self.reports.servers(now, &cluster.routing);
         facts.details = self.reports.details(&cluster.routing);
+        facts.filesets = self.reports.filesets(now);
         facts.unreachable = self.reports.unreachable(now, &cluster.routing);
         let is_upgrading = cluster.level < LEVEL || facts.other_releases(cluster).next().is_some();
         facts.upgrading = self

@@ -6,9 +6,10 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use common::env::Instant;
 use types::{
+    fileset::FilesetInfo,
     id::{ClientId, NodeId},
     node::{NodeKind, NodeStatus},
-    report::{Measurements, QUOTAS_MAX, ServerDetails, ServerReport},
+    report::{FILESETS_MAX, Measurements, QUOTAS_MAX, ServerDetails, ServerReport},
     routing::RoutingInfo,
     setting::Effect,
     timeouts::{REPORT_INTERVAL, SESSION_RENEWAL, exceeds},
@@ -20,6 +21,8 @@ const _: () = assert!(exceeds(SERVER_EXPIRY, &[REPORT_INTERVAL, REPORT_INTERVAL]
 /// The same for a client, which sends one every 10 s.
 const CLIENT_EXPIRY: Duration = Duration::from_secs(25);
 const _: () = assert!(exceeds(CLIENT_EXPIRY, &[SESSION_RENEWAL, SESSION_RENEWAL]));
+/// The same for the filesets, which a metadata server reports at least once a minute.
+const FILESETS_EXPIRY: Duration = Duration::from_secs(180);
 /// The most entries of each list in the report of a server.
 const ENTRIES_MAX: usize = 256;
 /// The most clients whose reports are kept, and the most servers in each.
@@ -38,6 +41,8 @@ pub(crate) type AllDetails = BTreeMap<NodeId, Arc<ServerDetails>>;
 pub(crate) struct Reports {
     details: BTreeMap<NodeId, Arc<ServerDetails>>,
     servers: BTreeMap<NodeId, (Instant, Arc<ServerReport>)>,
+    /// All metadata servers find the same ones, so only the last report counts.
+    filesets: Option<(Instant, Arc<[FilesetInfo]>)>,
     /// The description of each client, and the servers that it cannot reach.
     clients: BTreeMap<ClientId, (Instant, String, Vec<NodeId>)>,
 }
@@ -149,6 +154,30 @@ impl Reports {
                 .for_each(|it| (it.reads, it.writes) = (0, 0));
         }
         self.details.clone()
+    }
+
+    /// Takes the filesets of a metadata server that is in the map.
+    pub(crate) fn take_filesets(&mut self, now: Instant, mut filesets: Vec<FilesetInfo>) {
+        filesets.truncate(FILESETS_MAX);
+        for fileset in &mut filesets {
+            cut(&mut fileset.warnings, FILESETS_MAX);
+            fileset
+                .warnings
+                .iter_mut()
+                .chain([&mut fileset.label])
+                .for_each(clean);
+        }
+        self.filesets = Some((now, filesets.into()));
+    }
+
+    /// The filesets that were reported last.
+    pub(crate) fn filesets(&mut self, now: Instant) -> Arc<[FilesetInfo]> {
+        self.filesets
+            .take_if(|(at, _)| now >= *at + FILESETS_EXPIRY);
+        self.filesets
+            .clone()
+            .map(|(_, filesets)| filesets)
+            .unwrap_or_default()
     }
 
     /// Takes the servers that a client cannot reach.

@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use types::{
+    fileset::FilesetInfo,
     health::{Event, Overview},
     id::{ClientId, NodeId},
     node::NodeKind,
@@ -45,6 +46,24 @@ impl Manager {
             .into_iter()
             .map(|(_, address)| address)
             .collect())
+    }
+
+    /// Takes the filesets that a metadata server reports.
+    pub(crate) fn take_filesets(
+        &self,
+        node: NodeId,
+        filesets: Vec<FilesetInfo>,
+    ) -> Result<(), Status> {
+        let (timers, now) = self.lead(|memory, cluster, now| {
+            let is_known = cluster
+                .routing
+                .nodes
+                .get(&node)
+                .is_some_and(|it| it.kind == NodeKind::Meta);
+            (is_known.then(|| memory.timers.clone()), now)
+        })?;
+        timers.inspect(|timers| timers.lock().reports.take_filesets(now, filesets));
+        Ok(())
     }
 
     pub(crate) fn list_details(&self) -> Result<Vec<(NodeId, ServerDetails)>, Status> {

@@ -14,6 +14,7 @@ use types::{
     id::{DiskIndex, NodeId},
     job::{JobProgress, Scope},
     node::{Node, NodeKind, NodeStatus},
+    report::FILESETS_MAX,
     rpc::mgmtd::DiskSpace,
     status::Status,
     target::PublicState,
@@ -86,6 +87,7 @@ fn cluster(view: &View, now: WallTime) -> Markup {
         (jobs(&overview.jobs))
         (charts::charts(&view.traffic, now))
         (clients(view))
+        (filesets(view))
         (storage(view))
         (servers(view))
         (chains(view))
@@ -115,6 +117,26 @@ fn clients(view: &View) -> Markup {
                     }
                 }
             }
+        }
+    }
+}
+
+fn filesets(view: &View) -> Markup {
+    let filesets = &view.facts.filesets;
+    html! {
+        @if !filesets.is_empty() {
+            h2 { "Snapshots and trash" }
+            table {
+                @for fileset in filesets.iter() {
+                    tr {
+                        td { (fileset.label) @if !fileset.warnings.is_empty() { " " span.badge.warning { "needs attention" } } }
+                        td.short { "schedule: " (fileset.schedule) }
+                        td.short { "only in snapshots: " (text::bytes(fileset.snapshot_bytes)) }
+                        td.short { "trash: " (text::trash(fileset)) }
+                    }
+                }
+            }
+            @if filesets.len() == FILESETS_MAX { p.quiet { "These keep the most data. All filesets: penstock fileset list" } }
         }
     }
 }

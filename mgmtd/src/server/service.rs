@@ -22,8 +22,8 @@ use types::{
             ListKeyless, ListLeftovers, ListLosses, ListSettings, ManagersReply, PlanRebalance,
             RecordNamespace, RecordStoredNamespace, RecoverAdmin, RemoveManager, RemovePrincipal,
             RemoveTarget, RenewKey, ReportUnreachable, ReportUsage, RotateChain, SendDetails,
-            SendHeartbeat, SendReport, SetAdmission, SetEncryption, SetGrant, SetPreferred,
-            StartJob, StartList, TakeVersion, WatchPrincipals, WatchRouting,
+            SendFilesets, SendHeartbeat, SendReport, SetAdmission, SetEncryption, SetGrant,
+            SetPreferred, StartJob, StartList, TakeVersion, WatchPrincipals, WatchRouting,
         },
     },
     status::Status,
@@ -172,12 +172,16 @@ fn report_routes(manager: &Arc<Manager>) -> Router {
 fn observer_routes(manager: &Arc<Manager>) -> Router {
     let with = || manager.clone();
     let (servers, details, usages, clients) = (with(), with(), with(), with());
-    let (tops, events, leftovers, levels) = (with(), with(), with(), with());
+    let (tops, events, leftovers, levels, filesets) = (with(), with(), with(), with(), with());
     Router::new()
         .on::<GetLevel, _, _>(move |(), _| std::future::ready(levels.level()))
         .on::<SendDetails, _, _>(move |(node, kind, details), incoming| {
             let allowed = check_node(incoming.identified.as_deref(), node, kind);
             std::future::ready(allowed.and_then(|()| servers.take_details(node, kind, details)))
+        })
+        .on::<SendFilesets, _, _>(move |(node, list), incoming| {
+            let allowed = check_node(incoming.identified.as_deref(), node, NodeKind::Meta);
+            std::future::ready(allowed.and_then(|()| filesets.take_filesets(node, list)))
         })
         .on::<ListDetails, _, _>(move |(), _| std::future::ready(details.list_details()))
         .on::<ReportUsage, _, _>(move |(client, report), incoming| {

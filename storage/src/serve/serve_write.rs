@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use common::{buf::SharedBuf, env::Instant};
 use engine::Hashed;
+use types::rpc::storage::Marker;
 use types::{
     checksum::Checksum,
     chunk::{ChunkId, UpdateTag},
@@ -56,10 +57,7 @@ async fn admit(
     let view = node.catch_up(&target, item.chain_version, deadline).await;
     let head = |standing: &Standing<'_>| standing.check_head(item.chain_version);
     node.check(&target, &view, head)?;
-    if item.chunk == ChunkId::marker(item.chunk.inode) {
-        let why = "no file has a chunk with the highest index";
-        return Err(Status::new(StatusCode::InvalidArgument, why).refused());
-    }
+    check_chunk(node, &target, item.chunk)?;
     check_update(
         item.update,
         item.chunk_size,
@@ -109,6 +107,20 @@ async fn admit(
     target.dedup.lock().record(tag, chunk, done.clone(), now);
     drop(admitted);
     Ok(done)
+}
+
+/// Refuses a marker. A seal must not be a reason yet, because the update may have run before it (LY4).
+fn check_chunk(node: &Node, target: &Target, chunk: ChunkId) -> Result<(), Status> {
+    if chunk == ChunkId::marker(chunk.inode) {
+        let why = "no file has a chunk with the highest index";
+        return Err(Status::new(StatusCode::InvalidArgument, why).refused());
+    }
+    if node.env.makes_mistake("seal-before-tags")
+        && target.marker(chunk.inode)? == Some(Marker::Sealed)
+    {
+        return Err(Status::new(StatusCode::Sealed, "the layer is sealed").refused());
+    }
+    Ok(())
 }
 
 /// Runs an update under the chunk lock. `replica::update` decides about the steps.

@@ -148,7 +148,12 @@ pub const CHAIN_MISTAKES: [&str; 2] = ["append-anywhere", "read-without-log"];
 /// - `read-sealed`, `keep-stack`, `retired-is-hole`: a client reads with an old stack (LY8, LY9).
 /// - `copy-up-again`: a chunk is copied to the top although another client has done that (LY3).
 /// - `cut-only-top`: a truncate leaves the limits of frozen layers as they are (LY7).
-pub const LAYER_MISTAKES: [&str; 8] = [
+/// - `seal-one-chain`, `seal-below-length`, `no-late-seal`: a top is not sealed on all of its chains (LY5).
+/// - `seal-before-tags`: an update that has run is refused, and runs again in the next top (LY4).
+/// - `freeze-without-recall`, `buffer-without-top`: a snapshot lacks the data of a file that was closed (LY5, LY6).
+///
+/// `meta/tests/filesets/mistakes.rs` has those that need only metadata servers.
+pub const LAYER_MISTAKES: [&str; 14] = [
     "freeze-without-seal",
     "write-sealed",
     "seal-without-waiting",
@@ -157,6 +162,12 @@ pub const LAYER_MISTAKES: [&str; 8] = [
     "retired-is-hole",
     "copy-up-again",
     "cut-only-top",
+    "seal-one-chain",
+    "seal-below-length",
+    "no-late-seal",
+    "seal-before-tags",
+    "freeze-without-recall",
+    "buffer-without-top",
 ];
 
 /// Old faults that only one of hundreds or thousands of seeds shows.

@@ -112,9 +112,26 @@ pub(crate) fn on_servers<T>(
     env: impl FnOnce() -> Env,
     work: impl AsyncFnOnce(&mut World) -> Result<T, String>,
 ) -> Result<T, String> {
+    on_chains(1, servers, env, work)
+}
+
+/// The same with this number of chains.
+pub(crate) fn on_chains<T>(
+    chains: u32,
+    servers: u32,
+    env: impl FnOnce() -> Env,
+    work: impl AsyncFnOnce(&mut World) -> Result<T, String>,
+) -> Result<T, String> {
     runtime(1).block_on(async {
         let env = env();
-        let mut world = World::start(&env, Scenario::calm(&env, Load::Chunks)).await?;
+        let mut world = World::start(
+            &env,
+            Scenario {
+                chains,
+                ..Scenario::calm(&env, Load::Chunks)
+            },
+        )
+        .await?;
         world.metadata = Metadata::healthy(&world.context, servers, world.directory());
         for server in &mut world.metadata {
             server.start().await?;

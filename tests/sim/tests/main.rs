@@ -110,15 +110,17 @@ fn a_sample_of_seeds_with_snapshots_breaks_no_rule() {
 #[test]
 fn every_planted_mistake_with_layers_is_found() {
     let (of_seals, others) = sim::LAYER_MISTAKES.split_at(3);
-    find(of_seals.iter().copied(), Load::Snapshots, 1000);
-    assert_eq!(sim::directed::layers::reads_are_right(None), Ok(true));
+    assert_eq!(sim::directed::layers::wrong_reads(None), Ok(vec![]));
     let is_missed = |mistake: &&&'static str| {
-        sim::directed::layers::reads_are_right(Some(**mistake)) == Ok(true)
+        let wrong = sim::directed::layers::wrong_reads(Some(**mistake));
+        eprintln!("{mistake}: {wrong:?}");
+        wrong == Ok(vec![])
     };
     assert_eq!(
         others.iter().filter(is_missed).collect::<Vec<_>>(),
         Vec::<&&str>::new()
     );
+    find(of_seals.iter().copied(), Load::Snapshots, 1000);
 }
 
 #[test]

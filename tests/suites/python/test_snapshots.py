@@ -24,7 +24,7 @@ def test_a_snapshot_is_read_compared_cloned_and_restored(client, directory, moun
     with client.open(f"{base}/.snapshots/v1/src/a") as file:
         assert file.read() == "one"
     with pytest.raises(OSError) as refused:
-        client.remove(f"{base}/.snapshots/v1/src/a")
+        client.remove(f"{base}/.snapshots/v1/b")
     assert refused.value.errno == errno.EROFS
 
     client.clone(f"{base}/.snapshots/v1", f"{directory}/old", owner=(7, 8))

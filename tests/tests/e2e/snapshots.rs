@@ -157,6 +157,46 @@ fn a_full_quota_refuses_clones() {
     }
 }
 
+/// Protocol TS2, OP25.
+#[test]
+fn the_dashboard_and_the_status_show_a_trash_that_loses_files_early() {
+    let cluster = Cluster::up(&SMALL);
+    shell(&cluster.mount(), "mkdir team");
+    cluster
+        .command(&["admin", "quota", "set", "/team", "--bytes", "3MiB"])
+        .expect_ok("admin quota set");
+    let expect = |text: &str| {
+        wait::until(text, Duration::from_secs(90), || {
+            let page = tests::metrics::get(&cluster.service("mgmtd-1").admin_address, "/")
+                .expect("it answers");
+            page.contains(text).then_some(()).ok_or(page)
+        });
+    };
+    shell(
+        &cluster.mount(),
+        "penstock fileset set team --trash 10s; penstock snapshot schedule team --daily 7",
+    );
+    expect("schedule: 7 daily");
+    shell(
+        &cluster.mount(),
+        "for n in $(seq 8); do head -c 1M /dev/urandom > team/$n; sync team/$n; rm team/$n; done",
+    );
+    expect("files have left the trash early");
+    assert!(
+        cluster
+            .command(&["status"])
+            .stdout
+            .contains("/team: files have left the trash early")
+    );
+    assert!(
+        cluster
+            .command(&["fileset", "list", "--warnings"])
+            .expect_ok("fileset list")
+            .stdout
+            .contains("/team")
+    );
+}
+
 #[test]
 fn clones_outlive_their_source_and_all_space_comes_back() {
     let cluster = impatient(&SMALL);

@@ -122,7 +122,9 @@ impl FileSystem {
             self.ctx.writable(handle)?;
             let write = self.parts.sessions.begin_write(&open).await?;
             file.check_flags(appends)?;
-            self.ctx.top_of(file, None).await?;
+            if !self.env().makes_mistake("buffer-without-top") {
+                self.ctx.top_of(file, None).await?;
+            }
             let extent = Extent::new(offset, length, appends);
             let filling = self.parts.quotas.reserve(&open, &write, extent).await?;
             let mut progress = pin!(file.progress.notified());

@@ -28,6 +28,25 @@ pub struct Schedule {
     pub weekly: u16,
 }
 
+impl fmt::Display for Schedule {
+    /// Like `7 daily, 4 weekly`, or `none`.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let periods = [
+            (self.hourly, "hourly"),
+            (self.daily, "daily"),
+            (self.weekly, "weekly"),
+        ];
+        let kept = periods.iter().filter(|(count, _)| *count > 0);
+        match Vec::from_iter(kept.map(|(count, period)| format!("{count} {period}")))
+            .join(", ")
+            .as_str()
+        {
+            "" => f.write_str("none"),
+            text => f.write_str(text),
+        }
+    }
+}
+
 /// The settings and the state of a fileset.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FilesetInfo {
@@ -51,6 +70,14 @@ pub struct FilesetInfo {
     pub is_complete: bool,
     /// What is wrong, for people.
     pub warnings: Vec<String>,
+}
+
+impl FilesetInfo {
+    /// Sorts the filesets with warnings first, and then those whose snapshots and trash keep the most data.
+    pub fn rank(&self) -> impl Ord + use<> {
+        let kept = self.snapshot_bytes.saturating_add(self.trash_bytes);
+        (self.warnings.is_empty(), std::cmp::Reverse(kept), self.id)
+    }
 }
 
 /// A snapshot that has a name.

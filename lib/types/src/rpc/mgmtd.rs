@@ -144,6 +144,8 @@ methods! { Mgmtd:
     ListEvents = 53, "mgmtd.list_events", u64 => Vec<Event>, by MANAGERS.and(VIEWERS);
     /// The targets that were removed from their chains, and whose data is going to be deleted.
     ListLeftovers = 54, "mgmtd.list_leftovers", () => Vec<TargetId>, by VIEWERS;
+    /// Takes the filesets that a metadata server finds most notable, at most `report::FILESETS_MAX`. They replace the earlier ones.
+    SendFilesets = 56, "mgmtd.filesets", (NodeId, Vec<crate::fileset::FilesetInfo>) => (), by META;
 }
 
 /// See `RecordStoredNamespace`.

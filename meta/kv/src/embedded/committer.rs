@@ -33,6 +33,7 @@ use super::{
 use crate::{
     batch::{Batch, Changes, CommitRequest},
     error::KvError,
+    key::KeyRange,
     metrics,
     resolver::{ENTRIES_MAX, Resolver},
     transaction::CommitVersion,
@@ -162,6 +163,13 @@ impl Committer {
         }
     }
 
+    /// Whether it is known that no commit after this version has written to a range.
+    pub(super) fn is_unchanged(&self, range: &KeyRange, version: CommitVersion) -> bool {
+        self.resolver
+            .check(version, std::slice::from_ref(range))
+            .is_ok()
+    }
+
     fn run(&mut self, shared: &OpenStore, mut began: Instant, jobs: impl Iterator<Item = Job>) {
         let _stop = StopOnPanic(shared);
         let mut jobs = jobs.peekable();
@@ -249,6 +257,9 @@ impl Committer {
             return;
         }
         for (key, value) in &judged.changes {
+            if value.is_some() {
+                shared.gaps.cut(key);
+            }
             if !shared.engine.is_short_lived(key) {
                 let value = value.as_deref();
                 shared.cache.change(key, value, self.version);

@@ -40,6 +40,10 @@ pub struct EmbeddedConfig {
     /// again, ranges can be added but not removed.
     #[serde(skip)]
     pub short_lived: Vec<KeyRange>,
+    /// Ranges of keys that are read from their start, although many of those keys were removed. The store remembers which parts of them are
+    /// empty. The program sets them.
+    #[serde(skip)]
+    pub queues: Vec<KeyRange>,
 }
 
 impl Default for EmbeddedConfig {
@@ -54,6 +58,7 @@ impl Default for EmbeddedConfig {
             worker_threads: 1,
             space_reserve_bytes: 0,
             short_lived: Vec::new(),
+            queues: Vec::new(),
         }
     }
 }

@@ -108,14 +108,18 @@ impl Engine {
         self.trees.is_short_lived(key)
     }
 
+    /// A page of these ranges, which are in order, and the key that follows it.
     pub(super) fn page(
         &self,
         snapshot: &fjall::Snapshot,
-        range: &KeyRange,
+        ranges: &[KeyRange],
         options: RangeOptions,
-    ) -> Result<RangePage, KvError> {
+    ) -> Result<(RangePage, Option<Bytes>), KvError> {
         let mut page = RangePage::default();
-        let mut parts = self.trees.parts(range);
+        let mut parts: smallvec::SmallVec<[_; 1]> = ranges
+            .iter()
+            .flat_map(|range| self.trees.parts(range))
+            .collect();
         if options.reverse {
             parts.reverse();
         }
@@ -129,14 +133,14 @@ impl Engine {
             } {
                 if page.items.len() == options.limit || bytes >= limits::PAGE_BYTES_MAX {
                     page.more = true;
-                    return Ok(page);
+                    return Ok((page, Some(item.key().map_err(read_error)?.into())));
                 }
                 let (key, value) = item.into_inner().map_err(read_error)?;
                 bytes += key.len() + value.len();
                 page.items.push((key.into(), value.into()));
             }
         }
-        Ok(page)
+        Ok((page, None))
     }
 
     /// Writes `changes` as one batch. After an error the engine accepts no more writes. Whether this batch was written
@@ -330,7 +334,9 @@ mod tests {
                     reverse,
                     ..RangeOptions::default()
                 };
-                let page = engine.page(&snapshot, &range, options).unwrap();
+                let (page, _) = engine
+                    .page(&snapshot, std::slice::from_ref(&range), options)
+                    .unwrap();
                 assert_eq!(page.items, expected, "from {first}, reverse: {reverse}");
                 expected.reverse();
             }

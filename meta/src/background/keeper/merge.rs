@@ -246,12 +246,22 @@ async fn swap(
     new: &Layer,
 ) -> Result<(), MetaError> {
     let is_built = old.iter().all(|it| it.id != new.id);
-    if is_built && references::merging(txn, id, new.id).await?.is_none() {
+    if is_built
+        && references::merging(txn, id, new.id).await?.is_none()
+        && !ctx.env.makes_mistake("swap-without-reference")
+    {
         return Err(LOST);
     }
     if let Some(mut file) = store::inode::load_unsaved(txn, id, ReadMode::Serializable).await?
-        && let Some(stack) = merging::swapped(&file.stack(), old, new.clone())
+        && let Some(mut stack) = merging::swapped(&file.stack(), old, new.clone())
     {
+        if ctx.env.makes_mistake("swap-forgets-limit") {
+            stack
+                .frozen
+                .iter_mut()
+                .filter(|it| it.id == new.id)
+                .for_each(|it| it.limit = new.limit);
+        }
         references::restack(
             txn,
             &mut file,

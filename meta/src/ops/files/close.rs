@@ -199,7 +199,9 @@ fn apply(
     let usable = apply_report(ctx, inode, ending, known)?;
     if known && !usable {
         inode.flags.set(InodeFlags::HOLES_KNOWN, false);
-        doubt(inode);
+        if !ctx.env.makes_mistake("forget-lost-session") {
+            doubt(inode);
+        }
     }
     Ok(usable)
 }

@@ -60,6 +60,7 @@ impl Operation for Thaw {
         permission::check_write(ctx.identity(), &file)?;
         open::check_not_truncating(&file)?;
         let mut stack = file.stack();
+        stack.lacks_seal &= !ctx.env.makes_mistake("no-late-seal");
         if stack.lacks_seal || stack.top.is_some() && stack.top == request.sealed {
             ctx.require_layers()?;
             return Err(MetaError::Needs(Need::Freeze(file.id)));

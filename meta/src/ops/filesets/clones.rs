@@ -23,7 +23,7 @@ use crate::{
     ops::{
         Context, Operation, Reading, counting,
         files::open,
-        history::{copies, membership, view, writers},
+        history::{copies, membership, writers},
         naming::{self, Naming},
         resolve::{self, NameLookup},
         snapshots,
@@ -121,15 +121,11 @@ async fn find_source(
     if request.source_name.is_empty() {
         return settings::directory(txn, ctx, request.source, ReadMode::Serializable).await;
     }
-    match resolve::lookup_name(txn, ctx.identity(), request.source, &request.source_name).await? {
-        NameLookup::Taken(found) => Ok(found.inode),
-        NameLookup::Free(directory) => {
-            view::check_missing(txn, &directory, &[&request.source_name]).await?;
-            Err(MetaError::NotFound {
-                parent: directory.id,
-            })
-        }
-    }
+    Ok(
+        resolve::existing_name(txn, ctx.identity(), request.source, &request.source_name)
+            .await?
+            .inode,
+    )
 }
 
 /// Refuses what is certain to fail, before a snapshot is taken for it.
@@ -283,9 +279,10 @@ async fn clone_file(
             old.directory
         }
     };
+    let new = permission::of_new(who, &directory, FileKind::File, 0, 0);
     let owner = request
         .owner
-        .or((who.uid != 0 && who.uid != source.uid).then_some((who.uid, who.gid)));
+        .or((who.uid != 0 && who.uid != source.uid).then_some((new.uid, new.gid)));
     let mut saved = copies::source(txn, source).await?;
     let unused = SnapshotId {
         fileset: FilesetId(0),

@@ -66,10 +66,8 @@ pub(crate) async fn step(
     .await;
     let (mut bytes, mut count) = (0, 0);
     for ((name, dentry), id) in entries.iter().zip(ids) {
-        let saved = match view::inode(txn, snapshot, dentry.inode, ReadMode::Serializable).await? {
-            Some(Seen::Saved(saved)) => saved,
-            Some(Seen::Present(inode)) => copies::source(txn, inode).await?,
-            None => continue,
+        let Some(saved) = source(txn, ctx, &origin, dentry.inode).await? else {
+            continue;
         };
         bytes += saved
             .xattrs
@@ -116,6 +114,28 @@ pub(crate) async fn step(
     }
     store::inode::store(txn, &directory);
     Ok(count)
+}
+
+/// An inode of the snapshot, as its copy will have it.
+async fn source(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    origin: &Origin,
+    id: InodeId,
+) -> Result<Option<Saved>, MetaError> {
+    match view::inode(txn, origin.snapshot, id, ReadMode::Serializable).await? {
+        Some(Seen::Saved(saved)) => Ok(Some(saved)),
+        Some(Seen::Present(inode)) => {
+            let unfrozen = ctx
+                .env
+                .makes_mistake("fill-leaves-source")
+                .then(|| inode.clone());
+            let saved = copies::source(txn, inode).await?;
+            unfrozen.inspect(|it| store::inode::store(txn, it));
+            Ok(Some(saved))
+        }
+        None => Ok(None),
+    }
 }
 
 /// The entries of the snapshot that are to be copied now, and the name after which a clone goes on.

@@ -82,7 +82,7 @@ impl Operation for SetFileset {
             fileset::store(txn, id, &new);
             ctx.add_task(txn, Task::Maintain(id));
         }
-        describe(txn, ctx, id, new).await
+        describe(txn, ctx.now_ns, id, new).await
     }
 }
 
@@ -153,9 +153,9 @@ fn warnings(state: &State, now_ns: u64) -> Vec<String> {
         .collect()
 }
 
-async fn describe(
+pub(crate) async fn describe(
     txn: &mut dyn Transaction,
-    ctx: &Context<'_>,
+    now_ns: u64,
     id: FilesetId,
     fileset: Fileset,
 ) -> Result<FilesetInfo, MetaError> {
@@ -176,7 +176,7 @@ async fn describe(
         is_complete: work::list(txn, id, Work::Walk, InodeId(0), 1)
             .await?
             .is_empty(),
-        warnings: warnings(&state, ctx.now_ns),
+        warnings: warnings(&state, now_ns),
     })
 }
 
@@ -194,7 +194,7 @@ impl Operation for GetFileset {
             .await?
             .pop()
         {
-            Some((id, fileset)) => describe(txn, ctx, id, fileset).await.map(Some),
+            Some((id, fileset)) => describe(txn, ctx.now_ns, id, fileset).await.map(Some),
             None => Ok(None),
         }
     }
@@ -233,7 +233,8 @@ impl Operation for ListFilesets {
             next: ids.last().copied(),
         };
         for (id, fileset) in filesets {
-            page.filesets.push(describe(txn, ctx, id, fileset).await?);
+            page.filesets
+                .push(describe(txn, ctx.now_ns, id, fileset).await?);
         }
         Ok(page)
     }

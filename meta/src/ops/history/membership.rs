@@ -102,7 +102,10 @@ pub(crate) async fn set(
     {
         work::store(txn, *id, Work::Walk, inode.id, b"");
     }
-    writers::update(txn, inode).await?;
+    // It has no entries in its new filesets that would have to be removed.
+    if writers::is_busy(txn, inode).await? {
+        writers::update(txn, inode).await?;
+    }
     Ok(joined)
 }
 
@@ -124,10 +127,11 @@ pub(crate) async fn follow(
         Membership::of(directory)?.filesets,
         inode.kind() == FileKind::Directory,
     );
-    if let Some(from) = from.filter(|_| is_directory) {
+    if let Some(from) = from.filter(|_| is_directory && !ctx.env.makes_mistake("directory-leaves"))
+    {
         check_stays(txn, from, directory).await?;
     }
-    if is_directory || inode.nlink > 1 {
+    if is_directory || inode.nlink > 1 && !ctx.env.makes_mistake("link-forgets-filesets") {
         wanted.extend(Membership::of(inode)?.filesets);
     }
     for id in set(txn, inode, wanted, most_for(ctx))
@@ -136,6 +140,9 @@ pub(crate) async fn follow(
         .filter(|_| is_directory)
     {
         ctx.add_task(txn, Task::Walk(id));
+        if ctx.env.makes_mistake("rename-without-walk") {
+            work::clear(txn, id, Work::Walk, inode.id);
+        }
     }
     // It may have had no name so far.
     if from.is_none() && writers::is_busy(txn, inode).await? {

@@ -76,7 +76,7 @@ pub(crate) async fn remove_named(
 ) -> Result<(), MetaError> {
     view::check_filled(&directory)?;
     if directory.has_filesets() {
-        Box::pin(snapshots::remove_directory(txn, ctx, &directory)).await?;
+        Box::pin(snapshots::release_top(txn, ctx, &directory)).await?;
         directory.nlink = 0;
         Box::pin(removal::keep_name(txn, ctx, &mut directory, name)).await?;
     }

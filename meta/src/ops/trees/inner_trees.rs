@@ -165,7 +165,7 @@ impl Operation for RemoveInnerTree {
         let Some(top) = find(txn, ctx, request.parent, &request.name).await? else {
             return Ok(false);
         };
-        snapshots::remove_directory(txn, ctx, &top).await?;
+        snapshots::release_top(txn, ctx, &top).await?;
         RemoveTree::run(txn, ctx, request).await.map(|()| true)
     }
 }

@@ -69,7 +69,7 @@ async fn check_tree(
 ) -> Result<Option<Directories>, MetaError> {
     let (mut below, mut unchecked, mut names_left) = (Vec::new(), vec![top.clone()], NAMES_MAX);
     while let Some(directory) = unchecked.pop() {
-        snapshots::remove_directory(txn, ctx, &directory).await?;
+        snapshots::release_top(txn, ctx, &directory).await?;
         // Its owner could remove whatever it will get, so a clone is not filled for this (protocol CL3).
         if permission::check_owner(ctx.identity(), &directory).is_err() {
             view::check_filled(&directory)?;

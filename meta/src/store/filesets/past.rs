@@ -259,6 +259,7 @@ pub async fn inodes_of(
 /// Passes some records of a removed snapshot on to older ones, or deletes them. Returns whether there were any.
 pub async fn pass_on(
     txn: &mut dyn Transaction,
+    env: &common::env::Env,
     number: u64,
     limit: usize,
     now_ns: u64,
@@ -296,7 +297,9 @@ pub async fn pass_on(
             heir = heir.max(known);
         }
         match saved {
-            _ if heir > membership.stamp => put(txn, start, heir, &value),
+            _ if heir > membership.stamp && !env.makes_mistake("drop-history") => {
+                put(txn, start, heir, &value)
+            }
             Some(saved) => {
                 references::release_all(txn, &saved.inode, saved.holder()?, now_ns).await?
             }

@@ -41,16 +41,23 @@ pub fn clear_all(txn: &mut dyn Transaction, fileset: FilesetId) {
     txn.clear_range(range_of(PREFIX, &[fileset.0]));
 }
 
-/// Conflicts when an entry is added meanwhile.
-pub async fn is_empty(txn: &mut dyn Transaction, fileset: FilesetId) -> Result<bool, MetaError> {
-    Ok(first(
+/// The kind of the first entry. Conflicts when an entry is added meanwhile.
+pub async fn any(txn: &mut dyn Transaction, fileset: FilesetId) -> Result<Option<Work>, MetaError> {
+    let items = first(
         txn,
         range_of(PREFIX, &[fileset.0]),
         1,
         ReadMode::Serializable,
     )
-    .await?
-    .is_empty())
+    .await?;
+    let Some((key, _)) = items.first() else {
+        return Ok(None);
+    };
+    Ok(Some(if split::<2>(key)?.0[1] == Work::Walk as u64 {
+        Work::Walk
+    } else {
+        Work::Freeze
+    }))
 }
 
 /// Up to `limit` entries that follow this inode, with their values. Conflicts with nothing.

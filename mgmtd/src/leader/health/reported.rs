@@ -32,6 +32,7 @@ impl Judge<'_> {
         self.restarts();
         self.threads();
         self.quotas();
+        self.filesets();
         self.releases();
     }
 
@@ -286,6 +287,24 @@ impl Judge<'_> {
             );
             let remedy = "see what fills them: penstock admin file usage PATH. Or raise them: penstock admin quota set --help";
             self.add(Kind::QuotaNearlyFull, "quotas", text, remedy);
+        }
+    }
+
+    fn filesets(&mut self) {
+        for fileset in self
+            .facts
+            .filesets
+            .iter()
+            .filter(|it| !it.warnings.is_empty())
+        {
+            let subject = format!("fileset {}", fileset.label);
+            let text = format!("{subject}: {}", fileset.warnings.join("; "));
+            self.add(
+                Kind::FilesetFailing,
+                subject,
+                text,
+                "penstock fileset show PATH; all of them: penstock fileset list --warnings",
+            );
         }
     }
 

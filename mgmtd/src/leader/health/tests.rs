@@ -154,6 +154,20 @@ fn the_page_shows_texts_of_other_machines_as_text() {
     let mut model = Model::new(3, 1, 0).with_chains(2, 3);
     model.join(3, 1, Some(format!("rack={HOSTILE}")));
     model.disk(2, 0).failure = Some(HOSTILE.to_owned());
+    let fileset = types::fileset::FilesetInfo {
+        id: types::fileset::FilesetId(1),
+        top: types::id::ROOT_INODE,
+        label: HOSTILE.to_owned(),
+        schedule: types::fileset::Schedule::default(),
+        trash_seconds: 0,
+        trash_bytes: 0,
+        snapshot_bytes: 0,
+        measured_ns: 0,
+        is_complete: true,
+        warnings: vec!["a snapshot is missing".to_owned()],
+    };
+    model.facts.filesets = [fileset].into();
+    assert!(text_of(&model, Kind::FilesetFailing).contains(": a snapshot is missing"));
     let mut view = view_of(&model);
     view.clients
         .push((HOSTILE.to_owned(), types::usage::Load::OPERATION));
@@ -166,7 +180,7 @@ fn the_page_shows_texts_of_other_machines_as_text() {
     });
     let page = page::page(Ok(&view), WallTime(0));
     assert_eq!(page.matches("<script>").count(), 1, "{page}");
-    assert_eq!(page.matches("&lt;script&gt;").count(), 5, "{page}");
+    assert_eq!(page.matches("&lt;script&gt;").count(), 7, "{page}");
 }
 
 /// OP26.

@@ -1,21 +1,29 @@
-//! Mounts that keep a file open while its layers change (protocol LY3, LY7 to LY9).
+//! Mounts that keep a file open while its layers change (protocol LY3 to LY9).
 
 use std::{path::Path, time::Duration};
 
-use client::CloneOptions;
+use client::{Client, CloneOptions};
 use common::env::Env;
-use files::{Access, HandleId};
+use files::{Access, HandleId, LastName, WriteOptions};
 use futures::future::try_join;
-use types::{rpc::meta::AttrChange, status::Status, user::Identity};
+use types::{
+    rpc::meta::{AttrChange, LayoutWish, SetLayout, SetLayoutRequest},
+    status::Status,
+    user::Identity,
+};
 
 use crate::{
     history::{CELL_BYTES, Row, cell_bytes, row_of},
-    load::{CHUNK_SIZE, Mount},
-    scaling::on_servers,
+    load::{self, CHUNK_SIZE, Mount},
+    scaling::on_chains,
+    world::World,
 };
 
 /// Longer than a merge and the removal of its old layers take.
 const MERGED: Duration = Duration::from_secs(30);
+
+/// Enough for a close and for a clone, and less than the time for which a silent client keeps its leases.
+const MOMENT: Duration = Duration::from_millis(500);
 
 /// A mount that has the file open.
 struct User {
@@ -82,23 +90,32 @@ async fn clone(mount: &Mount, name: &str, number: u64) -> Result<(), Status> {
         .await
 }
 
-/// Whether all reads are right, with `mistake` planted in the servers and clients.
+/// The races in which a read is wrong, with `mistake` planted in the servers and clients.
 ///
 /// # Errors
 /// What else has failed.
-pub fn reads_are_right(mistake: Option<&'static str>) -> Result<bool, String> {
+pub fn wrong_reads(mistake: Option<&'static str>) -> Result<Vec<&'static str>, String> {
     let env = || Env::seeded_with(1, mistake);
-    on_servers(1, env, async |world| {
+    on_chains(2, 1, env, async |world| {
         let connect = |number| Mount::connect(&world.context, number, false);
-        let ((one, _), (other, _)) = try_join(connect(1), connect(2)).await?;
-        let env = &world.context.env;
+        let ((one, client), (other, _)) = try_join(connect(1), connect(2)).await?;
+        let (env, (early, _)) = (
+            &world.context.env,
+            Mount::connect(&world.context, 3, true).await?,
+        );
         let all = async {
-            Ok::<_, Status>(
-                overwrite(&one, &other).await?
-                    & cut(&one).await?
-                    & copy_up(env, &one, &other).await?
-                    & merge(env, &one, &other).await?,
-            )
+            let races = [
+                ("overwrite", overwrite(&one, &other).await?),
+                ("cut", cut(&one).await?),
+                ("copy_up", copy_up(env, &one, &other).await?),
+                ("merge", merge(env, &one, &other).await?),
+                ("other_chain", other_chain(&client, &one, &other).await?),
+                ("lost_reply", lost_reply(world, &one, &other).await?),
+                ("late_seal", late_seal(env, &one, &other).await?),
+                ("closed_early", closed_early(world, &early, &other).await?),
+            ];
+            let wrong = races.into_iter().filter(|(_, is_right)| !is_right);
+            Ok::<_, Status>(wrong.map(|(name, _)| name).collect())
         };
         all.await.map_err(|status| status.to_string())
     })
@@ -193,4 +210,159 @@ async fn merge(env: &Env, one: &Mount, other: &Mount) -> Result<bool, Status> {
     let reader = User::open(other, "merged", Access::Read).await?;
     env.sleep(MERGED).await;
     reader.sees([1; 4]).await
+}
+
+/// A writer goes on to the next chain after a clone.
+async fn other_chain(client: &Client, one: &Mount, other: &Mount) -> Result<bool, Status> {
+    let layout = Some(LayoutWish {
+        stripe_size: Some(2),
+        ..LayoutWish::default()
+    });
+    let (request, deadline) = (
+        SetLayoutRequest {
+            inode: one.files.top(),
+            layout,
+        },
+        one.files.env().now() + MERGED,
+    );
+    client
+        .meta
+        .call_until::<SetLayout>(&Identity::root(), &request, deadline)
+        .await?;
+    let (writer, reader) = (
+        User::open(one, "wide", Access::Write).await?,
+        User::open(other, "wide", Access::ReadWrite).await?,
+    );
+    writer.write(0, &cell_bytes(1)).await?;
+    clone(other, "wide", 0).await?;
+    writer.write(CHUNK_SIZE as usize, &cell_bytes(2)).await?;
+    let (read, _) = other
+        .files
+        .read_up_to_end(reader.handle, CHUNK_SIZE.into(), CHUNK_SIZE)
+        .await?;
+    Ok(read.is_some_and(|read| read[..] == cell_bytes(2)[..]))
+}
+
+/// The reply to an append is lost, and the file is frozen before the append is repeated.
+async fn lost_reply(world: &World, one: &Mount, other: &Mount) -> Result<bool, Status> {
+    // With two writers, none has the write lease.
+    let (writer, reader) = (
+        User::open(one, "log", Access::Write).await?,
+        User::open(other, "log", Access::ReadWrite).await?,
+    );
+    let append = |value| {
+        let (data, options) = (
+            one.files.buffers().copy_from(&cell_bytes(value)).freeze(),
+            WriteOptions {
+                appends: true,
+                is_durable: true,
+            },
+        );
+        one.files.write(writer.handle, 0, data, options)
+    };
+    append(1).await?;
+    let (env, network, storage) = (
+        &world.context.env,
+        &world.context.network,
+        world.hosts[0].name().unwrap_or_default(),
+    );
+    let mut is_right = true;
+    for value in 2..12 {
+        let disturb = async {
+            env.sleep(Duration::from_millis(100 * value - 150)).await;
+            network.cut(storage, &load::name(one.number));
+            let cloned = clone(other, "log", value).await;
+            network.join();
+            cloned
+        };
+        // So the time of the cut chooses the request whose reply is lost.
+        network.set_service_time(storage, Duration::from_millis(100));
+        try_join(append(value), disturb).await?;
+        one.files.sync(writer.handle).await?;
+        network.set_service_time(storage, Duration::ZERO);
+        let (read, _) = other
+            .files
+            .read_up_to_end(reader.handle, 0, 16 * CHUNK_SIZE)
+            .await?;
+        is_right &= read
+            .is_some_and(|read| read[..] == (1..=value).flat_map(cell_bytes).collect::<Vec<_>>());
+    }
+    Ok(is_right)
+}
+
+async fn snapshot(mount: &Mount, name: &str) -> Result<(), Status> {
+    mount
+        .files
+        .filesets(Identity::root())
+        .create_snapshot(Path::new("/"), name.as_bytes())
+        .await
+        .map(drop)
+}
+
+/// A reader knows a top that a snapshot has frozen without a seal.
+async fn late_seal(env: &Env, one: &Mount, other: &Mount) -> Result<bool, Status> {
+    one.write(b"closed", 0, &cell_bytes(1).repeat(4)).await?;
+    let reader = User::open(other, "closed", Access::Read).await?;
+    env.sleep(MOMENT).await;
+    snapshot(one, "late").await?;
+    one.write(b"closed", 0, &cell_bytes(2)).await?;
+    reader.sees([2, 1, 1, 1]).await
+}
+
+/// A writer is cut off for a moment, and `close` may return before its data is sent. The second time, the file has no top.
+async fn closed_early(world: &World, early: &Mount, other: &Mount) -> Result<bool, Status> {
+    let (env, network, root, mut is_right) = (
+        &world.context.env,
+        &world.context.network,
+        Identity::root(),
+        true,
+    );
+    for value in [1, 2] {
+        // Only a mount that has just learned of the free space buffers its writes.
+        early.write(b"other", 0, &cell_bytes(value)).await?;
+        env.sleep(MOMENT / 5).await;
+        let writer = User::open(early, "unsent", Access::Write).await?;
+        for server in [world.hosts[0].name(), world.metadata[0].name()]
+            .into_iter()
+            .flatten()
+        {
+            network.cut(&load::name(early.number), server);
+        }
+        let work = async {
+            let data = early
+                .files
+                .buffers()
+                .copy_from(&cell_bytes(value).repeat(4));
+            early
+                .files
+                .write_behind(writer.handle, 0, data, false)
+                .await?;
+            early.close(writer.handle).await?;
+            snapshot(other, &value.to_string()).await
+        };
+        let heal = async {
+            env.sleep(MOMENT).await;
+            network.join();
+            Ok(())
+        };
+        try_join(work, heal).await?;
+        let path = format!("/.snapshots/{value}/unsent");
+        let Some(file) = other
+            .files
+            .locate(&root, path.as_bytes(), LastName::Followed)
+            .await?
+            .inode
+        else {
+            return Ok(false);
+        };
+        let handle = other.files.open(&root, file.id, Access::Read).await?.handle;
+        is_right &= User {
+            mount: other.clone(),
+            handle,
+        }
+        .sees([value; 4])
+        .await?;
+        env.sleep(MERGED).await;
+    }
+    Ok(is_right)
 }

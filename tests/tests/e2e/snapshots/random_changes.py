@@ -1,5 +1,6 @@
 """Two mounts change a file at random, and it is frozen or copied every 100 ms, while servers are killed. All equals plain copies."""
 
+import mmap
 import os
 import random
 import subprocess
@@ -17,18 +18,35 @@ penstock("admin", "file", "set-layout", "/lab", "--chunk-size", CHUNK, "--stripe
 penstock("snapshot", "create", ONE, "empty")
 
 
+def write(file, data, start):
+    """After a truncate by the other mount, a call can end before the page in which the file ends (docs/use/limits.md)."""
+    written = os.pwrite(file, data, start)
+    if written < len(data):
+        assert written and (start + written) % mmap.PAGESIZE == 0, (start, written, len(data))
+        write(file, data[written:], start + written)
+
+
+def read(file, length, start):
+    """The same holds for reads."""
+    data = os.pread(file, length, start)
+    if 0 < len(data) < length and (start + len(data)) % mmap.PAGESIZE == 0:
+        data += read(file, length - len(data), start + len(data))
+    return data
+
+
 def change(file):
     start, length = dice.randrange(24 * CHUNK), 1 + dice.randrange(dice.choice([100, 3 * CHUNK]))
     kind = dice.choice(["write"] * 6 + ["read"] * 3 + ["truncate", "punch"])
+    if kind != "truncate" and dice.random() < 0.3:
+        start = max(0, len(plain) - dice.randrange(2 * CHUNK))
     if kind == "write":
         data = dice.randbytes(length)
-        written = os.pwrite(file, data, start)
-        assert written == length, (start, written, length)
+        write(file, data, start)
         plain.extend(bytes(max(0, start - len(plain))))
         plain[start : start + length] = data
     elif kind == "read":
-        read, expected = os.pread(file, length, start), plain[start : start + length]
-        assert read == expected, (start, len(read), len(expected), [(at, a, b) for at, (a, b) in enumerate(zip(read, expected)) if a != b][:9])
+        found, expected = read(file, length, start), plain[start : start + length]
+        assert found == expected, (start, len(found), len(expected), [(at, a, b) for at, (a, b) in enumerate(zip(found, expected)) if a != b][:9])
     elif kind == "truncate":
         os.ftruncate(file, start)
         plain[:] = plain[:start].ljust(start, b"\0")
