@@ -222,7 +222,7 @@ async fn a_server_registers_serves_and_keeps_what_it_acknowledged() {
     let space = outside.ask::<StatFs>(&server, ()).await.unwrap();
     assert_eq!((space.capacity_bytes, space.free_bytes), (300, 194));
     assert_eq!(space.inode_count, 3);
-    assert_eq!(server.workers().list().len(), 12);
+    assert_eq!(server.workers().list().len(), 13);
     shutdown.trigger();
     server.join().await;
 
