@@ -41,8 +41,8 @@ const HELD_UP: Duration = Duration::from_millis(300);
 ///
 /// # Errors
 /// What else has failed.
-pub fn lost_open_files(mistake: Option<&'static str>) -> Result<[usize; 3], String> {
-    let env = || Env::seeded_with(1, mistake);
+pub fn lost_open_files(seed: u64, mistake: Option<&'static str>) -> Result<[usize; 3], String> {
+    let env = || Env::seeded_with(seed, mistake);
     on_servers(3, env, async |world| {
         let (context, text) = (world.context.clone(), |status: Status| status.to_string());
         let (reader, client) = Mount::connect(&context, 0, false).await?;

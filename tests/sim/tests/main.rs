@@ -83,10 +83,10 @@ fn seed_17102_reads_what_a_writer_that_has_moved_has_closed() {
 /// Protocol LE5.
 #[test]
 fn a_mount_keeps_its_open_files_when_it_turns_to_another_server() {
-    assert_eq!(sim::directed::lost_open_files(None), Ok([0; 3]));
-    let lost = sim::directed::lost_open_files(Some("ask-once")).unwrap();
-    eprintln!("with the planted mistake: {lost:?}");
-    assert_ne!(lost, [0; 3]);
+    let lost = |seed, mistake| sim::directed::lost_open_files(seed, mistake).unwrap();
+    // Not each seed hits the moment, and each change of the servers leads to other runs.
+    let seed = (1..=20).find(|seed| lost(*seed, Some("ask-once")) != [0; 3]);
+    assert_eq!(lost(seed.expect("the mistake is found"), None), [0; 3]);
 }
 
 /// Protocol MS7. A retired server once began again at once, and changes waited for it again and again.
