@@ -393,7 +393,12 @@ async fn a_busy_directory_has_no_leases_for_a_while_but_its_files_have() {
         assert!(!reader.reads(&name("b")) && reader.reads(&Fact::Inode(InodeId(1000))));
         reader.poll().await;
     }
+    for _ in 1..busy::CHANGES_AGAIN {
+        tell().await;
+    }
     assert!(reader.reads(&name("b")));
+    tell().await;
+    assert!(!reader.reads(&name("b")), "the changes have gone on");
 }
 
 #[tokio::test(start_paused = true)]
