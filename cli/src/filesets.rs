@@ -188,6 +188,9 @@ fn print(top: &Path, info: &FilesetInfo, is_json: bool) -> anyhow::Result<()> {
         return out::json(info);
     }
     out::say(&format!("{} is fileset {}", top.display(), info.id));
+    if !info.is_complete {
+        out::say("files below it are still being added");
+    }
     out::say(&format!("schedule   {}", info.schedule));
     out::say(&format!("snapshots  {}", snapshots::kept_text(info)));
     out::say(&format!("trash      {}", common::text::trash(info)));

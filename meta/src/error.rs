@@ -263,7 +263,9 @@ pub enum MetaError {
         inode: InodeId,
     },
     /// ENOTEMPTY
-    #[error("the trash of directory {inode} has entries; `penstock trash list` shows them")]
+    #[error(
+        "the trash of directory {inode} has entries; `penstock trash list` shows them, and `penstock trash empty` removes them"
+    )]
     HasTrash {
         /// The directory.
         inode: InodeId,

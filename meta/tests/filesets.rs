@@ -331,8 +331,13 @@ async fn the_top_of_a_trash_is_removed_only_into_an_outer_one() {
         .unwrap();
     let remove = async || real.world.run::<Rmdir>(named(ROOT, "lab")).await.map(drop);
     assert_eq!(remove().await, Err(StatusCode::NotEmpty));
+    let shorter = FilesetChange {
+        trash_seconds: Some(60),
+        ..change
+    };
+    real.filesets().set(Path::new("/"), shorter).await.unwrap();
+    assert_eq!(remove().await, Err(StatusCode::NotEmpty));
     real.filesets().set(Path::new("/"), change).await.unwrap();
-    real.wait(DELAY).await;
     assert_eq!(remove().await, Ok(()));
     assert_eq!(
         real.filesets()

@@ -264,7 +264,7 @@ pub(crate) async fn remove(
 }
 
 /// To be called before a user removes a directory. If it is the top of a fileset, no path would lead to its snapshots and its trash any more,
-/// unless an outer trash keeps it.
+/// unless an outer trash keeps it for at least as long (protocol TS4).
 ///
 /// # Errors
 /// HasSnapshots, KeepsTrash.
@@ -277,8 +277,11 @@ pub(crate) async fn release_top(
         return Ok(());
     };
     let filesets = fileset::load_all(txn, &fileset::Membership::of(directory)?.filesets).await?;
-    let with_trash = filesets.iter().filter(|(_, it)| it.trash_seconds > 0);
-    if with_trash.map(|(id, _)| *id).eq([own]) {
+    let longest = |is_own: bool| {
+        let chosen = filesets.iter().filter(|(id, _)| (*id == own) == is_own);
+        chosen.map(|(_, it)| it.trash_seconds).max().unwrap_or(0)
+    };
+    if longest(true) > longest(false) {
         return Err(MetaError::KeepsTrash {
             inode: directory.id,
         });

@@ -8,9 +8,7 @@ use std::{
 };
 
 use common::env::Instant;
-use futures::StreamExt as _;
-use futures::TryStreamExt as _;
-use futures::stream;
+use futures::{StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
 use kv::{ReadMode, Transaction};
 use types::{
     fileset::FilesetId,
@@ -75,6 +73,39 @@ impl Namespace {
             .await
     }
 
+    async fn finish_walk(&self, id: FilesetId, deadline: Instant) -> Result<(), MetaError> {
+        while self.walk(id, deadline).await? {
+            if self.env.now() + ANSWER_TIME >= deadline {
+                return Err(MetaError::InProgress {
+                    what: "the files below the directory are still being added to its fileset",
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// Finishes the walks of those filesets that have a trash. A file that a walk has not reached would be removed for good (protocol TS5).
+    pub(super) fn walk_for_trash(
+        &self,
+        ids: Vec<FilesetId>,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(), MetaError>> {
+        // Also a step that waits for a silent client has to end before the caller gives up.
+        let until = self.env.now()
+            + deadline
+                .saturating_duration_since(self.env.now())
+                .saturating_sub(ANSWER_TIME);
+        Box::pin(async move {
+            for id in ids {
+                let found = self.run_own(until, move |txn, _| Box::pin(fileset::load(txn, id)));
+                if found.await?.is_some_and(|it| it.trash_seconds > 0) {
+                    self.finish_walk(id, until).await?;
+                }
+            }
+            Ok(())
+        })
+    }
+
     pub(super) async fn until_pause_may_end(&self) {
         let _has_ended = self
             .env
@@ -86,13 +117,7 @@ impl Namespace {
     /// Empties `WORK` of a fileset. The pause goes on, until the caller takes its snapshot.
     pub(super) async fn settle(&self, id: FilesetId, deadline: Instant) -> Result<(), MetaError> {
         let has_time = |needed: Duration| self.env.now() + needed + ANSWER_TIME < deadline;
-        while self.walk(id, deadline).await? {
-            if !has_time(Duration::ZERO) {
-                return Err(MetaError::InProgress {
-                    what: "the files below the directory are still being added to its fileset",
-                });
-            }
-        }
+        self.finish_walk(id, deadline).await?;
         let files = self.busy_files(id, deadline).await?;
         if files.is_empty() {
             return Ok(());

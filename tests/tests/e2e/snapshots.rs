@@ -157,6 +157,26 @@ fn a_full_quota_refuses_clones() {
     }
 }
 
+/// Protocol TS5. Files that the walk had not reached were removed for good.
+#[test]
+fn the_trash_covers_a_whole_tree_at_once() {
+    let cluster = Cluster::up(&SMALL);
+    let script =
+        "for d in $(seq 100); do mkdir -p lab/old/$d/deep; touch lab/old/$d/deep/{1..10}; done
+        cp -r lab/old new; ln new/1/deep/1 lab/link
+        penstock fileset set lab --trash 1d; rm -rf lab/old
+        mv new lab; rm -rf lab/new
+        penstock trash restore lab > /dev/null; find lab -type f | wc -l";
+    assert_eq!(shell(&cluster.mount(), script).lines().last(), Some("2001"));
+    // Only the last name keeps a file (TS1).
+    let script = "touch lab/m; ln lab/m m; rm lab/m; mv m n; rm n; sync";
+    shell(&cluster.mount(), script);
+    wait::until("an empty trash", Duration::from_secs(30), || {
+        let listed = shell(&cluster.mount(), "penstock trash list lab");
+        (!listed.contains("UTC")).then_some(()).ok_or(listed)
+    });
+}
+
 /// Protocol TS2, OP25.
 #[test]
 fn the_dashboard_and_the_status_show_a_trash_that_loses_files_early() {

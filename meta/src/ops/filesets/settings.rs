@@ -63,6 +63,15 @@ impl Operation for SetFileset {
     const TELLS_CALLER: bool = true;
     const MAKES_INODE: bool = true;
 
+    fn joined(info: &FilesetInfo) -> Vec<FilesetId> {
+        Vec::from_iter((info.trash_seconds > 0 && !info.is_complete).then_some(info.id))
+    }
+
+    fn after_walks(info: &mut FilesetInfo, walked: Result<(), MetaError>) -> Result<(), MetaError> {
+        info.is_complete = walked.is_ok();
+        walked
+    }
+
     async fn run(
         txn: &mut dyn Transaction,
         ctx: &Context<'_>,

@@ -125,11 +125,13 @@ impl Operation for ListTrash {
         request: &At<TrashRequest>,
     ) -> Result<TrashPage, MetaError> {
         let directory = find(txn, ctx, request.directory, &request.what).await?;
-        let (entries, mut page) = read(txn, &directory, &request.what.after).await?;
-        page.entries
-            .extend(entries.into_iter().map(|entry| entry.shown));
-        page.entries
-            .dedup_by(|older, newer| older.name == newer.name);
+        let (mut entries, mut page) = read(txn, &directory, &request.what.after).await?;
+        entries.dedup_by(|older, newer| older.shown.name == newer.shown.name);
+        for entry in entries {
+            if entry.is_last || inode_of(txn, &entry).await?.is_some() {
+                page.entries.push(entry.shown);
+            }
+        }
         Ok(page)
     }
 }

@@ -4,8 +4,11 @@
 //! from the new parent up to the root for conflict, and writes the inode of the moved directory. When two moves
 //! together would create a cycle, one of them conflicts, runs again and sees the result of the other.
 
+use std::collections::BTreeSet;
+
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
+use types::fileset::FilesetId;
 use types::{
     dentry::Name,
     id::{InodeId, ROOT_INODE},
@@ -26,7 +29,7 @@ use crate::{
         seen_change,
     },
     rules::{permission, permission::Access},
-    store,
+    store::{self, filesets::fileset::Membership},
 };
 
 /// The deepest directory that can be moved into. It limits the length of the walk, and is far more than a path of
@@ -59,6 +62,18 @@ impl Operation for Rename {
             ],
             changed,
         )
+    }
+
+    fn joined(changed: &ChangedNames) -> Vec<FilesetId> {
+        let [from, to] = &changed.directories[..] else {
+            return Vec::new();
+        };
+        // An exchange moves in both directions.
+        let [from, to] = [from, to].map(|it| {
+            Membership::of(it)
+                .map_or_else(|_| BTreeSet::new(), |it| BTreeSet::from_iter(it.filesets))
+        });
+        from.symmetric_difference(&to).copied().collect()
     }
 
     async fn run(
