@@ -145,11 +145,14 @@ impl Filesets {
     }
 }
 
+/// The path of a directory, and the name after which a page of it begins. A request about the trash has nothing else.
+type Page = TrashRequest;
+
 /// The order in which the pages of a tree are requested: all of a directory, and then the directories in it.
 struct Pages {
     /// The length of the path of the top.
     depth: usize,
-    left: Vec<TrashRequest>,
+    left: Vec<Page>,
     /// The directories in the pages of the present one.
     below: Vec<Vec<Vec<u8>>>,
 }
@@ -158,7 +161,7 @@ impl Pages {
     fn new(top: Vec<Vec<u8>>) -> Self {
         Self {
             depth: top.len(),
-            left: vec![TrashRequest {
+            left: vec![Page {
                 path: top,
                 after: Vec::new(),
             }],
@@ -166,24 +169,24 @@ impl Pages {
         }
     }
 
-    fn next(&mut self) -> Option<TrashRequest> {
+    fn next(&mut self) -> Option<Page> {
         self.left.pop()
     }
 
     /// The path of a name in a page, from the top.
-    fn path_of(&self, page: &TrashRequest, name: &[u8]) -> PathBuf {
+    fn path_of(&self, page: &Page, name: &[u8]) -> PathBuf {
         joined(&with(&page.path, name)[self.depth..])
     }
 
     /// Notes the directories in a page, and the name after which the next one begins.
-    fn follow(&mut self, page: TrashRequest, directories: Vec<Vec<u8>>, next: Option<Vec<u8>>) {
+    fn follow(&mut self, page: Page, directories: Vec<Vec<u8>>, next: Option<Vec<u8>>) {
         self.below
             .extend(directories.into_iter().map(|name| with(&page.path, &name)));
         match next {
-            Some(after) => self.left.push(TrashRequest { after, ..page }),
+            Some(after) => self.left.push(Page { after, ..page }),
             None => self
                 .left
-                .extend(self.below.drain(..).rev().map(|path| TrashRequest {
+                .extend(self.below.drain(..).rev().map(|path| Page {
                     path,
                     after: Vec::new(),
                 })),

@@ -39,6 +39,9 @@ pub(crate) struct Metadata {
     pub(crate) database: Option<SimulatedDb>,
     /// See `MetaConfig::mark_ms`.
     mark_ms: u64,
+    /// The layout of new files.
+    pub(crate) chunk_size: u32,
+    pub(crate) stripe_size: u32,
     /// Set if the namespace is on the chains.
     caches: Option<Arc<Caches>>,
     starts: u32,
@@ -106,6 +109,8 @@ impl Metadata {
             number,
             database: database.as_ref().map(SimulatedDb::connect),
             mark_ms,
+            chunk_size: crate::load::CHUNK_SIZE,
+            stripe_size: 1,
             caches: None,
             starts: 0,
             running: None,
@@ -140,8 +145,8 @@ impl Metadata {
             listen: format!("mem://{name}"),
             mgmtd: self.context.managers.clone(),
             data: self.data.clone(),
-            chunk_size: crate::load::CHUNK_SIZE,
-            stripe_size: 1,
+            chunk_size: self.chunk_size,
+            stripe_size: self.stripe_size,
             mark_ms: self.mark_ms,
             cleanup_delay_s: 2,
             kv: match self.database.is_some() {

@@ -188,9 +188,13 @@ impl Scenario {
             self.trouble /= 3;
         }
         if self.load == Load::Snapshots {
-            (self.operator, self.managers, self.replicas) =
-                (Operator::Absent, 1, self.replicas.min(3));
-            (self.storage, self.clients, self.chunks) = (self.replicas, self.clients.min(3), 3);
+            // One run in twelve keeps its large cluster, in which an operator moves chains.
+            if self.managers == 1 || !self.has_operator() {
+                (self.operator, self.managers, self.replicas) =
+                    (Operator::Absent, 1, self.replicas.min(3));
+                self.storage = self.replicas;
+            }
+            (self.clients, self.chunks) = (self.clients.min(3), 3);
             self.operations_per_chunk /= 2;
             self.trouble /= 3;
         }

@@ -17,6 +17,7 @@ use types::{
     version::{ChainTableVersion, RoutingVersion},
 };
 
+use crate::load::snapshots;
 use crate::{
     context::Context,
     host::Host,
@@ -129,7 +130,7 @@ impl World {
             world.clients.push(client);
         }
         if world.scenario.load == Load::Snapshots {
-            let prepared = crate::load::snapshots::prepare(&mut world.clients).await;
+            let prepared = snapshots::prepare(&mut world.clients).await;
             prepared.map_err(|status| format!("no directory for the files: {status}"))?;
         }
         world.wait_until_recovered().await?;
@@ -147,6 +148,10 @@ impl World {
             _ => Metadata::several(&self.context, count, self.directory()),
         };
         for metadata in &mut self.metadata {
+            if self.scenario.load == Load::Snapshots {
+                metadata.chunk_size = snapshots::CHUNK_SIZE;
+                metadata.stripe_size = self.scenario.chains;
+            }
             metadata.start().await?;
         }
         self.wait_until_recovered().await?;

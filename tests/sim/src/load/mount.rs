@@ -1,4 +1,4 @@
-//! A client of the file layer. Each chunk of the history is a file with one chunk.
+//! A client of the file layer. Each chunk of the history is a file.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -41,6 +41,8 @@ pub(crate) struct Mount {
     pub(super) directory: Option<InodeId>,
     /// Whether writes to the files that stay open are synced. Otherwise a snapshot may lack them (protocol SN4).
     pub(super) syncs: bool,
+    /// The offset of the first cell in each file.
+    pub(super) origin: u64,
     /// The files that stay open. Programs lock them for each operation.
     shared: Arc<Mutex<BTreeMap<u32, (HandleId, InodeId)>>>,
     _shutdown: Arc<Shutdown>,
@@ -68,6 +70,7 @@ impl Mount {
             root: Identity::root(),
             directory: None,
             syncs: false,
+            origin: 0,
             shared: Arc::default(),
             _shutdown: shutdown,
         };
@@ -201,7 +204,7 @@ impl Mount {
                     .files
                     .buffers()
                     .copy_from(&cell_bytes(value).repeat(count));
-                let offset = (first * CELL_BYTES) as u64;
+                let offset = self.origin + (first * CELL_BYTES) as u64;
                 match self.files.write_behind(handle, offset, data, false).await {
                     Ok(_) if self.syncs => self.files.sync_data(handle).await.map(|()| Vec::new()),
                     written => written.map(|_| Vec::new()),
@@ -246,7 +249,7 @@ impl Mount {
 
     pub(crate) async fn read_open(&self, handle: HandleId) -> Result<Vec<u8>, Status> {
         let length = u32::try_from(ROW_BYTES).expect("a row is short");
-        let read = self.files.read(handle, 0, length).await?;
+        let read = self.files.read(handle, self.origin, length).await?;
         let mut bytes = read.map(|read| read.to_vec()).unwrap_or_default();
         bytes.resize(ROW_BYTES, 0);
         Ok(bytes)
@@ -262,7 +265,7 @@ impl Mount {
         let data = self.files.buffers().copy_from(bytes);
         let written = self
             .files
-            .write_behind(handle, offset as u64, data, false)
+            .write_behind(handle, self.origin + offset as u64, data, false)
             .await;
         let closed = self.close(handle).await;
         written.and(closed).map(|()| Vec::new())
@@ -299,7 +302,11 @@ impl Mount {
         handle: Option<HandleId>,
     ) -> Result<Vec<u8>, Status> {
         let change = AttrChange {
-            length: Some(length as u64),
+            length: Some(if length == 0 {
+                0
+            } else {
+                self.origin + length as u64
+            }),
             ..AttrChange::default()
         };
         let cut = self
@@ -321,8 +328,8 @@ impl Mount {
         let read = self.read_open(opened.handle).await;
         self.close(opened.handle).await?;
         // Like a program that reads as many bytes as `stat` has shown.
-        let (mut bytes, length) = (read?, found.value.length().min(ROW_BYTES as u64));
-        bytes[length as usize..].fill(0);
+        let (mut bytes, length) = (read?, found.value.length().saturating_sub(self.origin));
+        bytes[length.min(ROW_BYTES as u64) as usize..].fill(0);
         Ok(bytes)
     }
 

@@ -7,8 +7,9 @@ use std::{path::Path, time::Duration};
 
 use client::{CloneOptions, Filesets};
 use common::shutdown::ShutdownSignal;
-use types::rpc::meta::FilesetChange;
 use types::{
+    layout::CHUNK_SIZE_MIN,
+    rpc::meta::FilesetChange,
     status::{Status, StatusCode},
     user::Identity,
 };
@@ -16,10 +17,11 @@ use types::{
 use super::{Mount, SimClient};
 use crate::{
     context::Context,
-    history::Begun,
-    history::{Action, CELL_BYTES, Outcome, Row, cell_bytes},
+    history::{Action, Begun, CELL_BYTES, CELLS, Outcome, Row, cell_bytes},
 };
 
+/// A file has two such chunks.
+pub(crate) const CHUNK_SIZE: u32 = CHUNK_SIZE_MIN;
 /// The directory of the files is that of chunk 0.
 const TOP: &str = "/directory-0";
 /// In the history, this client has read the snapshots.
@@ -42,11 +44,13 @@ pub(crate) struct Snapshots {
     pub(crate) clients: Vec<SimClient>,
 }
 
-/// Gives all clients a directory for their files that can be a fileset.
+/// Gives all clients a directory for their files that can be a fileset. A chunk ends between two cells of each file.
 pub(crate) async fn prepare(clients: &mut [SimClient]) -> Result<(), Status> {
     let directory = clients[0].mount().make_directory(0).await?;
+    let cells = 1 + u64::from(clients[0].below(CELLS as u32 - 1));
+    let origin = u64::from(CHUNK_SIZE) - cells * CELL_BYTES as u64;
     for mount in clients.iter_mut().filter_map(|it| it.mount.as_mut()) {
-        (mount.directory, mount.syncs) = (Some(directory), true);
+        (mount.directory, mount.syncs, mount.origin) = (Some(directory), true, origin);
     }
     Ok(())
 }
