@@ -25,6 +25,8 @@ use crate::{
 
 /// How long clients may take to complete their operations after the end of all faults.
 const FINISH_LIMIT: Duration = Duration::from_secs(120);
+/// After a pause of the writers that faults have made as long as possible, the next one has to wait this long (protocol SN3).
+const NEXT_PAUSE_MAX: Duration = Duration::from_secs(9 * 30);
 /// How long the repair of damaged chunks may take after that.
 const REPAIR_LIMIT: Duration = Duration::from_secs(30);
 /// The longest time for a whole run. All waits are bounded, so a longer run is stuck.
@@ -357,8 +359,12 @@ async fn live(world: &mut World, faults: &mut Faults) -> Result<(), String> {
             let _ended = client.join().await;
         }
     };
-    let finished = world.context.env.timeout(FINISH_LIMIT, finished).await;
-    finished.map_err(|_| format!("clients are not done {FINISH_LIMIT:?} after the repair"))?;
+    let limit = match world.scenario.load {
+        Load::Snapshots => FINISH_LIMIT + NEXT_PAUSE_MAX,
+        _ => FINISH_LIMIT,
+    };
+    let finished = world.context.env.timeout(limit, finished).await;
+    finished.map_err(|_| format!("clients are not done {limit:?} after the repair"))?;
     prove(world).await?;
     // The managers may learn only now about events before the end of the faults.
     world.wait_until_recovered().await

@@ -107,6 +107,14 @@ fn a_sample_of_seeds_with_snapshots_breaks_no_rule() {
     sample(Load::Snapshots);
 }
 
+/// Protocol SN3. Faults make the first attempt pause the writers for so long that the next one begins after more than two minutes.
+#[test]
+fn seeds_3723_and_7502_finish_a_snapshot_after_a_long_pause() {
+    for seed in [3723, 7502] {
+        assert_eq!(sim::run(seed, Load::Snapshots).violations, [""; 0]);
+    }
+}
+
 #[test]
 fn every_planted_mistake_with_layers_is_found() {
     let (of_seals, others) = sim::LAYER_MISTAKES.split_at(3);
