@@ -6,7 +6,7 @@ import random
 import subprocess
 import time
 
-from common import DATA, ONE, TWO, beside, penstock, stop
+from common import DATA, ONE, PROGRAM, TWO, beside, penstock, stop
 
 CHUNK = 64 << 10
 SECONDS = int(os.environ.get("PENSTOCK_SECONDS", 12))
@@ -97,8 +97,9 @@ def freeze():
 def kill():
     if not stop.wait(3):
         name = random.choice(["meta-1", "storage-1", "storage-2", "storage-3"])
-        penstock("dev", "kill", name, "--data", DATA)
-        penstock("dev", "start", name, "--data", DATA)
+        # One child does both. A new child first closes its copy of the open file, which would wait for the dead server.
+        restart = 'for verb in kill start; do "$0" dev $verb "$1" --data "$2"; done'
+        subprocess.run(["sh", "-ec", restart, PROGRAM, name, DATA], check=True, stdout=subprocess.DEVNULL)
 
 
 beside(work, freeze, kill)
