@@ -366,6 +366,12 @@ pub enum Need {
     Freeze(InodeId),
     /// A directory must get entries from its origin (protocol CL2).
     Fill(InodeId, Unfilled),
+    /// A directory must become a fileset with this label, before it gets a trash (protocol TS5).
+    Fileset(InodeId, String),
+    /// A directory must be added to a fileset, before it moves there (protocol TS5).
+    Join(InodeId, FilesetId),
+    /// The walks of a fileset must be finished (protocol TS5).
+    Walk(FilesetId),
     /// `WORK` of a fileset must be emptied (protocol SN3).
     Settle(FilesetId),
     /// A snapshot is being taken, for which writers wait.

@@ -30,7 +30,6 @@ use std::sync::{
 
 use async_trait::async_trait;
 use kv::Transaction;
-use types::fileset::FilesetId;
 use types::{
     dentry::Name,
     extension::Tag,
@@ -130,25 +129,6 @@ pub trait Operation: uses::Using {
     /// The name that does not exist, if the error says so.
     fn missing(_request: &Self::Request, _error: &MetaError) -> Option<Fact> {
         None
-    }
-
-    /// The filesets that a tree may just have joined. The response waits for the walks of those with a trash (protocol TS5).
-    fn joined(_response: &Self::Response) -> Vec<FilesetId> {
-        Vec::new()
-    }
-
-    /// Gets the result of these walks. The operation is committed, so it usually must not fail any more.
-    ///
-    /// # Errors
-    /// The error of the walks, if the caller can repeat the request.
-    fn after_walks(
-        _response: &mut Self::Response,
-        walked: Result<(), MetaError>,
-    ) -> Result<(), MetaError> {
-        if let Err(error) = walked {
-            tracing::warn!(%error, "the trash does not cover all files of a moved directory yet");
-        }
-        Ok(())
     }
 
     /// Runs in `txn`. The caller commits it.

@@ -468,7 +468,7 @@ impl Namespace {
         }
         let may_be_long = matches!(
             need,
-            Need::Settle(_) | Need::PauseEnd | Need::Freeze(_) | Need::Fill(..)
+            Need::Settle(_) | Need::Walk(_) | Need::PauseEnd | Need::Freeze(_) | Need::Fill(..)
         );
         match need {
             Need::FinishTruncate(inode) => {
@@ -501,6 +501,9 @@ impl Namespace {
                     .await?
             }
             Need::Fill(directory, part) => self.fill(directory, part, deadline).await?,
+            Need::Fileset(top, label) => self.begin_fileset(top, label, deadline).await?,
+            Need::Join(directory, id) => self.join(directory, id, deadline).await?,
+            Need::Walk(id) => self.finish_walk(id, deadline).await?,
             Need::Settle(fileset) => self.settle(fileset, deadline).await?,
             Need::PauseEnd => self.until_pause_may_end().await,
             Need::Level => ctx.allows_layers = Some(self.ask_for_level(deadline).await?),

@@ -4,6 +4,7 @@ mod mistakes;
 mod model;
 mod plain;
 mod real;
+mod walks;
 
 use std::{path::Path, time::Duration};
 

@@ -60,6 +60,7 @@ use crate::store;
 pub(crate) const CLIENT: ClientId = ClientId(77);
 /// Small, so that files have several chunks.
 pub(crate) const CHUNK_SIZE: u32 = 64 << 10;
+const REQUEST_LIMIT: Duration = Duration::from_secs(20);
 
 /// A simulated cluster. Tests set its state.
 #[derive(Debug, Default)]
@@ -334,7 +335,7 @@ impl World {
     }
 
     pub(crate) fn deadline(&self) -> Instant {
-        self.env.now() + Duration::from_secs(20)
+        self.env.now() + REQUEST_LIMIT
     }
 
     /// A new request of `who`.
@@ -369,9 +370,19 @@ impl World {
         who: &Identity,
         request: M::Request,
     ) -> Result<M::Response, StatusCode> {
+        self.run_within::<M>(who, request, REQUEST_LIMIT).await
+    }
+
+    /// The same with another time limit.
+    pub(crate) async fn run_within<M: Operation>(
+        &self,
+        who: &Identity,
+        request: M::Request,
+        limit: Duration,
+    ) -> Result<M::Response, StatusCode> {
         let (caller, request) = (&self.caller(who), &request);
         let result = self.with_retries(|namespace| async move {
-            let deadline = self.deadline();
+            let deadline = self.env.now() + limit;
             namespace.run::<M>(caller, deadline, request).await
         });
         result.await.map_err(code)

@@ -118,10 +118,6 @@ impl Namespace {
         }
         committed.leased.keep_if(M::written(request, &response));
         let (is_new, is_alone) = (committed.is_new, committed.is_alone);
-        let joined = M::joined(&response);
-        if !joined.is_empty() {
-            M::after_walks(&mut response, self.walk_for_trash(joined, deadline).await)?;
-        }
         Ok(Ran {
             response,
             is_new,

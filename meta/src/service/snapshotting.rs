@@ -8,7 +8,7 @@ use std::{
 };
 
 use common::env::Instant;
-use futures::{StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kv::{ReadMode, Transaction};
 use types::{
     fileset::FilesetId,
@@ -22,7 +22,7 @@ use crate::{
     leases::Author,
     ops::{
         Context,
-        filesets::fill,
+        filesets::{fill, settings},
         history::{membership, writers},
     },
     store::{
@@ -49,6 +49,10 @@ const FROZEN_AT_ONCE: (usize, usize) = (64, 4);
 /// A request is answered this long before its deadline, so that the client learns why it has to ask again.
 const ANSWER_TIME: Duration = Duration::from_secs(1);
 
+const WALKING: MetaError = MetaError::InProgress {
+    what: "the files below the directory are still being added to its fileset",
+};
+
 impl Namespace {
     /// One transaction of a fill.
     pub(crate) async fn fill(
@@ -68,42 +72,53 @@ impl Namespace {
     /// One transaction of a walk. Returns whether there may be more to do.
     pub(crate) async fn walk(&self, id: FilesetId, deadline: Instant) -> Result<bool, MetaError> {
         // Otherwise a snapshot and the background task would do the same steps, and conflict.
-        let _walking = self.walking.lock().await;
+        let limit = deadline.saturating_duration_since(self.env.now());
+        let walking = self.env.timeout(limit, self.walking.lock()).await;
+        let _walking = walking.map_err(|_| WALKING)?;
         self.run_own(deadline, move |txn, _| Box::pin(membership::walk(txn, id)))
             .await
     }
 
-    async fn finish_walk(&self, id: FilesetId, deadline: Instant) -> Result<(), MetaError> {
+    pub(super) async fn finish_walk(
+        &self,
+        id: FilesetId,
+        deadline: Instant,
+    ) -> Result<(), MetaError> {
         while self.walk(id, deadline).await? {
             if self.env.now() + ANSWER_TIME >= deadline {
-                return Err(MetaError::InProgress {
-                    what: "the files below the directory are still being added to its fileset",
-                });
+                return Err(WALKING);
             }
         }
         Ok(())
     }
 
-    /// Finishes the walks of those filesets that have a trash. A file that a walk has not reached would be removed for good (protocol TS5).
-    pub(super) fn walk_for_trash(
+    pub(super) async fn begin_fileset(
         &self,
-        ids: Vec<FilesetId>,
+        top: InodeId,
+        label: String,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<(), MetaError>> {
-        // Also a step that waits for a silent client has to end before the caller gives up.
-        let until = self.env.now()
-            + deadline
-                .saturating_duration_since(self.env.now())
-                .saturating_sub(ANSWER_TIME);
-        Box::pin(async move {
-            for id in ids {
-                let found = self.run_own(until, move |txn, _| Box::pin(fileset::load(txn, id)));
-                if found.await?.is_some_and(|it| it.trash_seconds > 0) {
-                    self.finish_walk(id, until).await?;
-                }
-            }
-            Ok(())
+    ) -> Result<(), MetaError> {
+        let id = FilesetId(self.ids.next(None, deadline).await?.0);
+        let begun = self.run_own(deadline, move |txn, ctx| {
+            let label = label.clone();
+            Box::pin(async move {
+                let mut top = settings::directory(txn, ctx, top, ReadMode::Serializable).await?;
+                settings::begin(txn, ctx, &mut top, id, &label).await
+            })
+        });
+        begun.await
+    }
+
+    pub(super) async fn join(
+        &self,
+        directory: InodeId,
+        id: FilesetId,
+        deadline: Instant,
+    ) -> Result<(), MetaError> {
+        self.run_own(deadline, move |txn, ctx| {
+            Box::pin(membership::join(txn, ctx, directory, id))
         })
+        .await
     }
 
     pub(super) async fn until_pause_may_end(&self) {

@@ -115,6 +115,12 @@ fn seeds_3723_and_7502_finish_a_snapshot_after_a_long_pause() {
     }
 }
 
+/// Protocol LY4. A metadata server dies during a seal, which leaves a marker pending at the head, and the file needs no seal afterwards.
+#[test]
+fn seed_19981_goes_on_after_an_abandoned_seal() {
+    assert_eq!(sim::run(19981, Load::Snapshots).violations, [""; 0]);
+}
+
 #[test]
 fn every_planted_mistake_with_layers_is_found() {
     let (of_seals, others) = sim::LAYER_MISTAKES.split_at(3);

@@ -161,13 +161,18 @@ fn a_full_quota_refuses_clones() {
 #[test]
 fn the_trash_covers_a_whole_tree_at_once() {
     let cluster = Cluster::up(&SMALL);
+    let other = SecondMount::new(&cluster);
     let script =
-        "for d in $(seq 100); do mkdir -p lab/old/$d/deep; touch lab/old/$d/deep/{1..10}; done
+        format!(
+        "for d in $(seq 100); do mkdir -p lab/old/$d/deep; touch lab/old/$d/deep/{{1..10}}; done
         cp -r lab/old new; ln new/1/deep/1 lab/link
         penstock fileset set lab --trash 1d; rm -rf lab/old
-        mv new lab; rm -rf lab/new
-        penstock trash restore lab > /dev/null; find lab -type f | wc -l";
-    assert_eq!(shell(&cluster.mount(), script).lines().last(), Some("2001"));
+        mv new lab & until [ -e {0}/lab/new ]; do :; done; rm -rf {0}/lab/new; wait $!
+        penstock trash restore lab > /dev/null; find lab -type f | wc -l", other.path().display());
+    assert_eq!(
+        shell(&cluster.mount(), &script).lines().last(),
+        Some("2001")
+    );
     // Only the last name keeps a file (TS1).
     let script = "touch lab/m; ln lab/m m; rm lab/m; mv m n; rm n; sync";
     shell(&cluster.mount(), script);

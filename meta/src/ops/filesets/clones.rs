@@ -331,6 +331,9 @@ impl Operation for ContinueClone {
             let directory =
                 resolve::free_name(txn, ctx.identity(), state.parent, &state.name).await?;
             let top = store::inode::require(txn, id, ReadMode::Serializable).await?;
+            if let Some(need) = membership::uncovered(txn, &top, &directory).await? {
+                return Err(MetaError::Needs(need));
+            }
             naming::give_name(txn, ctx, top, &directory, &state.name, Naming::Link).await?;
             is_done = true;
         }

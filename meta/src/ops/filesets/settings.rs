@@ -15,7 +15,7 @@ use types::{
 };
 
 use crate::{
-    error::MetaError,
+    error::{MetaError, Need},
     ops::{
         Context, Operation,
         history::{membership, view},
@@ -47,7 +47,7 @@ const WARNED_NS: u64 = 24 * 3600 * 1_000_000_000;
 const TRASH_SECONDS_MAX: u64 = 3650 * 24 * 3600;
 
 /// A directory that the caller may search. It is not filled for this.
-pub(super) async fn directory(
+pub(crate) async fn directory(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
     id: InodeId,
@@ -63,15 +63,6 @@ impl Operation for SetFileset {
     const TELLS_CALLER: bool = true;
     const MAKES_INODE: bool = true;
 
-    fn joined(info: &FilesetInfo) -> Vec<FilesetId> {
-        Vec::from_iter((info.trash_seconds > 0 && !info.is_complete).then_some(info.id))
-    }
-
-    fn after_walks(info: &mut FilesetInfo, walked: Result<(), MetaError>) -> Result<(), MetaError> {
-        info.is_complete = walked.is_ok();
-        walked
-    }
-
     async fn run(
         txn: &mut dyn Transaction,
         ctx: &Context<'_>,
@@ -81,12 +72,17 @@ impl Operation for SetFileset {
         let mut top = directory(txn, ctx, request.directory, ReadMode::Serializable).await?;
         permission::check_mutable(&top)?;
         permission::check_owner(ctx.identity(), &top)?;
-        let id = match fileset::of_top(&top)? {
-            Some(id) => id,
-            None => begin(txn, ctx, &mut top, label).await?,
-        };
+        let existing = fileset::of_top(&top)?;
+        let id = existing.unwrap_or(FilesetId(ctx.fresh.0));
+        begin(txn, ctx, &mut top, id, label).await?;
         let old = fileset::load(txn, id).await?.ok_or(snapshots::NO_FILESET)?;
         let new = changed(ctx.identity(), &old, change)?;
+        if old.trash_seconds == 0 && new.trash_seconds > 0 && work::has_walk(txn, id).await? {
+            return Err(MetaError::Needs(match existing {
+                Some(id) => Need::Walk(id),
+                None => Need::Fileset(top.id, label.clone()),
+            }));
+        }
         if new != old {
             fileset::store(txn, id, &new);
             ctx.add_task(txn, Task::Maintain(id));
@@ -95,12 +91,17 @@ impl Operation for SetFileset {
     }
 }
 
-async fn begin(
+/// Makes a directory a fileset, unless it is one.
+pub(crate) async fn begin(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
     top: &mut Inode,
+    id: FilesetId,
     label: &str,
-) -> Result<FilesetId, MetaError> {
+) -> Result<(), MetaError> {
+    if fileset::of_top(top)?.is_some() {
+        return Ok(());
+    }
     ctx.require_layers()?;
     if membership::is_left_out(txn, top).await? {
         return Err(MetaError::InvalidArgument {
@@ -109,10 +110,7 @@ async fn begin(
     }
     view::check_filled(top)?;
     snapshots::check_name_is_free(txn, top).await?;
-    let id = FilesetId(ctx.fresh.0);
-    membership::begin(txn, ctx, top, id, label)
-        .await
-        .map(|()| id)
+    membership::begin(txn, ctx, top, id, label).await
 }
 
 fn changed(who: &Identity, old: &Fileset, change: &FilesetChange) -> Result<Fileset, MetaError> {

@@ -1,4 +1,4 @@
-//! Which filesets an inode is in (protocol VO1 to VO3).
+//! Which filesets an inode is in (protocol VO1 to VO3, TS5).
 
 use kv::{ReadMode, Transaction};
 use types::{
@@ -10,7 +10,7 @@ use types::{
 
 use super::writers;
 use crate::{
-    error::MetaError,
+    error::{MetaError, Need},
     ops::Context,
     store::{
         self,
@@ -151,6 +151,76 @@ pub(crate) async fn follow(
     Ok(())
 }
 
+/// What has to happen before `moved` may get a name in the directory `to`. A trash has to cover all files below it by then,
+/// because other clients can remove them at once (protocol TS5).
+pub(crate) async fn uncovered(
+    txn: &mut dyn Transaction,
+    moved: &Inode,
+    to: &Inode,
+) -> Result<Option<Need>, MetaError> {
+    if moved.kind() != FileKind::Directory || is_left_out(txn, moved).await? {
+        return Ok(None);
+    }
+    let own = Membership::of(moved)?.filesets;
+    let filesets = fileset::load_all(txn, &Membership::of(to)?.filesets).await?;
+    for (id, fileset) in filesets.iter().filter(|(_, it)| it.trash_seconds > 0) {
+        if !own.contains(id) {
+            if !store::dentry::is_empty(txn, moved.id).await? {
+                return Ok(Some(Need::Join(moved.id, *id)));
+            }
+        } else if work::has_walk(txn, *id).await? && !is_below(txn, moved, fileset.top).await? {
+            return Ok(Some(Need::Walk(*id)));
+        }
+    }
+    Ok(None)
+}
+
+/// Whether a path leads from `top` to a directory.
+async fn is_below(
+    txn: &mut dyn Transaction,
+    directory: &Inode,
+    top: Option<InodeId>,
+) -> Result<bool, MetaError> {
+    let mut at = directory.clone();
+    while Some(at.id) != top {
+        match at.data {
+            InodeData::Directory { parent, .. } if parent != at.id && at.nlink > 0 => {
+                at = store::inode::require(txn, parent, ReadMode::Snapshot).await?;
+            }
+            _ => return Ok(false),
+        }
+    }
+    Ok(true)
+}
+
+/// Adds a directory to a fileset into which it is about to move, and begins the walk.
+///
+/// # Errors
+/// TooManyFilesets.
+pub(crate) async fn join(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    directory: InodeId,
+    id: FilesetId,
+) -> Result<(), MetaError> {
+    if add(txn, directory, id).await? {
+        ctx.add_task(txn, Task::Walk(id));
+    }
+    Ok(())
+}
+
+/// Adds an inode to a fileset, unless it is gone or left out. Returns whether it has joined.
+async fn add(txn: &mut dyn Transaction, inode: InodeId, id: FilesetId) -> Result<bool, MetaError> {
+    let Some(mut inode) = store::inode::load(txn, inode, ReadMode::Serializable).await? else {
+        return Ok(false);
+    };
+    if is_left_out(txn, &inode).await? {
+        return Ok(false);
+    }
+    let wanted = [Membership::of(&inode)?.filesets, vec![id]].concat();
+    Ok(!set(txn, &mut inode, wanted, FILESETS_MAX).await?.is_empty())
+}
+
 /// Refuses to move a directory out of a fileset. All inodes below it would have to leave it too.
 async fn check_stays(txn: &mut dyn Transaction, from: &Inode, to: &Inode) -> Result<(), MetaError> {
     let left = fileset::load_all(txn, &Membership::of(from)?.filesets).await?;
@@ -263,13 +333,7 @@ pub(crate) async fn walk(txn: &mut dyn Transaction, id: FilesetId) -> Result<boo
         let (names, more) = store::dentry::list(txn, *directory, last, left.max(1)).await?;
         store::inode::prefetch(txn, names.iter().map(|(_, it)| it.inode)).await?;
         for (_, dentry) in &names {
-            let found = store::inode::load(txn, dentry.inode, ReadMode::Serializable).await?;
-            if let Some(mut inode) = found
-                && !is_left_out(txn, &inode).await?
-            {
-                let wanted = [Membership::of(&inode)?.filesets, vec![id]].concat();
-                set(txn, &mut inode, wanted, FILESETS_MAX).await?;
-            }
+            add(txn, dentry.inode, id).await?;
         }
         match names.last() {
             Some((name, _)) if more => work::store(txn, id, Work::Walk, *directory, name),

@@ -4,11 +4,8 @@
 //! from the new parent up to the root for conflict, and writes the inode of the moved directory. When two moves
 //! together would create a cycle, one of them conflicts, runs again and sees the result of the other.
 
-use std::collections::BTreeSet;
-
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
-use types::fileset::FilesetId;
 use types::{
     dentry::Name,
     id::{InodeId, ROOT_INODE},
@@ -23,13 +20,14 @@ use crate::{
     error::{MetaError, Need},
     ops::{
         Context, Operation,
+        history::membership,
         naming::{self, Naming},
         resolve,
         resolve::{Found, NameLookup},
         seen_change,
     },
     rules::{permission, permission::Access},
-    store::{self, filesets::fileset::Membership},
+    store,
 };
 
 /// The deepest directory that can be moved into. It limits the length of the walk, and is far more than a path of
@@ -64,18 +62,6 @@ impl Operation for Rename {
         )
     }
 
-    fn joined(changed: &ChangedNames) -> Vec<FilesetId> {
-        let [from, to] = &changed.directories[..] else {
-            return Vec::new();
-        };
-        // An exchange moves in both directions.
-        let [from, to] = [from, to].map(|it| {
-            Membership::of(it)
-                .map_or_else(|_| BTreeSet::new(), |it| BTreeSet::from_iter(it.filesets))
-        });
-        from.symmetric_difference(&to).copied().collect()
-    }
-
     async fn run(
         txn: &mut dyn Transaction,
         ctx: &Context<'_>,
@@ -107,7 +93,15 @@ impl Operation for Rename {
         }) {
             return Err(MetaError::OtherTree);
         }
+        let uncovered = match directories.iter().any(Inode::has_filesets) {
+            true => Box::pin(uncovered(txn, request, &old, &new)).await?,
+            false => None,
+        };
         let held = change(txn, ctx, request, old, new).await?;
+        // Only now, so that a rename that is refused adds no directory to a fileset.
+        if let Some(need) = uncovered {
+            return Err(MetaError::Needs(need));
+        }
         // If both names belong to one file, the old one is still there.
         if request.mode.leaves_whiteout() && inodes.first() != inodes.get(1) {
             make_whiteout(txn, ctx, request).await?;
@@ -121,6 +115,26 @@ impl Operation for Rename {
             inodes,
             held,
         })
+    }
+}
+
+/// What has to happen before the trash covers all that the request moves (protocol TS5).
+async fn uncovered(
+    txn: &mut dyn Transaction,
+    request: &RenameRequest,
+    old: &Found,
+    new: &NameLookup,
+) -> Result<Option<Need>, MetaError> {
+    let to = match new {
+        _ if request.parent == request.new_parent => return Ok(None),
+        NameLookup::Free(directory) => directory,
+        NameLookup::Taken(found) => &found.directory,
+    };
+    match (membership::uncovered(txn, &old.inode, to).await?, new) {
+        (None, NameLookup::Taken(new)) if request.mode == RenameMode::Exchange => {
+            membership::uncovered(txn, &new.inode, &old.directory).await
+        }
+        (need, _) => Ok(need),
     }
 }
 

@@ -60,6 +60,14 @@ pub async fn any(txn: &mut dyn Transaction, fileset: FilesetId) -> Result<Option
     }))
 }
 
+/// Whether a walk is going on. Conflicts when one begins or ends meanwhile.
+pub async fn has_walk(txn: &mut dyn Transaction, fileset: FilesetId) -> Result<bool, MetaError> {
+    let range = range_of(PREFIX, &[fileset.0, Work::Walk as u64]);
+    Ok(!first(txn, range, 1, ReadMode::Serializable)
+        .await?
+        .is_empty())
+}
+
 /// Up to `limit` entries that follow this inode, with their values. Conflicts with nothing.
 pub async fn list(
     txn: &mut dyn Transaction,

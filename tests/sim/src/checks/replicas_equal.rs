@@ -1,5 +1,8 @@
 //! Checks W10 and S2: when all targets of a chain serve and no update is in progress, they have the same chunks in the
 //! same versions with the same content, and no version is pending.
+//!
+//! The exception is a marker that is pending at the head. Its metadata server has died during a seal, and the file has been closed since,
+//! so that no server repeats it. No stack relies on such a marker (protocol LY4).
 
 use types::{
     chunk::{ChunkId, ChunkMeta},
@@ -16,8 +19,16 @@ pub(crate) fn check(world: &World) -> Vec<String> {
     let map = world.routing.current();
     let mut violations = Vec::new();
     for chain in map.chains.values() {
+        let head = chain.head().map(|it| chunks_of(world, &map, it));
+        let abandoned = head.into_iter().flatten().flatten();
+        let abandoned =
+            abandoned.filter(|it| it.id == ChunkId::marker(it.id.inode) && it.pending.is_some());
+        let abandoned = Vec::from_iter(abandoned.map(|it| it.id));
         let held = chain.targets.iter().map(|target| {
-            let chunks = chunks_of(world, &map, target.id);
+            let chunks = chunks_of(world, &map, target.id).map(|chunks| {
+                let compared = chunks.iter().filter(|it| !abandoned.contains(&it.id));
+                Vec::from_iter(compared.map(shared))
+            });
             (target.id, chunks)
         });
         let held: Vec<_> = held.collect();
@@ -34,8 +45,7 @@ pub(crate) fn check(world: &World) -> Vec<String> {
     violations
 }
 
-/// The properties of a target's chunks that must be equal on all replicas.
-fn chunks_of(world: &World, map: &RoutingInfo, target: TargetId) -> Result<Vec<String>, String> {
+fn chunks_of(world: &World, map: &RoutingInfo, target: TargetId) -> Result<Vec<ChunkMeta>, String> {
     let node = map.targets.get(&target).map(|target| target.node.0);
     let host = world
         .hosts
@@ -49,8 +59,7 @@ fn chunks_of(world: &World, map: &RoutingInfo, target: TargetId) -> Result<Vec<S
         index: 0,
     };
     let listed = engine.list(target, first, LIST_MAX);
-    let listed = listed.map_err(|error| error.to_string())?;
-    Ok(listed.iter().map(shared).collect())
+    listed.map_err(|error| error.to_string())
 }
 
 /// The properties of a chunk that must be equal on all replicas.
