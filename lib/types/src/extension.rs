@@ -88,9 +88,11 @@ impl Tag {
     /// In a directory: how often it has come back from the trash, as a `u64`. A kernel then knows that it is not the
     /// removed one.
     pub const GENERATION: Self = Self::optional(21);
+    /// In the top directory of a fileset: another user than root has made it one (protocol VO2). It has no value.
+    pub const MADE_BY_USER: Self = Self::optional(22);
 
     /// All tags that this release knows, with their names in `docs/internals/format/extensions.md`.
-    pub const ALL: [(Self, &str); 21] = [
+    pub const ALL: [(Self, &str); 22] = [
         (Self::CACHEABLE, "CACHEABLE"),
         (Self::WRITE_LEASE, "WRITE_LEASE"),
         (Self::CAPABILITIES, "CAPABILITIES"),
@@ -112,6 +114,7 @@ impl Tag {
         (Self::NAMES, "NAMES"),
         (Self::TRASHED, "TRASHED"),
         (Self::GENERATION, "GENERATION"),
+        (Self::MADE_BY_USER, "MADE_BY_USER"),
     ];
 
     /// A tag that older releases may ignore.

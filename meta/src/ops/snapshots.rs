@@ -14,7 +14,7 @@ use types::{
 };
 
 use super::{
-    history::{copies, view},
+    history::{copies, membership, view},
     naming::{self, Naming},
     new_inode,
 };
@@ -277,11 +277,18 @@ pub(crate) async fn release_top(
         return Ok(());
     };
     let filesets = fileset::load_all(txn, &fileset::Membership::of(directory)?.filesets).await?;
-    let longest = |is_own: bool| {
-        let chosen = filesets.iter().filter(|(id, _)| (*id == own) == is_own);
-        chosen.map(|(_, it)| it.trash_seconds).max().unwrap_or(0)
-    };
-    if longest(true) > longest(false) {
+    let (mut kept, mut outer) = (0, 0);
+    for (id, fileset) in filesets {
+        if id == own {
+            kept = fileset.trash_seconds;
+        } else if fileset.trash_seconds > outer
+            // After a rename that has failed, a directory can have a fileset that is not above it (protocol TS5).
+            && membership::is_below(txn, directory, fileset.top).await?
+        {
+            outer = fileset.trash_seconds;
+        }
+    }
+    if kept > outer {
         return Err(MetaError::KeepsTrash {
             inode: directory.id,
         });

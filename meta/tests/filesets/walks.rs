@@ -5,12 +5,12 @@ use std::{path::Path, time::Duration};
 use meta::ops::Operation;
 use types::{
     id::InodeId,
-    rpc::meta::{At, FilesetChange, Rename, RenameMode, SetFileset},
+    rpc::meta::{At, FilesetChange, Rename, RenameMode, Rmdir, SetFileset},
     status::StatusCode,
 };
 
 use super::{LAB, lab, real::Real};
-use crate::support::{ROOT, rename};
+use crate::support::{ROOT, named, rename, user};
 
 const TRASH: FilesetChange = FilesetChange {
     trash_seconds: Some(3600),
@@ -123,4 +123,43 @@ async fn a_refused_rename_adds_nothing_to_the_fileset() {
         assert_eq!(renamed, Err(code));
         assert!(!real.find("/new").await.unwrap().has_filesets());
     }
+}
+
+/// Protocol TS4. The fileset into which it had not moved counted as an outer one.
+#[tokio::test(start_paused = true)]
+async fn the_top_of_a_trash_stays_after_a_rename_that_was_given_up() {
+    let (real, lab) = lab_with_trash().await;
+    let top = real.world.mkdir(ROOT, "new").await;
+    real.world.file(top, "file").await;
+    real.filesets().set(Path::new("/new"), TRASH).await.unwrap();
+    let request = rename((ROOT, "new"), (lab, "new"), RenameMode::Replace);
+    assert!(!step::<Rename>(&real, request).await);
+    real.world.unlink(top, "file").await.unwrap();
+    let removed = real.world.run::<Rmdir>(named(ROOT, "new")).await;
+    assert_eq!(removed.map(drop), Err(StatusCode::NotEmpty));
+}
+
+/// Protocol VO2. Walks had the limit of root.
+#[tokio::test(start_paused = true)]
+async fn filesets_that_a_user_makes_from_the_inside_out_leave_some_for_root() {
+    let mut real = lab().await;
+    let root = std::mem::replace(&mut real.who, user(7));
+    let (mut at, mut path) = (real.find(LAB).await.unwrap().id, LAB.to_owned());
+    for _ in 0..16 {
+        at = real.world.mkdir_as(&real.who, at, "d", 0o777).await;
+        path += "/d";
+    }
+    for top in Path::new(&path).ancestors().take(16) {
+        real.filesets()
+            .set(top, FilesetChange::default())
+            .await
+            .unwrap();
+        real.wait(Duration::from_secs(2)).await;
+    }
+    real.who = root;
+    let taken = real
+        .filesets()
+        .create_snapshot(Path::new(LAB), b"one")
+        .await;
+    taken.unwrap();
 }

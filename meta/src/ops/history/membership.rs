@@ -44,6 +44,16 @@ fn most_for(ctx: &Context<'_>) -> usize {
         }
 }
 
+/// The same for a walk. Otherwise a user could exceed the limit by making filesets from the inside out.
+async fn most_in(txn: &mut dyn Transaction, id: FilesetId) -> Result<usize, MetaError> {
+    let top = match fileset::load(txn, id).await?.and_then(|it| it.top) {
+        Some(top) => store::inode::load(txn, top, ReadMode::Snapshot).await?,
+        None => None,
+    };
+    let is_of_user = top.is_some_and(|it| it.extensions.has(Tag::MADE_BY_USER));
+    Ok(FILESETS_MAX - if is_of_user { KEPT_FOR_ROOT } else { 0 })
+}
+
 /// Whether filesets leave an inode out: it belongs to a cache or a data set, or lies in `.snapshots`.
 pub(crate) async fn is_left_out(
     txn: &mut dyn Transaction,
@@ -176,7 +186,7 @@ pub(crate) async fn uncovered(
 }
 
 /// Whether a path leads from `top` to a directory.
-async fn is_below(
+pub(crate) async fn is_below(
     txn: &mut dyn Transaction,
     directory: &Inode,
     top: Option<InodeId>,
@@ -203,14 +213,20 @@ pub(crate) async fn join(
     directory: InodeId,
     id: FilesetId,
 ) -> Result<(), MetaError> {
-    if add(txn, directory, id).await? {
+    let most = most_in(txn, id).await?;
+    if add(txn, directory, id, most).await? {
         ctx.add_task(txn, Task::Walk(id));
     }
     Ok(())
 }
 
 /// Adds an inode to a fileset, unless it is gone or left out. Returns whether it has joined.
-async fn add(txn: &mut dyn Transaction, inode: InodeId, id: FilesetId) -> Result<bool, MetaError> {
+async fn add(
+    txn: &mut dyn Transaction,
+    inode: InodeId,
+    id: FilesetId,
+    most: usize,
+) -> Result<bool, MetaError> {
     let Some(mut inode) = store::inode::load(txn, inode, ReadMode::Serializable).await? else {
         return Ok(false);
     };
@@ -218,7 +234,7 @@ async fn add(txn: &mut dyn Transaction, inode: InodeId, id: FilesetId) -> Result
         return Ok(false);
     }
     let wanted = [Membership::of(&inode)?.filesets, vec![id]].concat();
-    Ok(!set(txn, &mut inode, wanted, FILESETS_MAX).await?.is_empty())
+    Ok(!set(txn, &mut inode, wanted, most).await?.is_empty())
 }
 
 /// Refuses to move a directory out of a fileset. All inodes below it would have to leave it too.
@@ -268,6 +284,10 @@ pub(crate) async fn begin(
         },
     );
     set_extension(top, Tag::FILESET_TOP, &id)?;
+    match ctx.identity().uid {
+        0 => top.extensions.remove(Tag::MADE_BY_USER),
+        _ => set_extension(top, Tag::MADE_BY_USER, &())?,
+    }
     let wanted = [Membership::of(top)?.filesets, vec![id]].concat();
     set(txn, top, wanted, most_for(ctx)).await?;
     match store::dentry::is_empty(txn, top.id).await? {
@@ -329,11 +349,12 @@ pub(crate) async fn walk(txn: &mut dyn Transaction, id: FilesetId) -> Result<boo
     let mut left = txn.batch_size(WALKED_AT_ONCE);
     // Not those that this transaction adds: a name that is created in one of them meanwhile would be missed.
     let directories = work::list(txn, id, Work::Walk, InodeId(0), left.div_ceil(4)).await?;
+    let most = most_in(txn, id).await?;
     for (directory, last) in &directories {
         let (names, more) = store::dentry::list(txn, *directory, last, left.max(1)).await?;
         store::inode::prefetch(txn, names.iter().map(|(_, it)| it.inode)).await?;
         for (_, dentry) in &names {
-            add(txn, dentry.inode, id).await?;
+            add(txn, dentry.inode, id, most).await?;
         }
         match names.last() {
             Some((name, _)) if more => work::store(txn, id, Work::Walk, *directory, name),

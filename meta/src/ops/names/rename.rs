@@ -98,7 +98,7 @@ impl Operation for Rename {
             false => None,
         };
         let held = change(txn, ctx, request, old, new).await?;
-        // Only now, so that a rename that is refused adds no directory to a fileset.
+        // Only now, so that a rename that is refused anyway adds no directory to a fileset.
         if let Some(need) = uncovered {
             return Err(MetaError::Needs(need));
         }
