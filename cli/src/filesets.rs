@@ -16,9 +16,10 @@ use client::{CloneOptions, Filesets};
 use common::env::Env;
 use serde_json::json;
 use types::{
-    fileset::FilesetInfo,
+    fileset::{Conversion, Destination, FilesetInfo},
+    id::ChainTableId,
     rpc::meta::{FilesetChange, FilesetsRequest, ListFilesets},
-    status::Status,
+    status::{Status, StatusCode},
 };
 
 use self::args::{CloneArgs, FilesetArgs, FilesetVerb};
@@ -124,12 +125,23 @@ pub(crate) async fn clone(env: &Env, args: &CloneArgs) -> anyhow::Result<()> {
 /// Runs `penstock fileset`.
 pub(crate) async fn fileset(env: &Env, args: &FilesetArgs) -> anyhow::Result<()> {
     match &args.verb {
-        FilesetVerb::Set { directory, trash } => {
+        FilesetVerb::Set {
+            directory,
+            trash,
+            table,
+            after,
+        } => {
             let change = FilesetChange {
                 trash_seconds: *trash,
                 ..FilesetChange::default()
             };
-            change_settings(env, directory, change, args.json).await
+            let after_seconds = after.unwrap_or(Destination::AFTER_SECONDS);
+            let destination = |id| Destination {
+                table: ChainTableId(id),
+                after_seconds,
+            };
+            let conversion = table.map(|table| table.0.map(destination));
+            change_settings(env, directory, change, conversion, args.json).await
         }
         FilesetVerb::Show { directory } => {
             let top = resolve(directory)?;
@@ -143,7 +155,7 @@ pub(crate) async fn fileset(env: &Env, args: &FilesetArgs) -> anyhow::Result<()>
                     top.display()
                 )
             };
-            print(&top, &found.with_context(missing)?, args.json)
+            print(env, &top, &found.with_context(missing)?, args.json).await
         }
         FilesetVerb::Remove { directory } => {
             let top = resolve(directory)?;
@@ -168,24 +180,70 @@ pub(crate) async fn fileset(env: &Env, args: &FilesetArgs) -> anyhow::Result<()>
     }
 }
 
+/// With `conversion`, the table changes too.
 async fn change_settings(
     env: &Env,
     directory: &Path,
     change: FilesetChange,
+    conversion: Option<Option<Destination>>,
     is_json: bool,
 ) -> anyhow::Result<()> {
-    let top = resolve(directory)?;
-    let info = connect(env).set(&top, change).await;
-    print(
-        &top,
-        &info.map_err(failed("change the settings of", &top))?,
-        is_json,
+    let (top, filesets) = (resolve(directory)?, connect(env));
+    let info = filesets
+        .set(&top, change)
+        .await
+        .map_err(failed("change the settings of", &top))?;
+    if let Some(destination) = conversion {
+        filesets
+            .set_conversion(&top, destination)
+            .await
+            .map_err(failed("change the table of", &top))?;
+    }
+    print(env, &top, &info, is_json).await
+}
+
+fn conversion_text(conversion: &Conversion) -> String {
+    let Conversion {
+        destination,
+        code,
+        counted,
+        counted_ns,
+    } = conversion;
+    let form = code.map_or("with replicas".to_owned(), |code| {
+        let percent = (1000 * code.width() / usize::from(code.data.max(1)) + 5) / 10;
+        format!(
+            "with the code {code} ({}.{:02} times the space)",
+            percent / 100,
+            percent % 100
+        )
+    });
+    let progress = match counted_ns {
+        0 => "its files are being counted".to_owned(),
+        at => format!(
+            "{} converted, {} waiting, {} too small or sparse (counted {})",
+            out::bytes(counted.done_bytes),
+            out::bytes(counted.waiting_bytes),
+            out::bytes(counted.unsuitable_bytes),
+            common::text::date(*at)
+        ),
+    };
+    let after = common::text::duration(destination.after_seconds);
+    format!(
+        "table      {} {form}, for files that are unchanged for {after}\nfiles      {progress}",
+        destination.table
     )
 }
 
-fn print(top: &Path, info: &FilesetInfo, is_json: bool) -> anyhow::Result<()> {
+async fn print(env: &Env, top: &Path, info: &FilesetInfo, is_json: bool) -> anyhow::Result<()> {
+    let conversion = match connect(env).conversion(top).await {
+        // The mount or the server is older.
+        Err(status) if status.code == StatusCode::Unsupported => None,
+        found => found.map_err(failed("inspect", top))?,
+    };
     if is_json {
-        return out::json(info);
+        let mut shown = serde_json::to_value(info)?;
+        shown["conversion"] = serde_json::to_value(conversion)?;
+        return out::json(&shown);
     }
     out::say(&format!("{} is fileset {}", top.display(), info.id));
     if !info.is_complete {
@@ -194,6 +252,9 @@ fn print(top: &Path, info: &FilesetInfo, is_json: bool) -> anyhow::Result<()> {
     out::say(&format!("schedule   {}", info.schedule));
     out::say(&format!("snapshots  {}", snapshots::kept_text(info)));
     out::say(&format!("trash      {}", common::text::trash(info)));
+    conversion
+        .iter()
+        .for_each(|it| out::say(&conversion_text(it)));
     for warning in &info.warnings {
         out::say(&format!("warning    {warning}"));
     }

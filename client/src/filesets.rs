@@ -18,7 +18,11 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use types::{
     codec,
     fileset::FilesetInfo,
-    rpc::meta::{AtDirectory, FilesetChange, GetFileset, RemoveFileset, SetFileset, TrashRequest},
+    fileset::{Conversion, Destination},
+    rpc::meta::{
+        AtDirectory, FilesetChange, GetConversion, GetFileset, RemoveFileset, SetConversion,
+        SetFileset, TrashRequest,
+    },
     status::{Status, StatusCode},
 };
 
@@ -85,6 +89,26 @@ impl Filesets {
     /// When the path leads to no directory.
     pub async fn get(&self, top: &Path) -> Result<Option<FilesetInfo>, Status> {
         self.ask::<GetFileset>(top, &()).await
+    }
+
+    /// Chooses the table to which the files of a fileset are converted in the background. With `None`, they stay as they are.
+    ///
+    /// # Errors
+    /// `NotPermitted` unless the caller is root; `InvalidArgument` if there is no such fileset or table.
+    pub async fn set_conversion(
+        &self,
+        top: &Path,
+        destination: Option<Destination>,
+    ) -> Result<(), Status> {
+        self.ask::<SetConversion>(top, &destination).await
+    }
+
+    /// That table, and how far the files are.
+    ///
+    /// # Errors
+    /// When the path leads to no directory.
+    pub async fn conversion(&self, top: &Path) -> Result<Option<Conversion>, Status> {
+        self.ask::<GetConversion>(top, &()).await
     }
 
     /// Makes the top of a fileset an ordinary directory again.

@@ -12,6 +12,8 @@ const CORRUPT_READS: &str = "client_corrupt_reads_total";
 const HEDGED_READS: &str = "client_hedged_reads_total";
 /// Hedged read parts that the second replica answered first.
 const HEDGES_WON: &str = "client_hedged_reads_won_total";
+/// Bytes of coded files that were computed from other shards, because their own one was away, damaged or late.
+const DECODED_BYTES: &str = "client_decoded_bytes_total";
 /// Exactly-once channels that were put to rest because the outcome of their last update is unknown.
 const RESTING_CHANNELS: &str = "client_resting_channels_total";
 
@@ -39,4 +41,8 @@ pub(crate) fn hedge_won() {
 
 pub(crate) fn resting_channel() {
     counter!(RESTING_CHANNELS).increment(1);
+}
+
+pub(crate) fn decoded(bytes: usize) {
+    counter!(DECODED_BYTES).increment(bytes as u64);
 }

@@ -9,6 +9,7 @@
 mod batch_limit;
 mod begun;
 mod channel;
+mod encode;
 mod fetch;
 mod hedge;
 mod layers;
@@ -35,6 +36,7 @@ use common::{
 use discovery::{OPERATION_LIMIT, Retries, RoutingCache, gather::Gather};
 use handover::Handover;
 use net::Endpoint;
+use tokio::sync::Semaphore;
 use types::{
     capability::{Capability, Right},
     extension::Extensions,
@@ -122,6 +124,8 @@ struct Shared {
     hedging: Hedging,
     reader: Reader,
     updates: Mutex<Gather<UpdateEntry>>,
+    /// One permit for each stripe that is being coded.
+    encoding: Semaphore,
     /// For the reads of each I/O thread, with a state machine and connections of its own (protocol BA5).
     readers: PerThread<StorageClient>,
 }
@@ -144,10 +148,11 @@ impl StorageClient {
             client,
             next_request: AtomicU64::new(1),
             channels: ChannelPool::new(env),
-            reader: Reader::new(choice.clone(), options.read_attempt),
+            reader: Reader::new(env, choice.clone(), options.read_attempt),
             choice,
             hedging: Hedging::new(options.hedge_percent, options.hedge_delay_min),
             updates: Mutex::default(),
+            encoding: Semaphore::new(encode::STRIPES_MAX),
             readers: PerThread::default(),
             options,
         };

@@ -2,6 +2,7 @@
 
 use types::{
     chain::Chain,
+    code::Group,
     extension::Extensions,
     id::{ChainId, InodeId, NodeId, TargetId},
     layout::{CHUNK_SIZE_MAX, ChunkRange, FILE_LENGTH_MAX, Layout},
@@ -26,16 +27,20 @@ fn supported(chain: &Chain) -> Result<&Chain, Status> {
     Ok(chain)
 }
 
-/// The chains of a file with this layout, in the order of its stripe: chunk `i` is on chain `i mod stripe`.
+/// The chains of a file with this layout, in the order of its stripe: chunk `i` is on chain `i mod stripe`. For a coded layer,
+/// these are the members of its groups.
 pub(crate) fn columns_of(map: &RoutingInfo, layout: &Layout) -> Result<Vec<ChainId>, Status> {
     layout.extensions.check("file")?;
-    let table = map
-        .tables
-        .get(&(layout.table, layout.table_version))
-        .filter(|table| !table.chains.is_empty())
-        .ok_or_else(|| unknown_table(layout))?;
-    let columns = layout.columns(table.chains.len()).into_iter();
-    Ok(columns.map(|position| table.chains[position]).collect())
+    let chains = Some(layout.chains(map)).filter(|chains| !chains.is_empty());
+    chains.ok_or_else(|| unknown_table(layout))
+}
+
+/// The group of a stripe of a coded layer.
+pub(crate) fn group_of(map: &RoutingInfo, layout: &Layout, stripe: u32) -> Result<Group, Status> {
+    layout.extensions.check("file")?;
+    layout
+        .group_of(map, stripe)
+        .ok_or_else(|| unknown_table(layout))
 }
 
 /// A layout that has all chunks on one chain.

@@ -116,6 +116,9 @@ pub(crate) struct Parameters {
     pub(crate) mode: u32,
     bytes_per_file: u64,
     is_cache: bool,
+    /// The chain table to which its files are converted (protocol EC11).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) table: Option<u32>,
 }
 
 impl Default for Parameters {
@@ -124,6 +127,7 @@ impl Default for Parameters {
             mode: 0o777,
             bytes_per_file: 16 << 10,
             is_cache: false,
+            table: None,
         }
     }
 }
@@ -157,15 +161,27 @@ impl Parameters {
                 "cache" => {
                     parsed.is_cache = value.parse().map_err(|_| wrong("\"true\" or \"false\""))?
                 }
+                "table" => {
+                    parsed.table = Some(
+                        value
+                            .parse()
+                            .map_err(|_| wrong("the number of a chain table, like \"2\""))?,
+                    )
+                }
                 _ => {
                     let message = format!(
-                        "the parameter {name:?} is unknown; allowed are mode, bytesPerFile and cache"
+                        "the parameter {name:?} is unknown; allowed are mode, bytesPerFile, cache and table"
                     );
                     return Err(Status::invalid_argument(message));
                 }
             }
         }
-        Ok(parsed)
+        match parsed.is_cache && parsed.table.is_some() {
+            true => Err(Status::invalid_argument(
+                "the files of a cache are not converted; remove the parameter table",
+            )),
+            false => Ok(parsed),
+        }
     }
 
     /// A tree that an operator has made has the default ones.

@@ -19,6 +19,22 @@ groups:
         annotations:
           summary: Some files cannot be read or written, because no target of their chain serves.
           remedy: Run `penstock status`.
+      - alert: PenstockGroupUnavailable
+        expr: max without (instance) (penstock_cluster_check{check="group-unavailable"}) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: Some coded files cannot be read, because too few members of their group serve.
+          remedy: Run `penstock status`.
+      - alert: PenstockGroupIncomplete
+        expr: max without (instance) (penstock_cluster_check{check="group-incomplete"}) > 0
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: Groups of erasure coding lack members.
+          remedy: Run `penstock status`.
       - alert: PenstockChainsNone
         expr: max without (instance) (penstock_cluster_check{check="chains-none"}) > 0
         for: 1h

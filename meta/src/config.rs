@@ -71,6 +71,8 @@ pub struct MetaConfig {
     /// How long, in seconds, work waits that only saves space: a file has to be unchanged for this long before its layers are rewritten,
     /// clones are filled this long after their snapshot has lost its name, and the data of snapshots is measured this often.
     pub cleanup_delay_s: u64,
+    /// Files with fewer bytes keep their replicas in a fileset with a coded table. Each shard takes at least 64 KiB on its disk.
+    pub coded_bytes_min: u64,
     /// Log filter, for example "meta=debug,info".
     pub log: String,
     /// Log lines as "text" or "json".
@@ -99,6 +101,7 @@ impl Default for MetaConfig {
             garbage_scan_ms: 5000,
             orphan_scan_s: 24 * 3600,
             cleanup_delay_s: 3600,
+            coded_bytes_min: 256 << 10,
             log: "info".to_owned(),
             log_format: LogFormat::Text,
         }

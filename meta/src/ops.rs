@@ -208,8 +208,10 @@ pub struct Context<'a> {
     pub queued: AtomicBool,
     /// Set when a task was added or a pause has ended, so that those who wait for that are woken.
     pub has_tasks: AtomicBool,
-    /// Whether the level of the cluster allows layers. `None` until `Need::Level` is answered.
-    pub allows_layers: Option<bool>,
+    /// The cluster has at least this level.
+    pub level: u16,
+    /// That is the answer to `Need::Level`.
+    pub knows_level: bool,
     /// Set when the response is that of an earlier attempt, so that it may be old.
     pub replayed: AtomicBool,
     /// Set when the client may not list a directory. It gets no lease then, because the notices of a lease contain names.
@@ -294,7 +296,14 @@ impl Context<'_> {
 
     /// Whether all servers know layers and filesets (protocol OP21).
     fn has_layers(&self) -> Result<bool, MetaError> {
-        self.allows_layers.ok_or(MetaError::Needs(Need::Level))
+        self.has_level(types::release::LAYERS_LEVEL)
+    }
+
+    fn has_level(&self, level: u16) -> Result<bool, MetaError> {
+        let has = self.level >= level;
+        (has || self.knows_level)
+            .then_some(has)
+            .ok_or(MetaError::Needs(Need::Level))
     }
 
     fn require_layers(&self) -> Result<(), MetaError> {

@@ -539,10 +539,11 @@ fn start_workers(
         scan: Duration::from_millis(config.garbage_scan_ms),
     };
     let end = starting.shutdown().signal();
-    for lane in [Lane::Filesets, Lane::Merges] {
+    for lane in [Lane::Filesets, Lane::Merges, Lane::Conversions] {
         let timing = KeeperTiming {
             scan: timing.scan,
             delay: Duration::from_secs(config.cleanup_delay_s),
+            coded_bytes_min: config.coded_bytes_min,
         };
         starting.start(settled.then(Keeper::new(namespace.clone(), lane, timing, end.clone())));
     }

@@ -20,7 +20,7 @@ pub mod truncate;
 
 use std::sync::{
     Arc,
-    atomic::{AtomicBool, AtomicU64, Ordering},
+    atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering},
 };
 
 use common::env::{Env, Instant};
@@ -33,7 +33,6 @@ use types::{
     inode::{Inode, InodeData},
     layer::Stack,
     layout::Layout,
-    release::LAYERS_LEVEL,
     rpc::{
         Caller,
         meta::{SetAttr, SetAttrRequest, StatFs, StatFsReply, Sync, SyncRequest},
@@ -99,12 +98,12 @@ pub struct Namespace {
     pub(crate) truncates: Truncates,
     pub(crate) freezer: Freezer,
     /// Wakes the worker of each `Lane`.
-    pub(crate) tasks: [Notify; 2],
+    pub(crate) tasks: [Notify; 3],
     pause_ended: Notify,
     /// Held during a step of a walk.
     walking: tokio::sync::Mutex<()>,
-    /// The level of the cluster allows layers. It never falls.
-    allows_layers: AtomicBool,
+    /// The level of the cluster when it was last asked for. It never falls.
+    level: AtomicU16,
     /// Wakes the garbage collector.
     pub(crate) garbage: Notify,
     /// Snapshots of the store that clients read for backups.
@@ -113,7 +112,7 @@ pub struct Namespace {
     pub ids: Arc<InodeIds>,
     pub(crate) lock_waits: LockWaits,
     pub(crate) limiters: Limiters,
-    picker: ChainPicker,
+    pub(crate) picker: ChainPicker,
     clock: RisingClock,
     merging: Arc<merge::Queues>,
     /// The number of requests so far.
@@ -146,7 +145,7 @@ impl Namespace {
             tasks: Default::default(),
             pause_ended: Notify::new(),
             walking: Default::default(),
-            allows_layers: AtomicBool::new(false),
+            level: AtomicU16::new(0),
             garbage: Notify::new(),
             snapshots: Arc::new(Snapshots::new(env)),
             ids: Arc::new(InodeIds::new(env, kv, cluster.clone())),
@@ -384,7 +383,8 @@ impl Namespace {
             admissions: Vec::new(),
             queued: AtomicBool::new(false),
             has_tasks: AtomicBool::new(false),
-            allows_layers: self.allows_layers.load(Ordering::Relaxed).then_some(true),
+            level: self.level.load(Ordering::Relaxed),
+            knows_level: false,
             replayed: AtomicBool::new(false),
             hides_names: AtomicBool::new(false),
             locks_are_kept: false,
@@ -446,15 +446,14 @@ impl Namespace {
         Ok((last.map_or(0, |last| last.file_length(layout)), held))
     }
 
-    /// Whether the cluster has the level for layers.
-    async fn ask_for_level(&self, deadline: Instant) -> Result<bool, MetaError> {
-        let allows = match self.cluster.level(deadline).await {
+    async fn ask_for_level(&self, deadline: Instant) -> Result<u16, MetaError> {
+        let level = match self.cluster.level(deadline).await {
             // An older manager leads.
-            Err(status) if status.code == StatusCode::Unsupported => false,
-            level => level? >= LAYERS_LEVEL,
+            Err(status) if status.code == StatusCode::Unsupported => 0,
+            level => level?,
         };
-        self.allows_layers.fetch_or(allows, Ordering::Relaxed);
-        Ok(allows)
+        self.level.fetch_max(level, Ordering::Relaxed);
+        Ok(level)
     }
 
     async fn provide(
@@ -506,7 +505,9 @@ impl Namespace {
             Need::Walk(id) => self.finish_walk(id, deadline).await?,
             Need::Settle(fileset) => self.settle(fileset, deadline).await?,
             Need::PauseEnd => self.until_pause_may_end().await,
-            Need::Level => ctx.allows_layers = Some(self.ask_for_level(deadline).await?),
+            Need::Level => {
+                (ctx.level, ctx.knows_level) = (self.ask_for_level(deadline).await?, true)
+            }
             Need::Inodes(count) => {
                 while ctx.more_inodes.len() < count {
                     ctx.more_inodes.push(self.ids.next(None, deadline).await?);

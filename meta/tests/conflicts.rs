@@ -92,7 +92,8 @@ async fn in_context<T>(work: impl AsyncFnOnce(&Context<'_>) -> T) -> T {
         replayed: AtomicBool::new(false),
         hides_names: AtomicBool::new(false),
         has_tasks: Default::default(),
-        allows_layers: Some(true),
+        level: types::release::LEVEL,
+        knows_level: true,
         locks_are_kept: false,
         open_elsewhere: Arc::default(),
     };

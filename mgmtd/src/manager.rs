@@ -24,8 +24,8 @@ use types::{
     release::LEVEL,
     routing::RoutingInfo,
     rpc::mgmtd::{
-        CreateChainsReply, CreateChainsRequest, Heartbeat, HeartbeatReply, RoutingNews, SpaceReply,
-        StepDown, WatchRoutingRequest,
+        CreateChainsReply, CreateChainsRequest, CreateGroupsRequest, Heartbeat, HeartbeatReply,
+        RoutingNews, SpaceReply, StepDown, WatchRoutingRequest,
     },
     session::ClientSession,
     status::{Status, StatusCode},
@@ -47,7 +47,7 @@ use crate::{
         cluster::{Cluster, id_conflict, removed_conflict},
         command::{Action, Asked, Command, Outcome, Registration},
         lineage::Behind,
-        placement::Placement,
+        placement::{Form, Placement},
     },
 };
 
@@ -482,6 +482,54 @@ impl Manager {
         asked: Asked,
         deadline: Instant,
     ) -> Result<CreateChainsReply, Status> {
+        let &CreateChainsRequest {
+            table,
+            count,
+            replicas,
+        } = request;
+        let command = move |cluster: &Cluster, layout: Placement| {
+            cluster.check_form(table, None)?;
+            let chains = layout.place(count, replicas)?;
+            Ok(Command::CreateChains {
+                table,
+                chains,
+                asked,
+            })
+        };
+        self.create(Form::Chains, command, asked, deadline).await
+    }
+
+    /// The same for groups.
+    pub(crate) async fn create_groups(
+        &self,
+        request: &CreateGroupsRequest,
+        asked: Asked,
+        deadline: Instant,
+    ) -> Result<CreateChainsReply, Status> {
+        let &CreateGroupsRequest { table, count, code } = request;
+        let command = move |cluster: &Cluster, layout: Placement| {
+            if cluster.level < types::release::CODES_LEVEL {
+                return Err(settings::unfinished_upgrade());
+            }
+            cluster.check_form(table, Some(code))?;
+            let groups = layout.place_groups(count, code)?;
+            Ok(Command::CreateGroups {
+                table,
+                code,
+                groups,
+                asked,
+            })
+        };
+        self.create(Form::Groups, command, asked, deadline).await
+    }
+
+    async fn create(
+        &self,
+        form: Form,
+        command: impl FnOnce(&Cluster, Placement) -> Result<Command, Status> + Send + 'static,
+        asked: Asked,
+        deadline: Instant,
+    ) -> Result<CreateChainsReply, Status> {
         // Choosing disks takes seconds in a large cluster. The repetitions of a request must not do that again, beside it.
         let _turn = self.creating.lock().await;
         let (cluster, facts) = self.complete_facts()?;
@@ -492,17 +540,8 @@ impl Manager {
             return Ok(CreateChainsReply { chains, version });
         }
         let leaving = cluster.jobs.leaving();
-        let layout = Placement::new(&cluster.routing, &facts.usable(&cluster), &leaving);
-        let (count, replicas) = (request.count, request.replicas);
-        let chains = self
-            .env
-            .blocking(move || layout.place(count, replicas))
-            .await?;
-        let command = Command::CreateChains {
-            table: request.table,
-            chains,
-            asked,
-        };
+        let layout = Placement::new(form, &cluster.routing, &facts.usable(&cluster), &leaving);
+        let command = self.env.blocking(move || command(&cluster, layout)).await?;
         match self.propose(command, deadline).await? {
             Outcome::Created { chains, version } => {
                 self.news.notify_one();

@@ -1,6 +1,8 @@
 //! A running mover. What all roles have in common is in the crate `role`.
 
+use client::StorageClient;
 use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
+use types::rpc::mover::Encode;
 
 use client::{Client, ClientOptions};
 use common::{env::Env, http::Readiness, logging::LogFormat, shutdown::Shutdown};
@@ -146,8 +148,12 @@ async fn serve_directories(
     Ok(buckets)
 }
 
-fn router(fetches: Arc<Fetches>, tasks: Arc<Tasks>) -> Router {
+fn router(storage: StorageClient, fetches: Arc<Fetches>, tasks: Arc<Tasks>) -> Router {
     Router::new()
+        .on::<Encode, _, _>(move |request, incoming| {
+            let storage = storage.until(incoming.deadline);
+            async move { storage.encode(&request).await }
+        })
         .on::<Fetch, _, _>(move |request, incoming| {
             let fetches = fetches.clone();
             async move { fetches.answer(request, &incoming).await }
@@ -188,6 +194,7 @@ async fn start(
         pages: &[],
     };
     let routes = Arc::new(router(
+        client.storage.clone(),
         Fetches::new(&lists, &uses, config.memory_bytes),
         Tasks::new(&lists, &memory),
     ));

@@ -4,6 +4,7 @@
 
 mod buckets;
 mod changes;
+mod coding;
 mod first_epoch;
 mod reading;
 mod regions;

@@ -7,6 +7,8 @@ pub(crate) mod heartbeat;
 pub(crate) mod leaving;
 pub(crate) mod lifecycle;
 pub(crate) mod links;
+pub(crate) mod rebuild;
 pub(crate) mod repair;
 pub(crate) mod resync;
 pub(crate) mod scrub;
+pub(crate) mod shards;

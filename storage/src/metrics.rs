@@ -23,6 +23,10 @@ const DIVERGENCES: &str = "penstock_storage_divergences_total";
 const DAMAGED_CHUNKS: &str = "penstock_storage_damaged_chunks_total";
 /// Damaged chunks that were repaired from another replica.
 const REPAIRED_CHUNKS: &str = "penstock_storage_repaired_chunks_total";
+/// Bytes of shards that this node has decoded and stored, because a member of a group lacked them.
+const REBUILT_BYTES: &str = "penstock_storage_rebuilt_bytes_total";
+/// Bytes of shards that it has read from other nodes for rebuilds, repairs and scrubs.
+const SHARD_READ_BYTES: &str = "penstock_storage_shard_read_bytes_total";
 /// Chunks that the scrub has verified, by disk.
 const SCRUB_CHUNKS: &str = "penstock_storage_scrub_chunks_total";
 /// Bytes that the scrub has verified, by disk.
@@ -95,6 +99,14 @@ pub(crate) fn damaged() {
 /// Damaged bytes were replaced by those of another replica.
 pub(crate) fn repaired() {
     metrics::counter!(REPAIRED_CHUNKS).increment(1);
+}
+
+pub(crate) fn shard_rebuilt(bytes: u64) {
+    metrics::counter!(REBUILT_BYTES).increment(bytes);
+}
+
+pub(crate) fn shard_read(bytes: u32) {
+    metrics::counter!(SHARD_READ_BYTES).increment(bytes.into());
 }
 
 /// Scrub has read and verified this much of a disk.

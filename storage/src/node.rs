@@ -68,6 +68,7 @@ pub(crate) struct Parts {
     pub(crate) endpoint: Endpoint,
     pub(crate) routing: RoutingCache,
     pub(crate) polling: Polling,
+    pub(crate) scrub_interval: Option<Duration>,
 }
 
 /// See the module documentation.
@@ -77,6 +78,8 @@ pub(crate) struct Node {
     pub(crate) endpoint: Endpoint,
     pub(crate) routing: RoutingCache,
     pub(crate) polling: Polling,
+    /// `None` without scrubs.
+    pub(crate) scrub_interval: Option<Duration>,
     pub(crate) map_file: MapFile,
     disks: RwLock<Arc<[Arc<Disk>]>>,
     pub(crate) lease: NodeLease,
@@ -166,6 +169,7 @@ impl Node {
             endpoint: parts.endpoint,
             routing: parts.routing,
             polling: parts.polling,
+            scrub_interval: parts.scrub_interval,
             map_file: MapFile::default(),
             disks: RwLock::default(),
             lease: NodeLease::default(),

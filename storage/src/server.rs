@@ -206,6 +206,7 @@ impl Diskless {
             endpoint: endpoint.clone(),
             routing: routing.clone(),
             polling: common::env::Polling::new(env, config.poll_us),
+            scrub_interval: config.scrub_interval(),
         }));
         // For requests that arrive before the background tasks have reported anything.
         let no_lease = "no lease yet: the manager has not answered";

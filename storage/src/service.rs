@@ -13,9 +13,9 @@ use types::{
         storage::{
             AdoptChannels, BATCH_LENGTH_MAX, CheckChunks, ConfirmVersions, FinishSync, ForwardAll,
             ForwardAllReply, ForwardReply, ForwardRequest, ForwardUpdate, GetDigest, GetDiskUse,
-            ListChunks, ListFiles, ListTargets, MeasureFiles, QueryChunks, QueryLastChunk,
-            ReadChunks, ReadDone, ReportNow, SealLayers, UpdateChunks, UpdateItem, UpdateReply,
-            UpdateRequest,
+            ListChunks, ListFiles, ListShards, ListTargets, MeasureFiles, QueryChunks,
+            QueryLastChunk, ReadChunks, ReadDone, ReportNow, SealLayers, UpdateChunks, UpdateItem,
+            UpdateReply, UpdateRequest,
         },
     },
     status::{Status, StatusCode},
@@ -38,7 +38,7 @@ pub(crate) fn router(node: &Arc<Node>) -> Router {
     let (updates, reads, lasts) = (with(), with(), with());
     let (files, all_files, sizes) = (with(), with(), with());
     let (checks, targets, spaces) = (with(), with(), with());
-    neighbour_routes(node).merge(seal_route(with()))
+    neighbour_routes(node).merge(layer_routes(node))
         .on::<CheckChunks, _, _>(move |(request, verifies), incoming| {
             let node = checks.clone();
             async move { file_chunks::check_chunks(&node, &request, verifies, incoming.deadline).await }
@@ -96,14 +96,24 @@ pub(crate) fn router(node: &Arc<Node>) -> Router {
         })
 }
 
-fn seal_route(node: Arc<Node>) -> Router {
-    Router::new().on::<SealLayers, _, _>(move |request, incoming| {
-        let node = node.clone();
-        async move {
-            check_batch(request.layers.len())?;
-            seal::seal(&node, &request, incoming.deadline).await
-        }
-    })
+fn layer_routes(node: &Arc<Node>) -> Router {
+    let (seals, shards) = (node.clone(), node.clone());
+    Router::new()
+        .on::<ListShards, _, _>(move |request, incoming| {
+            let node = shards.clone();
+            async move {
+                let (chain, version) = (request.chain, request.chain_version);
+                neighbours::check(&node, &incoming, chain, version, Sender::Member).await?;
+                file_chunks::list_shards(&node, &request, incoming.deadline).await
+            }
+        })
+        .on::<SealLayers, _, _>(move |request, incoming| {
+            let node = seals.clone();
+            async move {
+                check_batch(request.layers.len())?;
+                seal::seal(&node, &request, incoming.deadline).await
+            }
+        })
 }
 
 /// The handlers of requests that only other storage nodes send.

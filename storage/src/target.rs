@@ -96,6 +96,8 @@ pub(crate) struct Target {
     damaged: Mutex<BTreeSet<ChunkId>>,
     /// The progress of the resync that this target drives.
     pub(crate) resync: Mutex<Option<Progress>>,
+    /// The progress of its own rebuild.
+    pub(crate) rebuild: Mutex<Option<Progress>>,
     /// The successors that cannot be reached.
     pub(crate) reach: Mutex<Reach>,
     /// Notified when an update has waited long for the successor.
@@ -132,6 +134,7 @@ impl Target {
             undone: AtomicU64::new(0),
             damaged: Mutex::default(),
             resync: Mutex::default(),
+            rebuild: Mutex::default(),
             reach: Mutex::default(),
             doubted: Notify::new(),
             reopen_after: Mutex::default(),
@@ -286,11 +289,10 @@ impl Target {
         self.damaged.lock().contains(&chunk)
     }
 
-    /// The predecessor has sent everything (S5). Returns true when the target is up to date now.
-    pub(crate) fn finish_sync(&self, version: ChainVersion) -> bool {
-        let syncing = |view: &View| {
-            view.chain.version == version && view.public(self.id) == PublicState::Syncing
-        };
+    /// The predecessor has sent everything to a syncing target (S5), or a waiting one has rebuilt its shards (EC8). Returns true when
+    /// the target is up to date now.
+    pub(crate) fn finish_sync(&self, version: ChainVersion, state: PublicState) -> bool {
+        let syncing = |view: &View| view.chain.version == version && view.public(self.id) == state;
         self.change_view(|view| {
             let finished = syncing(view) && view.local == LocalState::Online;
             if finished {

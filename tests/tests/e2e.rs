@@ -14,6 +14,7 @@ mod crash;
 mod databases;
 mod disks;
 mod encryption;
+mod erasure_coding;
 mod file_flags;
 mod first_hour;
 mod garbage;

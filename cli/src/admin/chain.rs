@@ -2,18 +2,23 @@
 
 pub(super) mod show;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use anyhow::bail;
 use clap::{Args as ClapArgs, Subcommand};
 use serde::Serialize;
 use types::{
+    chain::default_count,
+    code::{CREATED_MEMBERS_MAX, Code},
     id::{ChainId, ChainTableId, DiskIndex, NodeId, TargetId},
     routing::RoutingInfo,
     rpc::{
         mgmtd::{
-            CreateChains, CreateChainsRequest, ForceLastServing, GetSpace, ListLosses, RotateChain,
-            SetPreferred,
+            CreateChains, CreateChainsRequest, CreateGroups, CreateGroupsRequest, ForceLastServing,
+            GetSpace, ListLosses, RotateChain, SetPreferred,
         },
         operator::{
             ForceLastServingRequest, Loss, LossPolicy, RotateChainRequest, SetPreferredRequest,
@@ -59,15 +64,23 @@ The targets of each chain are on different nodes, and in different racks if ther
 `rack=NAME` of a storage node). Each disk gets targets by its size.
 New files use the new version of the table. Existing files keep their chains.
 
-Example:
-  penstock admin chain create --replicas 3")]
+With --code, groups for erasure coding are created instead. With 8+3, each has 11 members on 11 nodes,
+needs 1.38 times the space of its data, and survives the loss of any 3 members. Files get there with
+`penstock fileset set DIRECTORY --table ID`.
+
+Examples:
+  penstock admin chain create --replicas 3
+  penstock admin chain create --code 8+3 --table 2")]
 pub(crate) struct ChainCreateArgs {
-    /// The number of chains [default: 12 targets for each disk, so that the cluster can double].
+    /// The number of chains or groups [default: 12 targets for each disk, so that the cluster can double].
     #[arg(long, value_name = "N")]
     pub(crate) count: Option<u32>,
     /// The number of replicas in each chain.
-    #[arg(long, value_name = "N")]
-    pub(crate) replicas: u32,
+    #[arg(long, value_name = "N", required_unless_present = "code")]
+    pub(crate) replicas: Option<u32>,
+    /// The numbers of data and parity shards, like 8+3. The table must be another one than 1.
+    #[arg(long, value_name = "K+M", conflicts_with = "replicas")]
+    pub(crate) code: Option<Code>,
     /// The table to append the chains to. It is created if it is missing.
     #[arg(long, value_name = "ID", default_value_t = 1)]
     pub(crate) table: u32,
@@ -112,6 +125,12 @@ that lacks the least.
 Without --accept-loss, the command changes nothing and reports what may be lost. Afterwards,
 `penstock admin chain losses` lists what was given up. The record of the last updates can be lost as
 well: if a client still retries one of them, it may be executed twice.
+
+A group with a code is unavailable when it has lost more members than it has parity shards. If
+their data is gone for ever, force absent members until the group is available: the coded files
+with stripes there are LOST, and the other members are rebuilt. If the node of a member runs with a
+new disk, force its present target. If the node is gone, use `penstock admin target add` first, and
+force the new target.
 
 Examples:
   penstock admin chain force-last-serving 4 12                  report what would be lost
@@ -207,46 +226,74 @@ struct Created {
     table_version: ChainTableVersion,
 }
 
-/// Creates chains.
+/// Creates chains or groups.
 async fn create(cluster: &Cluster, args: &ChainCreateArgs, json: bool) -> anyhow::Result<()> {
-    let count = match args.count {
-        Some(count) => count,
+    let mut disks = cluster.ask::<GetSpace>(&()).await?.disks;
+    disks.retain(|disk| disk.failure.is_none());
+    let (table, replicas) = (ChainTableId(args.table), args.replicas.unwrap_or(1));
+    let reply = match args.code {
+        Some(code) => {
+            let width = u32::from(code.data + code.parity);
+            let usual = default_count(disks.len(), width).min(CREATED_MEMBERS_MAX / width);
+            let request = CreateGroupsRequest {
+                table,
+                count: args.count.unwrap_or(usual),
+                code,
+            };
+            cluster
+                .change::<CreateGroups>(&request, CREATE_LIMIT)
+                .await?
+        }
         None => {
-            let disks = cluster.ask::<GetSpace>(&()).await?.disks;
-            let working = disks.iter().filter(|disk| disk.failure.is_none());
-            types::chain::default_count(working.count(), args.replicas)
+            let count = args
+                .count
+                .unwrap_or_else(|| default_count(disks.len(), replicas));
+            cluster
+                .change::<CreateChains>(
+                    &CreateChainsRequest {
+                        table,
+                        count,
+                        replicas,
+                    },
+                    CREATE_LIMIT,
+                )
+                .await?
         }
     };
-    let request = CreateChainsRequest {
-        table: ChainTableId(args.table),
-        count,
-        replicas: args.replicas,
-    };
-    let reply = cluster
-        .change::<CreateChains>(&request, CREATE_LIMIT)
-        .await?;
+    let (count, version) = (reply.chains.len(), reply.version);
     if json {
         return out::json(&Created {
             chains: reply.chains,
-            table: request.table,
-            table_version: reply.version,
+            table,
+            table_version: version,
         });
     }
+    let Some(code) = args.code else {
+        out::say(&format!(
+            "created {count} chains with {replicas} replicas each; table {table} now has version {version}"
+        ));
+        out::say(&evenness(&cluster.routing().await?));
+        return Ok(());
+    };
     out::say(&format!(
-        "created {} chains with {} replicas each; table {} now has version {}",
-        reply.chains.len(),
-        args.replicas,
-        request.table,
-        reply.version
+        "created {} groups with the code {code}; table {table} now has version {version}",
+        count / code.width()
     ));
-    out::say(&evenness(&cluster.routing().await?));
+    out::say(&format!(
+        "to code the files of a directory: penstock fileset set DIRECTORY --table {table}"
+    ));
+    if BTreeSet::from_iter(disks.iter().map(|disk| disk.node)).len() == code.width() {
+        out::warn(
+            "each group needs all storage nodes, so a lost node is rebuilt only after another one has been added",
+        );
+    }
     Ok(())
 }
 
 /// Says how even the placement of all chains is (protocol OP15).
 fn evenness(routing: &RoutingInfo) -> String {
     let (mut disks, mut heads, mut pairs) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-    for chain in routing.chains.values() {
+    for chain in routing.chains.values().filter(|it| it.group().is_none()) {
         let members: Vec<_> = chain
             .preferred
             .iter()

@@ -62,6 +62,9 @@ pub(crate) struct TableAppendArgs {
 /// One version of a table. The JSON form is a stable interface.
 #[derive(Debug, Serialize)]
 struct TableLine {
+    /// Like `8+3`. Its chains are then the members of its groups.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    code: Option<String>,
     id: ChainTableId,
     version: ChainTableVersion,
     chains: Vec<ChainId>,
@@ -81,11 +84,12 @@ async fn list(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
     let routing = cluster.routing().await?;
     let lines: Vec<TableLine> = routing
         .tables
-        .into_values()
+        .values()
         .map(|table| TableLine {
+            code: routing.code_of(table.id).map(|code| code.to_string()),
             id: table.id,
             version: table.version,
-            chains: table.chains,
+            chains: table.chains.clone(),
         })
         .collect();
     if json {
@@ -96,10 +100,11 @@ async fn list(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
         vec![
             line.id.to_string(),
             line.version.to_string(),
+            line.code.clone().unwrap_or_else(|| "-".to_owned()),
             chains.join(" "),
         ]
     });
-    out::table(&["ID", "VERSION", "CHAINS"], rows.collect());
+    out::table(&["ID", "VERSION", "CODE", "CHAINS"], rows.collect());
     Ok(())
 }
 

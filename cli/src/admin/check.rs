@@ -62,6 +62,8 @@ enum Kind {
     Namespace,
     Counter,
     MissingChunks,
+    MissingShards,
+    LostStripes,
     BehindEnd,
     ReplicasDiffer,
     DamagedChunk,
@@ -80,6 +82,10 @@ impl Kind {
             Self::MissingChunks => {
                 "write the file again, or read zeros there: penstock admin file accept-loss PATH"
             }
+            Self::MissingShards => {
+                "the next scrub decodes them; a storage node begins one a minute after its start"
+            }
+            Self::LostStripes => "write the file again; until then, reads of these stripes get EIO",
             Self::BehindEnd => {
                 "copy the file and remove the old one, or these bytes may appear when it grows"
             }

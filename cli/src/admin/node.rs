@@ -3,6 +3,7 @@
 use anyhow::bail;
 use clap::Subcommand;
 use serde::Serialize;
+use types::id::TargetId;
 use types::{
     access::without_key,
     chain::Chain,
@@ -201,10 +202,9 @@ fn check_stop(routing: &RoutingInfo, nodes: &[NodeId], needs_all: bool) -> anyho
             .is_some_and(|node| nodes.contains(&node.id))
     };
     let own = || {
-        routing
-            .chains
-            .values()
-            .filter(|chain| chain.targets.iter().any(|it| is_stopped(it.id)))
+        routing.chains.values().filter(|chain| {
+            chain.group().is_none() && chain.targets.iter().any(|it| is_stopped(it.id))
+        })
     };
     let remaining = |chain: &Chain| chain.serving().filter(|id| !is_stopped(*id)).count();
     let named = |is_meant: &dyn Fn(&Chain) -> bool| {
@@ -226,12 +226,55 @@ fn check_stop(routing: &RoutingInfo, nodes: &[NodeId], needs_all: bool) -> anyho
     if let Some(chains) = named(&lacks).filter(|_| needs_all) {
         bail!("no: another target of these chains does not serve: {chains}");
     }
-    Ok(match own().map(remaining).min() {
-        Some(fewest) => {
-            format!("yes: each of their chains keeps at least {fewest} serving targets")
+    let chains = own()
+        .map(remaining)
+        .min()
+        .map(|fewest| format!("each of their chains keeps at least {fewest} serving targets"));
+    let groups = check_groups(routing, &is_stopped, needs_all)?
+        .map(|fewest| format!("each of their groups can then lose {fewest} more members"));
+    Ok(
+        match Vec::from_iter(chains.into_iter().chain(groups))
+            .join(", and ")
+            .as_str()
+        {
+            "" => "yes: no chain has a target there".to_owned(),
+            reasons => format!("yes: {reasons}"),
+        },
+    )
+}
+
+/// How many more members the weakest group can lose without these targets (protocol EC10). `None` if no group has one of them.
+///
+/// # Errors
+/// If a group would be unavailable, or with `needs_all` if it lacks another member.
+pub(super) fn check_groups(
+    routing: &RoutingInfo,
+    is_stopped: &dyn Fn(TargetId) -> bool,
+    needs_all: bool,
+) -> anyhow::Result<Option<usize>> {
+    let mut fewest = None::<usize>;
+    for group in routing.groups() {
+        let (name, targets) = (group.first, || {
+            group.members(routing).flat_map(|chain| &chain.targets)
+        });
+        if !targets().any(|it| is_stopped(it.id)) {
+            continue;
         }
-        None => "yes: no chain has a target there".to_owned(),
-    })
+        let left = group
+            .members(routing)
+            .filter(|chain| chain.serving().any(|id| !is_stopped(id)));
+        let Some(spare) = left.count().checked_sub(group.code.data.into()) else {
+            bail!(
+                "no: group {name} would have fewer than {} serving members",
+                group.code.data
+            );
+        };
+        if needs_all && targets().any(|it| it.state != PublicState::Serving && !is_stopped(it.id)) {
+            bail!("no: another member of group {name} does not serve");
+        }
+        fewest = Some(fewest.map_or(spare, |it| it.min(spare)));
+    }
+    Ok(fewest)
 }
 
 /// One disk. The JSON form is a stable interface.

@@ -207,7 +207,7 @@ fn choose<'a>(routing: &'a RoutingInfo, releases: &Releases) -> Result<Option<&'
         .map_or(Ok(None), Err)
 }
 
-/// Checks that all other targets in the chains of a node serve.
+/// Checks that all other targets in the chains and groups of a node serve.
 fn check_chains(routing: &RoutingInfo, node: NodeId) -> Result<(), String> {
     for own in routing
         .targets
@@ -227,7 +227,11 @@ fn check_chains(routing: &RoutingInfo, node: NodeId) -> Result<(), String> {
             ));
         }
     }
-    Ok(())
+    let is_own = |target| routing.node_of(target).is_some_and(|it| it.id == node);
+    let checked = super::node::check_groups(routing, &is_own, true);
+    checked
+        .map(drop)
+        .map_err(|error| error.to_string().replace("no: ", ""))
 }
 
 async fn finish(cluster: &Cluster, json: bool) -> anyhow::Result<()> {

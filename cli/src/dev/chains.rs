@@ -65,10 +65,9 @@ fn obstacle(routing: &RoutingInfo, shape: &Shape) -> Option<String> {
         return (alive < wanted)
             .then(|| format!("{alive} of {wanted} storage nodes have reported to the manager"));
     }
-    let headless = routing
-        .chains
-        .values()
-        .find(|chain| chain.head().is_none())?;
+    let headless = routing.chains.values().find(|chain| {
+        chain.head().is_none() && chain.group().is_none_or(|it| it.spare(routing).is_none())
+    })?;
     Some(format!("no target of chain {} serves yet", headless.id))
 }
 

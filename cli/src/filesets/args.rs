@@ -154,11 +154,12 @@ pub(super) enum TrashVerb {
 
 #[derive(Debug, ClapArgs)]
 #[command(after_help = "\
-A fileset is a directory that can have snapshots and a trash. `penstock snapshot` and `penstock clone`
-make one when they need it. Paths are those of a mount.
+A fileset is a directory that can have snapshots, a trash, and a table for erasure coding. `penstock
+snapshot` and `penstock clone` make one when they need it. Paths are those of a mount.
 
 Examples:
   penstock fileset set /mnt/home --trash 3d
+  penstock fileset set /mnt/archive --table 2
   penstock fileset show /mnt/home
   penstock fileset list")]
 pub(crate) struct FilesetArgs {
@@ -171,15 +172,22 @@ pub(crate) struct FilesetArgs {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum FilesetVerb {
-    /// Make a directory that you own a fileset, or change its trash.
+    /// Make a directory that you own a fileset, or change its trash or its table.
     Set {
         /// The directory.
         directory: PathBuf,
         /// Keep removed files for this time, like 3d, or `off`. Only root can change this.
         #[arg(long, value_name = "TIME", value_parser = parse_trash)]
         trash: Option<u64>,
+        /// Convert its files to this chain table in the background: a coded one, or one with replicas to turn them back. With `off`,
+        /// they stay as they are. Only root can change this.
+        #[arg(long, value_name = "ID", value_parser = parse_table)]
+        table: Option<Table>,
+        /// Convert a file when it has been unchanged for this time [default: 1h].
+        #[arg(long, value_name = "TIME", value_parser = units::parse_time, requires = "table")]
+        after: Option<u64>,
     },
-    /// Show the schedule, the trash and the space of a fileset.
+    /// Show the schedule, the trash, the table and the space of a fileset.
     Show {
         /// Its top directory.
         directory: PathBuf,
@@ -197,6 +205,20 @@ pub(super) enum FilesetVerb {
         #[arg(long)]
         warnings: bool,
     },
+}
+
+/// `None` for `off`.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Table(pub(super) Option<u32>);
+
+fn parse_table(text: &str) -> Result<Table, &'static str> {
+    match text {
+        "off" => Ok(Table(None)),
+        id => id
+            .parse()
+            .map(|id| Table(Some(id)))
+            .map_err(|_| "write the number of a chain table, or `off`"),
+    }
 }
 
 fn parse_trash(text: &str) -> Result<u64, String> {

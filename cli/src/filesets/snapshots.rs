@@ -66,6 +66,7 @@ pub(crate) async fn run(
                     schedule,
                     ..FilesetChange::default()
                 },
+                None,
                 *json,
             )
             .await

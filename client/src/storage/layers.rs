@@ -63,13 +63,19 @@ pub struct Layers {
 impl Layers {
     /// The layers of a file, also of an ordinary one. `None` for other inodes.
     pub fn of(file: &Inode) -> Option<Self> {
-        let (stack, mut layout) = (file.stack(), file.layout()?.clone());
+        Some(Self {
+            encoded: file.extensions.bytes(Tag::LAYERS).map(<[u8]>::to_vec),
+            ..Self::new(file.id, file.stack(), file.layout()?.clone())
+        })
+    }
+
+    pub(super) fn new(file: InodeId, stack: Stack, mut layout: Layout) -> Self {
         let is_valid = stack.is_valid(&layout)
             && layout.is_valid()
-            && layout.extensions.set(Tag::FILE, &file.id).is_ok();
-        Some(Self {
-            file: file.id,
-            encoded: file.extensions.bytes(Tag::LAYERS).map(<[u8]>::to_vec),
+            && layout.extensions.set(Tag::FILE, &file).is_ok();
+        Self {
+            file,
+            encoded: None,
             is_valid,
             layout,
             frozen: stack
@@ -80,7 +86,7 @@ impl Layers {
             stack,
             in_top: Mutex::default(),
             lacking: Mutex::default(),
-        })
+        }
     }
 
     /// The stack.
@@ -213,8 +219,20 @@ impl StorageClient {
             .filter(|(_, (layer, _))| layer.bytes_of(index) > 0)
         {
             let found;
-            (found, buf) = self.read(layer.id, layout, offset, buf).await;
             let kept = layer.bytes_of(index).saturating_sub(part.offset) as usize;
+            if layout.is_coded() && kept < buf.len() {
+                // It has no stripes behind its end.
+                let (found, front) = self
+                    .read(layer.id, layout, offset, buf.split_to(kept))
+                    .await;
+                buf.fill(0);
+                let (length, pool) = (part.length as usize, self.shared.endpoint.buffers());
+                return (
+                    found.map(|_| Found::Short),
+                    join([front, buf].into_iter(), length, pool),
+                );
+            }
+            (found, buf) = self.read(layer.id, layout, offset, buf).await;
             match found {
                 Ok(Found::NotAll) => layers.note_lacking(index, position + 1),
                 Ok(_) if kept < buf.len() => {
@@ -284,11 +302,14 @@ impl StorageClient {
     /// # Errors
     /// As `read`.
     pub async fn read_chunk(&self, layer: &Layer, index: u32) -> Result<Option<SharedBuf>, Status> {
-        let found = self.chunks_from(layer.id, &layer.layout, index).await?;
-        let length = found
-            .first()
-            .filter(|it| it.index == index)
-            .map(|it| it.length.min(layer.bytes_of(index)));
+        let length = match layer.layout.is_coded() {
+            true => Some(layer.bytes_of(index)),
+            false => {
+                let found = self.chunks_from(layer.id, &layer.layout, index).await?;
+                let own = found.first().filter(|it| it.index == index);
+                own.map(|it| it.length.min(layer.bytes_of(index)))
+            }
+        };
         // Only a read says whether the chunk is missing because the layer was removed.
         let buf = self
             .shared
@@ -414,7 +435,7 @@ impl StorageClient {
             .chunks)
     }
 
-    /// The lengths of all chunks of a layer, by their indices.
+    /// The lengths of all chunks of a layer, by their indices. A coded layer has all of them (protocol EC5).
     ///
     /// # Errors
     /// When a chain did not answer before the deadline.
@@ -423,6 +444,9 @@ impl StorageClient {
         layer: InodeId,
         layout: &Layout,
     ) -> Result<BTreeMap<u32, u32>, Status> {
+        if let Some(coding) = layout.coding() {
+            return Ok(coding.chunk_lengths(layout.chunk_size));
+        }
         let columns = &self.columns(layout).await?;
         let chains = BTreeSet::from_iter(columns.iter().copied());
         // A chunk on another chain than its own is never read.

@@ -180,6 +180,9 @@ impl StorageClient {
         layout: &'a Layout,
     ) -> BoxFuture<'a, Result<u64, Status>> {
         Box::pin(async move {
+            if let Some(coding) = layout.coding() {
+                return Ok(coding.length);
+            }
             let shared = &self.shared;
             let chains = self.chains(layout).await?;
             let deadline = self.deadline();

@@ -6,6 +6,7 @@
 //! may still hold the buffer of a part after a timeout, and so may a replica that was abandoned for a faster one. The
 //! part then continues with a new buffer, and the range is put together at the end.
 
+mod decode;
 mod machine;
 mod requests;
 
@@ -13,6 +14,7 @@ use std::{collections::VecDeque, future::poll_fn, sync::Arc, task::Poll};
 
 use common::{
     buf::{BufPool, Destination, ProgramBuf, RegisteredBuf},
+    env::Instant,
     trace::{self, Subject},
 };
 use discovery::gather::NODE_AND_CHUNK;
@@ -120,11 +122,7 @@ impl StorageClient {
         into: ProgramBuf,
     ) -> Result<(Found, Option<RegisteredBuf>), Status> {
         let chunk = stripe::one_chunk(inode, layout, offset, into.len())?;
-        let part = Wanted {
-            layout: layout.clone(),
-            chunk,
-            position: (0, None),
-        };
+        let part = Wanted::new(layout, chunk, (0, None));
         let mut call = self.begin(SmallVec::from([(part, Destination::Program(into))]));
         let ended = call.next().await.expect("one part has one end");
         let found = ended.result?;
@@ -162,14 +160,7 @@ impl StorageClient {
                     Some(count).filter(|_| chunk.length as usize != length),
                 );
                 let into = Destination::Buffer(buf.split_to(chunk.length as usize));
-                parts.push((
-                    Wanted {
-                        layout: layout.clone(),
-                        chunk,
-                        position,
-                    },
-                    into,
-                ));
+                parts.push((Wanted::new(layout, chunk, position), into));
                 count += 1;
             }
             if count > 1 {
@@ -191,17 +182,7 @@ impl StorageClient {
     }
 
     fn begin(&self, parts: Parts) -> Call {
-        let (shared, missing) = (self.for_reads().clone(), parts.len());
-        let (deadline, trace) = (self.deadline(), trace::current_id());
-        let id = shared.step(shared.env.now(), |machine, world| {
-            machine.begin(world, parts, deadline, trace)
-        });
-        Call {
-            shared,
-            id,
-            missing,
-            ended: VecDeque::new(),
-        }
+        Call::begin(self.for_reads().clone(), parts, self.deadline())
     }
 }
 
@@ -213,6 +194,19 @@ fn buffer_of(into: Option<Destination>) -> Option<RegisteredBuf> {
 }
 
 impl Call {
+    fn begin(shared: Arc<Shared>, parts: Parts, deadline: Instant) -> Self {
+        let (missing, trace) = (parts.len(), trace::current_id());
+        let id = shared.step(shared.env.now(), |machine, world| {
+            machine.begin(world, parts, deadline, trace)
+        });
+        Self {
+            shared,
+            id,
+            missing,
+            ended: VecDeque::new(),
+        }
+    }
+
     async fn next(&mut self) -> Option<Ended<Destination>> {
         let mut step = None;
         poll_fn(|context| {

@@ -12,25 +12,17 @@ use common::{
 use discovery::ClusterConfig;
 use tokio::sync::Mutex;
 use tonic::Status;
-use types::fileset::SNAPSHOTS;
-use types::rpc::meta::At;
-use types::rpc::meta::CreateSnapshot;
-use types::rpc::meta::FilesetChange;
-use types::rpc::meta::GetFileset;
-use types::rpc::meta::ListSnapshots;
-use types::rpc::meta::ProvideClone;
-use types::rpc::meta::ProvideCloneRequest;
-use types::rpc::meta::RemoveSnapshot;
-use types::rpc::meta::SetFileset;
 use types::{
-    id::InodeId,
+    fileset::{Destination, SNAPSHOTS},
+    id::{ChainTableId, InodeId},
     inode::FileKind,
     rpc::{
         Rpc,
         meta::{
-            FindInnerTree, GetAttr, InnerTree, InodeRequest, Lookup, Mkdir, MkdirRequest,
-            NameRequest, ProvideTree, ProvideTreeRequest, RaiseLimits, RaiseLimitsRequest,
-            RemoveInnerTree,
+            At, CreateSnapshot, FilesetChange, FindInnerTree, GetAttr, GetFileset, InnerTree,
+            InodeRequest, ListSnapshots, Lookup, Mkdir, MkdirRequest, NameRequest, ProvideClone,
+            ProvideCloneRequest, ProvideTree, ProvideTreeRequest, RaiseLimits, RaiseLimitsRequest,
+            RemoveInnerTree, RemoveSnapshot, SetConversion, SetFileset,
         },
     },
     status::{self, StatusCode},
@@ -127,6 +119,16 @@ impl Claims {
     ) -> Result<InnerTree, Status> {
         let limits = parameters.limits(bytes)?;
         let call = self.begin().await?;
+        // Kubernetes does not delete a volume that was refused, so the claim must not exist by then.
+        let map = call.connection.client.routing.current();
+        if let Some(table) = parameters
+            .table
+            .filter(|it| map.newest_table(ChainTableId(*it)).is_none())
+        {
+            return Err(Status::invalid_argument(format!(
+                "there is no chain table {table}; `penstock admin table list` shows all"
+            )));
+        }
         let request = ProvideTreeRequest {
             parent: call.directory().await?,
             name: name.into(),
@@ -154,6 +156,18 @@ impl Claims {
             }
             _ => call.ask::<ProvideTree>(&request).await?,
         };
+        // A claim that exists with other parameters stays as it is.
+        if let Some(table) = parameters.table.filter(|_| claim.note == request.note) {
+            let what = Some(Destination {
+                table: ChainTableId(table),
+                after_seconds: Destination::AFTER_SECONDS,
+            });
+            call.ask::<SetConversion>(&At {
+                directory: claim.top,
+                what,
+            })
+            .await?;
+        }
         tracing::info!(
             volume = name,
             claim = request.label,

@@ -20,7 +20,7 @@ storageClass:
   # By default, the name of the release.
   name: ""
   reclaimPolicy: Delete
-  # mode, bytesPerFile and cache
+  # mode, bytesPerFile, cache and table
   parameters: {}
   # ro, noexec, nosuid, nodev and noatime
   mountOptions: []

@@ -90,9 +90,13 @@ impl Tag {
     pub const GENERATION: Self = Self::optional(21);
     /// In the top directory of a fileset: another user than root has made it one (protocol VO2). It has no value.
     pub const MADE_BY_USER: Self = Self::optional(22);
+    /// In a chain: the `Group` that it is a member of (protocol EC1).
+    pub const GROUP: Self = Self::required(23);
+    /// In the layout of a frozen layer: its `Coding` (protocol EC2).
+    pub const CODING: Self = Self::required(24);
 
     /// All tags that this release knows, with their names in `docs/internals/format/extensions.md`.
-    pub const ALL: [(Self, &str); 22] = [
+    pub const ALL: [(Self, &str); 24] = [
         (Self::CACHEABLE, "CACHEABLE"),
         (Self::WRITE_LEASE, "WRITE_LEASE"),
         (Self::CAPABILITIES, "CAPABILITIES"),
@@ -115,6 +119,8 @@ impl Tag {
         (Self::TRASHED, "TRASHED"),
         (Self::GENERATION, "GENERATION"),
         (Self::MADE_BY_USER, "MADE_BY_USER"),
+        (Self::GROUP, "GROUP"),
+        (Self::CODING, "CODING"),
     ];
 
     /// A tag that older releases may ignore.

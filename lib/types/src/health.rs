@@ -60,6 +60,8 @@ kinds! {
     /// No target of a chain serves. Programs that use its files wait. If only some of the nodes that served last have returned, they
     /// wait 30 s for the others.
     ChainUnavailable = "chain-unavailable", Error;
+    /// Too few members of a group serve to decode its stripes. Programs that read its coded files wait, and then get EIO.
+    GroupUnavailable = "group-unavailable", Error;
     /// No metadata server is alive.
     MetaUnavailable = "meta-unavailable", Error;
     /// A metadata server cannot use its store: FoundationDB or the chain of the log does not answer, or its disk has failed.
@@ -74,6 +76,8 @@ kinds! {
     ChainsNone = "chains-none", Warning;
     /// A chain has fewer replicas than it should have.
     ChainIncomplete = "chain-incomplete", Warning;
+    /// A member of a group does not serve. Its shards are decoded for each read, and no new file is coded there.
+    GroupIncomplete = "group-incomplete", Warning;
     /// A server sends no heartbeats.
     NodeAway = "node-away", Warning;
     /// A server has missed some heartbeats.

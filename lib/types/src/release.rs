@@ -11,7 +11,11 @@ pub const RELEASE: &str = env!("CARGO_PKG_VERSION");
 /// | 1 | 0.2.0 | settings in the managers' log, and jobs that change the number of replicas or relieve full disks |
 /// | 2 | 0.2.0 | standing invitations |
 /// | 3 | 0.2.0 | layers and filesets |
-pub const LEVEL: u16 = 3;
+/// | 4 | 0.2.0 | erasure coding, and tables of filesets |
+pub const LEVEL: u16 = 4;
 
 /// The level that layers and filesets need. Older servers would remove shared chunks, and would take updates of sealed layers.
 pub const LAYERS_LEVEL: u16 = 3;
+
+/// The level that groups and the tables of filesets need. Older servers would neither rebuild shards nor remove them.
+pub const CODES_LEVEL: u16 = 4;

@@ -2,6 +2,7 @@
 //!
 //! A task is removed after its work, so a crash only repeats it. One that takes long gives way to the others after a while.
 
+mod convert;
 mod maintain;
 mod merge;
 
@@ -64,6 +65,8 @@ pub struct KeeperTiming {
     pub scan: Duration,
     /// How long work waits that only saves space: merges, the fills of clones whose snapshot is gone, and measurements.
     pub delay: Duration,
+    /// Smaller files are not coded.
+    pub coded_bytes_min: u64,
 }
 
 /// The background worker of one lane.
@@ -107,6 +110,7 @@ impl Keeper {
         let (duty, at_once) = match self.lane {
             Lane::Merges => (duty::MERGES, 2),
             Lane::Filesets => (duty::FILESETS, 8),
+            Lane::Conversions => (duty::CONVERSIONS, 8),
         };
         if !self.namespace.is_in_charge(duty) {
             return Ok(self.timing.scan);
@@ -162,6 +166,8 @@ impl Keeper {
         let namespace = &*self.namespace;
         match task {
             Task::Merge(file) => self.merge(file).await,
+            Task::Sweep(id) => self.sweep(id).await,
+            Task::Convert(file) => self.convert(file).await,
             Task::WatchMerge { file, layer } => {
                 namespace
                     .run_own(self.deadline(), move |txn, ctx| {
@@ -306,6 +312,7 @@ impl Worker for Keeper {
         match self.lane {
             Lane::Merges => "layer-merger",
             Lane::Filesets => "fileset-keeper",
+            Lane::Conversions => "file-converter",
         }
     }
 

@@ -33,7 +33,12 @@ impl<'a> HeldFiles<'a> {
     /// When a chain does not answer.
     pub async fn begin(chunks: &'a dyn Chunks, map: &RoutingInfo) -> Result<Self, Status> {
         let chains = map.tables.values().flat_map(|table| &table.chains);
-        let chains: BTreeSet<ChainId> = chains.copied().collect();
+        // The other members of a group show which layers it has.
+        let is_spare = |id: &ChainId| {
+            let absent = map.chains.get(id).filter(|chain| chain.head().is_none());
+            absent.and_then(|chain| chain.group()?.spare(map)).is_some()
+        };
+        let chains: BTreeSet<ChainId> = chains.copied().filter(|id| !is_spare(id)).collect();
         let mut held = Self {
             chunks,
             chains: BTreeMap::new(),

@@ -96,7 +96,15 @@ fn judge_layers(
         let before = holes.map_or(u64::from(!layer.is_top), |holes| {
             holes.get(id).copied().unwrap_or(0)
         });
-        let found = held.get(id);
+        // Shards can be missing without a loss, and a read never takes one for a hole (protocol EC5).
+        let (found, before) = (
+            held.get(id),
+            if layer.is_coded {
+                u64::from(before > 0)
+            } else {
+                before
+            },
+        );
         for known in layer
             .files
             .iter()

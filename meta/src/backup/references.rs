@@ -16,6 +16,8 @@ pub struct NamedLayer {
     pub files: Vec<InodeId>,
     /// One of them has it as its top.
     pub is_top: bool,
+    /// It has shards instead of replicas.
+    pub is_coded: bool,
     holders: BTreeSet<Holder>,
 }
 
@@ -49,10 +51,11 @@ impl References {
     fn read_inode(&mut self, inode: &Inode, holder: Holder, is_present: bool) {
         if let Some(layout) = inode.layout().filter(|_| inode.has_layers()) {
             let stack = inode.stack();
-            for (id, _) in stack.all(layout) {
+            for (id, layout) in stack.all(layout) {
                 let layer = self.layers.entry(id).or_default();
                 layer.holders.insert(holder);
                 layer.files.extend(is_present.then_some(inode.id));
+                layer.is_coded = layout.is_coded();
                 layer.is_top |= stack.top == Some(id);
             }
         }

@@ -64,7 +64,7 @@ pub(crate) async fn take(
     }
     let is_overlooked = |work| {
         ctx.env.makes_mistake(match work {
-            Work::Walk => "snapshot-during-walk",
+            Work::Walk | Work::Sweep => "snapshot-during-walk",
             Work::Freeze => "snapshot-with-writers",
         })
     };

@@ -123,6 +123,8 @@ uses! {
     // All that these operations reach lies below the directory, and they check the permissions of the user there.
     SetFileset(it): false, [it.directory => Use::Change];
     GetFileset(it): false, [it.directory => Use::Search];
+    SetConversion(it): false, [it.directory => Use::Change];
+    GetConversion(it): false, [it.directory => Use::Search];
     RemoveFileset(it): false, [it.directory => Use::Change];
     CreateSnapshot(it): false, [it.directory => Use::Change];
     RemoveSnapshot(it): false, [it.directory => Use::Change];

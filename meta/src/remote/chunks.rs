@@ -15,6 +15,7 @@ use types::{
     layer::{Layer, Stack},
     layout::Layout,
     routing::RoutingInfo,
+    rpc::mover::EncodeRequest,
     rpc::storage::{FoundChunk, HeldOfFile, LastChunk, ListFilesReply, Marker, MeasureFilesReply},
     status::{Status, StatusCode},
     version::ChunkVersion,
@@ -79,6 +80,12 @@ pub trait Chunks: Send + Sync + fmt::Debug + 'static {
 
     /// Copies what a frozen layer has of a chunk to a new layer with this layout.
     async fn copy(&self, from: &Layer, to: ChunkId, layout: &Layout) -> Result<(), Status>;
+
+    /// Stores some stripes of a coded layer.
+    async fn encode(&self, request: &EncodeRequest) -> Result<(), Status>;
+
+    /// The stripes of a coded layer that lack a shard.
+    async fn incomplete_stripes(&self, layer: &Layer) -> Result<Vec<u32>, Status>;
 }
 
 /// How many bytes the chunks hold that a file with these layers shows.
@@ -289,13 +296,15 @@ impl Chunks for MemChunks {
         Ok(layers.iter().map(seal).collect())
     }
 
-    async fn lengths(
-        &self,
-        layer: InodeId,
-        _layout: &Layout,
-    ) -> Result<BTreeMap<u32, u32>, Status> {
+    async fn lengths(&self, layer: InodeId, layout: &Layout) -> Result<BTreeMap<u32, u32>, Status> {
         self.check()?;
         let found = self.of(layer, 0);
+        if let Some(coding) = layout
+            .coding()
+            .filter(|it| found.len() == it.stripes() as usize)
+        {
+            return Ok(coding.chunk_lengths(layout.chunk_size));
+        }
         self.wait(Step::Listed).await;
         Ok(found
             .iter()
@@ -307,10 +316,11 @@ impl Chunks for MemChunks {
         self.check()?;
         self.wait(Step::Copy).await;
         let mut chunks = self.chunks.lock();
+        let index = if from.layout.is_coded() { 0 } else { to.index };
         if let Some(chunk) = chunks
             .get(&ChunkId {
                 inode: from.id,
-                ..to
+                index,
             })
             .copied()
         {
@@ -323,6 +333,33 @@ impl Chunks for MemChunks {
             );
         }
         Ok(())
+    }
+
+    /// One full chunk stands for each stripe.
+    async fn encode(&self, request: &EncodeRequest) -> Result<(), Status> {
+        self.check()?;
+        self.wait(Step::Copy).await;
+        let (layer, size) = (&request.layer, u64::from(request.layer.layout.chunk_size));
+        let (first, count) = (
+            u64::from(request.stripes.start),
+            request.stripes.len() as u64,
+        );
+        self.write_at(layer.id, &layer.layout, first * size, count * size);
+        Ok(())
+    }
+
+    async fn incomplete_stripes(&self, layer: &Layer) -> Result<Vec<u32>, Status> {
+        self.check()?;
+        let (chunks, stripes) = (
+            self.chunks.lock(),
+            layer.layout.coding().map_or(0, |it| it.stripes()),
+        );
+        Ok(Vec::from_iter((0..stripes).filter(|&index| {
+            !chunks.contains_key(&ChunkId {
+                inode: layer.id,
+                index,
+            })
+        })))
     }
 
     async fn remove(&self, inode: InodeId, _layout: &Layout) -> Result<u64, Status> {
@@ -457,11 +494,5 @@ impl Chunks for MemChunks {
 
 /// The chains of a file that the map knows.
 pub(crate) fn chains_of(map: &RoutingInfo, layout: &Layout) -> BTreeSet<ChainId> {
-    let table = map.tables.get(&(layout.table, layout.table_version));
-    let chains = table.map_or(&[][..], |table| &table.chains);
-    let columns = layout.columns(chains.len()).into_iter();
-    columns
-        .filter_map(|position| chains.get(position))
-        .copied()
-        .collect()
+    BTreeSet::from_iter(layout.chains(map))
 }

@@ -13,6 +13,7 @@ use types::{
     layout::Layout,
     node::{NodeKind, NodeStatus},
     routing::RoutingInfo,
+    rpc::mover::EncodeRequest,
     rpc::{
         mgmtd::{GetLevel, GetSpace, ListClientSessions, SpaceReply, TakeVersion},
         storage::{FoundChunk, LastChunk, ListFilesReply, Marker, MeasureFilesReply},
@@ -100,6 +101,15 @@ impl Chunks for StorageClient {
             Some(data) => self.store_first(layout, to, data).await,
             None => Ok(()),
         }
+    }
+
+    async fn encode(&self, request: &EncodeRequest) -> Result<(), Status> {
+        self.encode_anywhere(request).await
+    }
+
+    async fn incomplete_stripes(&self, layer: &Layer) -> Result<Vec<u32>, Status> {
+        let missing = self.missing_shards(layer.id, &layer.layout).await?;
+        Ok(missing.into_keys().collect())
     }
 }
 

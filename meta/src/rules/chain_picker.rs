@@ -15,7 +15,7 @@ use std::{
 use common::sync::Mutex;
 use types::{
     chain::ChainTable,
-    extension::Extensions,
+    extension::{Extensions, Tag},
     id::{ChainId, ChainTableId},
     layout::{Layout, STRIPE_SIZE_MAX, permutation},
     routing::RoutingInfo,
@@ -74,7 +74,7 @@ impl ChainPicker {
     }
 
     /// A layout for a new file on the newest version of its table. Values of `inherited` take precedence over the
-    /// configured ones. `None` when the table is missing or empty.
+    /// configured ones. `None` when the table is missing, empty or coded.
     pub fn pick(
         &self,
         routing: &RoutingInfo,
@@ -82,7 +82,9 @@ impl ChainPicker {
         seed: u64,
     ) -> Option<Layout> {
         let table = inherited.map_or(DEFAULT_TABLE, |layout| layout.table);
-        let table = routing.newest_table(table)?;
+        let table = routing
+            .newest_table(table)
+            .filter(|it| routing.code_of(it.id).is_none())?;
         let count = u32::try_from(table.chains.len()).ok().filter(|n| *n > 0)?;
         let wanted = inherited.map_or(self.stripe_size, |layout| layout.stripe_size);
         let stripe_size = wanted.clamp(1, count.min(STRIPE_SIZE_MAX));
@@ -104,8 +106,62 @@ impl ChainPicker {
         })
     }
 
+    /// The layout of a coded layer with this length, on neighbouring groups that are complete (protocol EC7). Those with little space
+    /// are avoided. `None` if there is no such group.
+    pub fn pick_coded(
+        &self,
+        routing: &RoutingInfo,
+        table: ChainTableId,
+        chunk_size: u32,
+        length: u64,
+        seed: u64,
+    ) -> Option<Layout> {
+        let (code, table) = (routing.code_of(table)?, routing.newest_table(table)?);
+        let (coding, short_of_space) = (
+            code.coding(length, chunk_size),
+            self.short_of_space.lock().clone(),
+        );
+        let judge = Judge {
+            routing,
+            short_of_space,
+            table,
+            shifts: Vec::new(),
+        };
+        let count = u32::try_from(table.chains.len() / code.width()).ok()?;
+        let flaw = |group: u32| {
+            let first = (group % count) as usize * code.width();
+            (first..first + code.width())
+                .map(|it| judge.flaw_of(it))
+                .max()
+                .unwrap_or(0)
+        };
+        let wanted = self.stripe_size.min(coding.stripes()).min(count);
+        let first = self
+            .next_base
+            .fetch_add(1, Ordering::Relaxed)
+            .checked_rem(count)?;
+        let (base, stripe_size) = [0, 1].into_iter().find_map(|allowed| {
+            let base = (first..first + count).find(|it| flaw(*it) <= allowed)?;
+            let end = (base..base + wanted)
+                .take_while(|it| flaw(*it) <= allowed)
+                .last()?;
+            Some((base % count, end + 1 - base))
+        })?;
+        let mut extensions = Extensions::NONE;
+        extensions.set(Tag::CODING, &coding).ok()?;
+        Some(Layout {
+            table: table.id,
+            table_version: table.version,
+            chunk_size,
+            stripe_size,
+            base,
+            seed,
+            extensions,
+        })
+    }
+
     /// The layout that a directory passes on to new files: the values of `wish`, else those of `before`, else the
-    /// configured ones. `None` when there is no such table.
+    /// configured ones. `None` when there is no such table, or it is coded.
     pub fn of_directory(
         &self,
         routing: &RoutingInfo,
@@ -113,7 +169,9 @@ impl ChainPicker {
         wish: &LayoutWish,
     ) -> Option<Layout> {
         let table = wish.table.or(before.map(|before| before.table));
-        let table = routing.newest_table(table.unwrap_or(DEFAULT_TABLE))?;
+        let table = routing
+            .newest_table(table.unwrap_or(DEFAULT_TABLE))
+            .filter(|it| routing.code_of(it.id).is_none())?;
         let chunk_size = wish.chunk_size.or(before.map(|before| before.chunk_size));
         let stripe_size = wish.stripe_size.or(before.map(|before| before.stripe_size));
         Some(Layout {
@@ -201,10 +259,12 @@ fn short_of_space(routing: &RoutingInfo, space: &SpaceReply) -> ShortOfSpace {
     short_of_space
 }
 
-/// Whether a layout from a client can be used: its numbers are valid and its table exists.
+/// Whether a layout from a client can be used: its numbers are valid and its table exists and has replicas.
 pub fn is_usable(routing: &RoutingInfo, layout: &Layout) -> bool {
     let table = routing.tables.get(&(layout.table, layout.table_version));
     layout.is_valid()
+        && !layout.is_coded()
+        && routing.code_of(layout.table).is_none()
         && table.is_some_and(|table| {
             let count = table.chains.len();
             layout.stripe_size as usize <= count && (layout.base as usize) < count

@@ -22,6 +22,8 @@ pub const MARKS: u8 = SHARDS + 4;
 pub const FILESETS: u8 = SHARDS + 5;
 /// Merges layers.
 pub const MERGES: u8 = SHARDS + 6;
+/// Converts files to the tables of their filesets.
+pub const CONVERSIONS: u8 = SHARDS + 7;
 
 /// What `live` returns for the server that has a duty. `None` if that is the server `own`, or if there is none.
 pub fn other_owner<T>(

@@ -8,15 +8,15 @@ use types::{
         AcceptLoss, AddDataSet, Answer, BeginBackup, BeginClone, BindUpload, ChangeDataSet,
         CheckUpload, Close, CloseAll, ContinueClone, CorrectCounter, CountUse, Create,
         CreateSnapshot, CreateTree, CreateUnnamed, DescribeObjects, DiffSnapshots, EmptyTrash,
-        EndBackup, FindInnerTree, GetAttr, GetFileset, GetLimits, GetLock, GetQuota, GetWriters,
-        GetXattr, ImportObjects, KeepFile, LastBackup, Link, ListDataSets, ListFilesets,
-        ListLacking, ListLimits, ListObjects, ListRemoved, ListSnapshots, ListTrash, ListUploaded,
-        ListUploads, ListXattrs, Lookup, LookupAll, MakeNode, MarkLacking, Mkdir, NoteBackup,
-        NoteUpload, NoteUses, Open, ProvideClone, ProvideTree, PruneDataSet, PruneObjects, Publish,
-        PublishCopy, RaiseLimits, ReadBackup, ReadDir, Recount, RemoveFileset, RemoveInnerTree,
-        RemoveSmallTree, RemoveSnapshot, RemoveTree, RemoveXattr, Rename, Reserve, RestoreTrash,
-        Rmdir, Run, SetAttr, SetCache, SetFileset, SetLayout, SetQuota, SetXattr, ShareLayers,
-        StatFs, Symlink, Sync, Thaw, Unlink, Unreserve,
+        EndBackup, FindInnerTree, GetAttr, GetConversion, GetFileset, GetLimits, GetLock, GetQuota,
+        GetWriters, GetXattr, ImportObjects, KeepFile, LastBackup, Link, ListDataSets,
+        ListFilesets, ListLacking, ListLimits, ListObjects, ListRemoved, ListSnapshots, ListTrash,
+        ListUploaded, ListUploads, ListXattrs, Lookup, LookupAll, MakeNode, MarkLacking, Mkdir,
+        NoteBackup, NoteUpload, NoteUses, Open, ProvideClone, ProvideTree, PruneDataSet,
+        PruneObjects, Publish, PublishCopy, RaiseLimits, ReadBackup, ReadDir, Recount,
+        RemoveFileset, RemoveInnerTree, RemoveSmallTree, RemoveSnapshot, RemoveTree, RemoveXattr,
+        Rename, Reserve, RestoreTrash, Rmdir, Run, SetAttr, SetCache, SetConversion, SetFileset,
+        SetLayout, SetQuota, SetXattr, ShareLayers, StatFs, Symlink, Sync, Thaw, Unlink, Unreserve,
     },
     status::Status,
 };
@@ -124,6 +124,8 @@ fn fileset_routes(namespace: &Arc<Namespace>) -> Router {
     let router = on::<ShareLayers>(router, namespace);
     let router = on::<SetFileset>(router, namespace);
     let router = on::<GetFileset>(router, namespace);
+    let router = on::<SetConversion>(router, namespace);
+    let router = on::<GetConversion>(router, namespace);
     let router = on::<RemoveFileset>(router, namespace);
     let router = on::<ListFilesets>(router, namespace);
     let router = on::<CreateSnapshot>(router, namespace);

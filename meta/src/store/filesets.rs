@@ -3,6 +3,7 @@
 //! Numbers in their keys are big-endian. A namespace that uses none of these features has none of these records.
 
 pub mod cloning;
+pub mod conversion;
 pub mod fileset;
 mod keys;
 pub mod past;
@@ -15,7 +16,8 @@ pub mod work;
 pub(crate) use self::keys::{extension, set_extension};
 
 /// The prefixes of the records that `store::record` does not decode.
-pub(super) const OTHER_PREFIXES: [[u8; 4]; 11] = [
+pub(super) const OTHER_PREFIXES: [[u8; 4]; 12] = [
+    fileset::CONVERSION,
     fileset::PREFIX,
     fileset::STATE,
     snapshot::COUNTER,

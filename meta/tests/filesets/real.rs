@@ -112,6 +112,8 @@ impl Real {
             SetFileset,
             GetFileset,
             RemoveFileset,
+            SetConversion,
+            GetConversion,
             CreateSnapshot,
             RemoveSnapshot,
             ListSnapshots,
@@ -228,10 +230,11 @@ impl Real {
             KeeperTiming {
                 scan: Duration::from_secs(5),
                 delay: DELAY,
+                coded_bytes_min: 1,
             },
             Shutdown::new(),
         );
-        for lane in [Lane::Filesets, Lane::Merges] {
+        for lane in [Lane::Filesets, Lane::Merges, Lane::Conversions] {
             let mut keeper = Keeper::new(self.world.namespace(), lane, timing, shutdown.signal());
             for round in 0.. {
                 assert!(round < 1000, "the tasks do not end");

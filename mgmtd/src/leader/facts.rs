@@ -14,11 +14,12 @@ use documented::DocumentedFields;
 use serde::{Deserialize, Serialize};
 use types::{
     fileset::FilesetInfo,
-    id::{DiskIndex, NodeId, TargetId},
+    id::{ChainId, DiskIndex, NodeId, TargetId},
     job::Goal,
     node::NodeStatus,
     release::{LEVEL, RELEASE},
     report::QuotaUse,
+    routing::RoutingInfo,
     rpc::mgmtd::{DiskSpace, SpaceReply},
     target::{PublicState, Target},
     version::RoutingVersion,
@@ -94,8 +95,11 @@ pub(crate) struct Facts {
     pub(crate) bytes: BTreeMap<TargetId, u64>,
     /// For how long each failed node has been away.
     pub(crate) away: BTreeMap<NodeId, Duration>,
-    /// For how long a target has not served because its node is away, or its disk is broken or full.
+    /// For how long a target has not served because its node is away, or its disk is broken or full. For a member of a group, any
+    /// reason counts: its disk may have been replaced.
     pub(crate) troubled: BTreeMap<TargetId, Duration>,
+    /// The members of groups that do not serve, each with a target that has rebuilt its shards, if there is one.
+    pub(crate) absent_members: BTreeMap<ChainId, Option<TargetId>>,
     /// The rest of each period of maintenance.
     pub(crate) maintenance: BTreeMap<NodeId, Duration>,
     /// The removed targets that their nodes have deleted.
@@ -173,11 +177,38 @@ impl Facts {
         })
     }
 
+    /// See `troubled`.
+    pub(crate) fn in_trouble(&self, routing: &RoutingInfo) -> impl Iterator<Item = TargetId> {
+        let members = routing.chains.values().flat_map(|chain| &chain.targets);
+        let out = members.filter(|member| member.state != PublicState::Serving);
+        let troubled = out.filter(|member| {
+            routing.targets.get(&member.id).is_some_and(|target| {
+                let is_missed = member.state == PublicState::LastServing
+                    && self.absent_members.contains_key(&target.chain);
+                is_missed || self.away.contains_key(&target.node) || self.has_bad_disk(target)
+            })
+        });
+        troubled.map(|member| member.id)
+    }
+
     /// Whether the node of a target is alive, and its disk is broken or full.
     pub(crate) fn has_bad_disk(&self, target: &Target) -> bool {
         let disk = self.disks.get(&Location::of(target));
         disk.is_some_and(|disk| disk.failure.is_some() || used_percent(disk) >= FULL_PERCENT)
     }
+}
+
+fn absent_members(routing: &RoutingInfo, heard: &Heard) -> BTreeMap<ChainId, Option<TargetId>> {
+    let chains = routing.chains.values();
+    let absent = chains.filter(|chain| chain.head().is_none() && chain.group().is_some());
+    let with_rebuilt = absent.map(|chain| {
+        let rebuilt = chain
+            .targets
+            .iter()
+            .find(|it| heard.is_rebuilt(routing, chain, it));
+        (chain.id, rebuilt.map(|it| it.id))
+    });
+    with_rebuilt.collect()
 }
 
 /// Since when each of some things has been true without a break.
@@ -251,12 +282,8 @@ impl Timers {
             held_back: leases.held_back(now),
             ..Facts::default()
         };
-        let members = routing.chains.values().flat_map(|chain| &chain.targets);
-        let out = members.filter(|member| member.state != PublicState::Serving);
-        let troubled = out
-            .filter_map(|member| routing.targets.get(&member.id))
-            .filter(|target| facts.away.contains_key(&target.node) || facts.has_bad_disk(target));
-        facts.troubled = self.troubled.update(now, troubled.map(|target| target.id));
+        facts.absent_members = absent_members(routing, leases);
+        facts.troubled = self.troubled.update(now, facts.in_trouble(routing));
         let periods = jobs.maintenance.iter();
         let ages = self
             .maintenance

@@ -3,6 +3,7 @@
 //!
 //! A warning is work for a person, and has a remedy. It disappears with its cause. Everything else is a note.
 
+mod groups;
 mod reported;
 #[cfg(test)]
 mod tests;
@@ -31,7 +32,7 @@ use super::{
 use crate::state::{
     cluster::Cluster,
     lineage,
-    placement::{Placement, rack_of},
+    placement::{Form, Placement, rack_of},
 };
 
 struct Judge<'a> {
@@ -50,7 +51,8 @@ pub(crate) fn overview(cluster: &Cluster, facts: &Facts, jobs: Vec<JobProgress>)
         checks,
         is_outage: OnceCell::new(),
     };
-    let chains = judge.chains();
+    let mut chains = judge.chains();
+    judge.groups(&mut chains);
     judge.metadata_servers();
     judge.nodes();
     judge.heartbeats();
@@ -82,7 +84,7 @@ pub(crate) fn overview(cluster: &Cluster, facts: &Facts, jobs: Vec<JobProgress>)
     }
 }
 
-/// Whether a chain has two targets in one rack. This is much faster than finding out whether that could be avoided.
+/// Whether a chain or group has two targets in one rack. This is much faster than finding out whether that could be avoided.
 fn shares_a_rack(routing: &RoutingInfo) -> bool {
     let racks = routing
         .nodes
@@ -90,7 +92,10 @@ fn shares_a_rack(routing: &RoutingInfo) -> bool {
         .filter_map(|node| Some((node.id, rack_of(node)?)));
     let racks: BTreeMap<NodeId, &str> = racks.collect();
     let targets = routing.targets.values();
-    let used = targets.filter_map(|target| Some((target.chain, *racks.get(&target.node)?)));
+    let used = targets.filter_map(|target| {
+        let rack = *racks.get(&target.node)?;
+        Some((Form::of(routing.chains.get(&target.chain)?).1, rack))
+    });
     let mut used: Vec<_> = used.collect();
     used.sort_by_key(|(chain, _)| *chain);
     used.chunk_by(|one, other| one.0 == other.0)
@@ -124,13 +129,16 @@ impl Judge<'_> {
 
     fn chains(&mut self) -> ChainCount {
         let (cluster, routing) = (self.cluster, &self.cluster.routing);
-        let lacking = routing
+        let replicated = routing
             .chains
             .values()
+            .filter(|chain| chain.group().is_none());
+        let lacking = replicated
+            .clone()
             .filter(|chain| !cluster.is_complete(chain));
         let (degraded, unavailable): (Vec<&Chain>, Vec<&Chain>) =
             lacking.partition(|chain| chain.head().is_some());
-        let total = routing.chains.len();
+        let total = replicated.count();
         if total == 0 {
             let text = "there are no chains: nothing can be stored yet".to_owned();
             self.add(
@@ -455,9 +463,19 @@ impl Judge<'_> {
 
     fn placement(&mut self) {
         let (cluster, jobs) = (self.cluster, &self.cluster.jobs);
-        if shares_a_rack(&cluster.routing) {
+        let forms = [
+            (Form::Chains, "chains", "two replicas"),
+            (Form::Groups, "groups", "more members than parity shards"),
+        ];
+        let is_shared = shares_a_rack(&cluster.routing);
+        for (form, noun, what) in forms.into_iter().filter(|_| is_shared) {
             let leaving = jobs.leaving();
-            let layout = Placement::new(&cluster.routing, &self.facts.usable(cluster), &leaving);
+            let layout = Placement::new(
+                form,
+                &cluster.routing,
+                &self.facts.usable(cluster),
+                &leaving,
+            );
             let crowded: Vec<String> = layout
                 .crowded()
                 .map(|(chain, _)| chain.to_string())
@@ -465,14 +483,9 @@ impl Judge<'_> {
             if !crowded.is_empty() {
                 let named = some_of(crowded.into_iter());
                 let text = format!(
-                    "these chains have two replicas in one rack, although there are enough racks: {named}"
+                    "these {noun} have {what} in one rack, although there are enough racks: {named}"
                 );
-                self.add(
-                    Kind::RacksShared,
-                    "chains",
-                    text,
-                    "penstock admin rebalance",
-                );
+                self.add(Kind::RacksShared, noun, text, "penstock admin rebalance");
             }
         }
         for scope in &jobs.drained {

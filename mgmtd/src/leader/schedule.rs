@@ -4,6 +4,7 @@
 //! Nothing is planned ahead in the log. Each call plans all moves that are left, and begins those that the limits allow. So
 //! the plan follows nodes that fail and disks that fill up.
 
+mod groups;
 mod moves;
 mod relief;
 mod replicas;
@@ -28,7 +29,7 @@ use crate::state::{
     action::next_rotation,
     cluster::Cluster,
     command::{Location, Step},
-    placement::{Need, Obstacle, Placement, Shift, rack_of},
+    placement::{Form, Need, Obstacle, Placement, Shift, rack_of},
 };
 
 /// A disk gets a target only if it stays below this percentage with it (OP9).
@@ -75,7 +76,9 @@ pub(crate) struct Schedule {
 struct Planner<'a> {
     cluster: &'a Cluster,
     facts: &'a Facts,
+    /// Of the chains with replicas.
     layout: Placement,
+    groups: Placement,
     /// The targets that self-healing gives up.
     lost: BTreeSet<TargetId>,
     /// The chains that get no other move in this run.
@@ -100,6 +103,14 @@ pub(crate) fn schedule(cluster: &Cluster, facts: &Facts) -> Schedule {
     if !lost.is_empty() && jobs.with_goal(Goal::Heal).is_none() {
         steps.push(Step::Start(Goal::Heal));
     }
+    steps.extend(
+        facts
+            .absent_members
+            .values()
+            .flatten()
+            .copied()
+            .map(Step::TakeOver),
+    );
     let progress = jobs.all.values().map(|job| (job.id, unstarted(*job)));
     let mut progress: BTreeMap<JobId, JobProgress> = progress.collect();
     let has_work = jobs.active().next().is_some()
@@ -183,9 +194,8 @@ pub(crate) fn patience(cluster: &Cluster, facts: &Facts, id: TargetId) -> Option
         true => settings.node_away_ms,
         false => settings.disk_failed_ms,
     };
-    let limit = match chain.serving().count() {
-        0 => return None,
-        1 => usual.min(settings.last_replica_ms),
+    let limit = match cluster.spare(chain)? {
+        0 => usual.min(settings.last_replica_ms),
         _ => usual,
     };
     let maintenance = facts.maintenance.get(&target.node).copied();
@@ -210,8 +220,17 @@ fn wait(reason: String, remedy: Option<&str>) -> Wait {
     Wait { reason, remedy }
 }
 
-fn unavailable(chain: ChainId) -> Wait {
-    let reason = format!("no target of chain {chain} serves, so it cannot be copied");
+fn unavailable(chain: &Chain) -> Wait {
+    let reason = match chain.group() {
+        Some(group) => format!(
+            "fewer than {} members of group {} serve, so chain {} cannot be rebuilt",
+            group.code.data, group.first, chain.id
+        ),
+        None => format!(
+            "no target of chain {} serves, so it cannot be copied",
+            chain.id
+        ),
+    };
     wait(reason, Some("start the nodes that `penstock status` names"))
 }
 
@@ -252,22 +271,30 @@ impl<'a> Planner<'a> {
                 Location::of(&routing.targets[&moving.new]),
             );
             // A copy that stands still must not keep other chains waiting.
-            if chain.head().is_some() && moves::missing(cluster, facts, moving.new).is_none() {
+            if cluster.spare(chain).is_some()
+                && moves::missing(cluster, facts, moving.new).is_none()
+            {
                 copies.push((source_of(cluster, chain), to));
             }
             if let Some(space) = usable.get_mut(&to) {
                 let copied = facts.bytes.get(&moving.new).copied().unwrap_or(0);
-                let rest = chain_bytes(facts, chain).saturating_sub(copied);
+                let rest = chain_bytes(cluster, facts, chain).saturating_sub(copied);
                 space.used = space.used.saturating_add(rest);
             }
         }
         let leaving = cluster.jobs.leaving();
+        let rebuilt = facts.absent_members.iter().filter(|(_, new)| new.is_some());
         Self {
             cluster,
             facts,
-            layout: Placement::new(routing, &usable, &leaving),
+            layout: Placement::new(Form::Chains, routing, &usable, &leaving),
+            groups: Placement::new(Form::Groups, routing, &usable, &leaving),
             lost,
-            taken: moves.keys().copied().collect(),
+            taken: moves
+                .keys()
+                .chain(rebuilt.map(|(chain, _)| chain))
+                .copied()
+                .collect(),
             copies,
             steps: Vec::new(),
             jobs,
@@ -277,7 +304,50 @@ impl<'a> Planner<'a> {
     }
 
     fn bytes_of(&self, chain: ChainId) -> u64 {
-        chain_bytes(self.facts, &self.cluster.routing.chains[&chain])
+        chain_bytes(
+            self.cluster,
+            self.facts,
+            &self.cluster.routing.chains[&chain],
+        )
+    }
+
+    /// The placement that has a chain, and its id there.
+    fn placement(&self, chain: ChainId) -> (&Placement, ChainId) {
+        match Form::of(&self.cluster.routing.chains[&chain]) {
+            (Form::Chains, id) => (&self.layout, id),
+            (Form::Groups, id) => (&self.groups, id),
+        }
+    }
+
+    /// The best disk for a target that has to leave, on one of the nodes that `is_allowed`.
+    fn destination(
+        &self,
+        target: &Target,
+        need: Need,
+        is_allowed: impl Fn(NodeId) -> bool,
+    ) -> Result<Shift, Obstacle> {
+        let (chain, (layout, id)) = (target.chain, self.placement(target.chain));
+        // The placement lacks the targets that other members of a group are leaving, whose moves can still be undone.
+        let others = self
+            .cluster
+            .related(&self.cluster.routing.chains[&chain])
+            .filter(|it| it.id != target.id);
+        let used = Vec::from_iter(others.map(|it| it.node));
+        let found = layout.destination(id, Location::of(target), need, |node| {
+            is_allowed(node) && !used.contains(&node)
+        });
+        found.map(|shift| Shift { chain, ..shift })
+    }
+
+    /// Notes that a target will move, and reserves its room.
+    fn reserve(&mut self, shift: Shift, bytes: u64) {
+        let (form, chain) = Form::of(&self.cluster.routing.chains[&shift.chain]);
+        let (own, other) = match form {
+            Form::Chains => (&mut self.layout, &mut self.groups),
+            Form::Groups => (&mut self.groups, &mut self.layout),
+        };
+        own.apply(Shift { chain, ..shift }, bytes);
+        other.reserve(shift.to, bytes);
     }
 
     /// Counts a target that a job has to move.
@@ -337,6 +407,9 @@ impl<'a> Planner<'a> {
                 self.steps.push(Step::Remove(target.id));
                 continue;
             }
+            if self.rebuilds_at_once(job, target) {
+                continue;
+            }
             let begun = self.find_disk(job, target, class);
             if let Err(wait) = begun.and_then(|shift| self.begin(job, shift, class)) {
                 self.note(job.id, wait);
@@ -354,9 +427,9 @@ impl<'a> Planner<'a> {
         {
             return Class::Drain;
         }
-        match chain.serving().count() {
-            0 | 1 => Class::LastReplica,
-            _ => Class::Incomplete,
+        match self.cluster.spare(chain) {
+            None | Some(0) => Class::LastReplica,
+            Some(_) => Class::Incomplete,
         }
     }
 
@@ -374,34 +447,30 @@ impl<'a> Planner<'a> {
             Goal::Replace { new, .. } if self.cluster.routing.nodes.contains_key(&new) => Some(new),
             _ => None,
         };
-        let only = only.filter(|new| !self.layout.uses(id, *new));
+        let only = only.filter(|new| self.cluster.related(chain).all(|it| it.node != *new));
         // A node has at most one target of a chain. To stay on its node, the old one has to leave first, so that is the last choice.
-        let may_stay = chain.state_of(target.id) == Some(PublicState::Offline)
-            && self.facts.has_bad_disk(target);
+        let is_out = chain.state_of(target.id) == Some(PublicState::Offline)
+            || chain.group().is_some() && chain.head().is_none();
+        let may_stay = is_out && self.facts.has_bad_disk(target);
         let find = |may_stay: bool| {
             let is_allowed =
                 |node| only.is_none_or(|only| only == node) && (may_stay || node != target.node);
-            self.layout.destination(
-                id,
-                Location::of(target),
-                Need { bytes, percent },
-                is_allowed,
-            )
+            self.destination(target, Need { bytes, percent }, is_allowed)
         };
         let found =
             find(false).or_else(|obstacle| if may_stay { find(true) } else { Err(obstacle) });
         self.lacks_space |= class.is_repair() && found == Err(Obstacle::NoRoom);
         let shift = found.map_err(|obstacle| explain(obstacle, id, only, percent))?;
         let is_shared = self.facts.mistake == Some("share-space");
-        self.layout.apply(shift, if is_shared { 0 } else { bytes });
+        self.reserve(shift, if is_shared { 0 } else { bytes });
         self.taken.insert(id);
         Ok(shift)
     }
 
     fn check_movable(&self, job: &Job, chain: &Chain) -> Result<(), Wait> {
         self.check_running(job)?;
-        if chain.head().is_none() {
-            return Err(unavailable(chain.id));
+        if self.cluster.spare(chain).is_none() {
+            return Err(unavailable(chain));
         }
         match self.taken.contains(&chain.id) {
             true => Err(wait(format!("chain {} has another move", chain.id), None)),
@@ -430,7 +499,11 @@ impl<'a> Planner<'a> {
         let source = source_of(self.cluster, &self.cluster.routing.chains[&chain]);
         let receives = self.copies.iter().filter(|copy| copy.1 == to).count();
         let is_receiving = receives >= RECEIVES_MAX && self.facts.mistake != Some("share-space");
-        let sends = self.copies.iter().filter(|copy| copy.0 == source).count();
+        let sends = self
+            .copies
+            .iter()
+            .filter(|copy| source.is_some() && copy.0 == source)
+            .count();
         let is_limited =
             !class.is_repair() && self.copies.len() >= self.facts.settings.moves_max as usize;
         if is_receiving || sends >= SENDS_MAX || is_limited {
@@ -462,6 +535,10 @@ impl<'a> Planner<'a> {
     ) -> Result<(), Wait> {
         if let Some(old) = self.target_at(chain, from) {
             self.begin_copy(job, chain, to, class)?;
+            if from.node == to.node && self.cluster.state_of(old) == Some(PublicState::LastServing)
+            {
+                self.steps.push(Step::GiveUp(old));
+            }
             self.steps.push(Step::Begin {
                 job: job.id,
                 old,
@@ -471,27 +548,40 @@ impl<'a> Planner<'a> {
         Ok(())
     }
 
-    /// The moves that even out the cluster. Only chains in which all targets serve take part, each with one move.
+    /// The moves that even out the cluster. Only chains and groups in which all targets serve take part, each with one move.
     fn improvements(&mut self) -> Vec<Shift> {
-        let routing = &self.cluster.routing;
-        let is_free = |chain: &&Chain| {
-            !self.taken.contains(&chain.id) && chain.serving().count() == chain.targets.len()
-        };
-        let free = routing.chains.values().filter(is_free);
-        let mut free: BTreeMap<ChainId, u64> = free
-            .map(|chain| (chain.id, chain_bytes(self.facts, chain)))
-            .collect();
+        let (cluster, routing) = (self.cluster, &self.cluster.routing);
+        let mut free = BTreeMap::from_iter(
+            routing
+                .chains
+                .values()
+                .map(|chain| (chain.id, chain_bytes(cluster, self.facts, chain))),
+        );
+        for chain in routing.chains.values() {
+            if self.taken.contains(&chain.id) || chain.serving().count() < chain.targets.len() {
+                free.remove(&Form::of(chain).1);
+            }
+        }
         let (mut shifts, percent) = (Vec::new(), ROOM_PERCENT);
         let limit = (PLANNING_MAX / routing.targets.len().max(1))
             .max(self.facts.settings.moves_max as usize);
         while shifts.len() < limit {
             let need = |chain| free.get(&chain).map(|&bytes| Need { bytes, percent });
-            let Some(shift) = self.layout.improvement(&need) else {
+            let Some(shift) = self
+                .layout
+                .improvement(&need)
+                .or_else(|| self.groups.improvement(&need))
+            else {
                 break;
             };
-            self.layout
-                .apply(shift, free.remove(&shift.chain).unwrap_or(0));
-            shifts.push(shift);
+            self.reserve(shift, free.remove(&shift.chain).unwrap_or(0));
+            let moved = cluster
+                .related(&routing.chains[&shift.chain])
+                .find(|it| Location::of(it) == shift.from);
+            shifts.extend(moved.map(|it| Shift {
+                chain: it.chain,
+                ..shift
+            }));
         }
         shifts
     }
@@ -573,9 +663,16 @@ impl<'a> Planner<'a> {
     }
 }
 
-/// The space that one replica of a chain uses.
-fn chain_bytes(facts: &Facts, chain: &Chain) -> u64 {
-    let serving = chain.serving().filter_map(|id| facts.bytes.get(&id));
+/// The space that one replica of a chain uses. A member of a group that does not serve is as large as the others.
+fn chain_bytes(cluster: &Cluster, facts: &Facts, chain: &Chain) -> u64 {
+    let group = chain.group().filter(|_| chain.head().is_none());
+    let chains = group
+        .into_iter()
+        .flat_map(|group| group.members(&cluster.routing))
+        .chain([chain]);
+    let serving = chains
+        .flat_map(Chain::serving)
+        .filter_map(|id| facts.bytes.get(&id));
     serving.max().copied().unwrap_or(0)
 }
 

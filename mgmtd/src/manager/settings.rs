@@ -135,10 +135,15 @@ impl Manager {
 
     /// Refuses an action that managers of the previous release could not read.
     pub(super) fn check_level(&self, action: &Action) -> Result<(), Status> {
-        let message = "this is not possible until the upgrade is finished; see `penstock admin upgrade --help`";
         match self.lead(|_, cluster, _| action.level() <= cluster.level)? {
             true => Ok(()),
-            false => Err(Status::new(StatusCode::Conflict, message)),
+            false => Err(unfinished_upgrade()),
         }
     }
+}
+
+pub(super) fn unfinished_upgrade() -> Status {
+    let message =
+        "this is not possible until the upgrade is finished; see `penstock admin upgrade --help`";
+    Status::new(StatusCode::Conflict, message)
 }

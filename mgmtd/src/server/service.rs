@@ -15,7 +15,7 @@ use types::{
         Caller, Rpc, Service, callers,
         mgmtd::{
             AddManager, AddPrincipal, AddStandingInvitation, AddTarget, AnnounceKey, AppendTable,
-            ChangeJobs, ChangeSetting, CreateChains, EndClientSession, EnlistManager,
+            ChangeJobs, ChangeSetting, CreateChains, CreateGroups, EndClientSession, EnlistManager,
             EnlistManagerRequest, ExtendClientSession, FinishUpgrade, FollowRouting,
             ForceLastServing, GetLevel, GetManagers, GetOverview, GetSpace, GetTop, Heartbeat,
             HeartbeatReply, Join, ListClientSessions, ListClients, ListDetails, ListEvents,
@@ -135,6 +135,18 @@ fn state_routes(manager: &Arc<Manager>) -> Router {
                     NodeKind::Storage,
                 )?;
                 manager.follow_routing(&request, incoming.deadline).await
+            }
+        })
+        .on::<CreateGroups, _, _>({
+            let manager = creates.clone();
+            move |request, incoming| {
+                let (manager, asked) = (manager.clone(), asked(&incoming));
+                async move {
+                    let result = manager
+                        .create_groups(&request, asked, incoming.deadline)
+                        .await;
+                    audit::record::<CreateGroups>(&incoming, &audit::describe(&request), result)
+                }
             }
         })
         .on::<CreateChains, _, _>(move |request, incoming| {

@@ -129,6 +129,20 @@ fn find_chain(cluster: &Cluster, id: ChainId) -> Result<&Chain, Outcome> {
     })
 }
 
+fn check_has_replicas(chain: &Chain) -> Result<(), Outcome> {
+    chain.group().map_or(Ok(()), |group| {
+        Err(invalid(format!(
+            "chain {} is a member of group {} with the code {}, so it has one target and one table",
+            chain.id, group.first, group.code
+        )))
+    })
+}
+
+/// Whether a chain is an absent member of a group of which too few members serve (protocol EC12).
+fn is_beyond_rebuild(cluster: &Cluster, chain: &Chain) -> bool {
+    chain.group().is_some() && cluster.spare(chain).is_none()
+}
+
 /// Replaces the chain with the same id.
 fn replace(cluster: &mut Cluster, new: Chain) -> Result<(), Outcome> {
     if let Err(error) = transition::check_chain(&new) {
@@ -155,9 +169,12 @@ fn append(
         let message = format!("a table has 1 to {TABLE_CHAINS_MAX} chains; {count} were given");
         return Err(invalid(message));
     }
+    cluster
+        .check_form(table, None)
+        .map_err(|status| invalid(status.message))?;
     let mut named = BTreeSet::new();
     for id in chains {
-        find_chain(cluster, *id)?;
+        check_has_replicas(find_chain(cluster, *id)?)?;
         if !named.insert(*id) {
             return Err(invalid(format!(
                 "chain {id} is given twice; a table has each chain once"
@@ -178,6 +195,15 @@ fn add_replica(
     id: ChainId,
     location: Location,
 ) -> Result<(Change, Acted), Outcome> {
+    let chain = find_chain(cluster, id)?;
+    if is_beyond_rebuild(cluster, chain) {
+        // So that there is a target to force if the node is gone.
+        return Ok((
+            Change::Made,
+            Acted::Added(add_target(cluster, id, location)?),
+        ));
+    }
+    check_has_replicas(chain)?;
     let reply = add_target(cluster, id, location)?;
     let chain = find_chain(cluster, id)?;
     let leaving = cluster.jobs.moves.get(&id).and_then(|moving| moving.old);
@@ -205,14 +231,10 @@ fn add_target(
             location.node
         )));
     }
-    let is_there = |target: &&ChainTarget| {
-        let node = cluster.routing.node_of(target.id);
-        node.is_some_and(|node| node.id == location.node)
-    };
-    if let Some(there) = chain.targets.iter().find(is_there) {
+    if let Some(there) = cluster.related(&chain).find(|it| it.node == location.node) {
         return Err(conflict(format!(
-            "chain {id} already has target {} on node {}; a node holds at most one target of a chain",
-            there.id, location.node
+            "chain {} already has target {} on node {}; a node holds at most one target of a chain",
+            there.chain, there.id, location.node
         )));
     }
     if chain.targets.len() >= REPLICAS_MAX as usize {
@@ -312,6 +334,26 @@ fn drop_target(cluster: &mut Cluster, id: TargetId) -> Result<(), Outcome> {
     Ok(())
 }
 
+/// Makes a member of a group that does not serve wait for `new` only, or for no target. That one has to rebuild its shards first
+/// (protocol EC8).
+fn rely_on(cluster: &mut Cluster, id: ChainId, new: Option<TargetId>) -> Result<(), Outcome> {
+    let mut chain = find_chain(cluster, id)?.clone();
+    let is_waiting = |new| chain.state_of(new) == Some(PublicState::Waiting);
+    if chain.group().is_none() || chain.head().is_some() || !new.is_none_or(is_waiting) {
+        return Err(conflict(format!("chain {id} is not being rebuilt")));
+    }
+    for member in &mut chain.targets {
+        if Some(member.id) == new {
+            member.state = PublicState::LastServing;
+            cluster.left_at.remove(&member.id);
+        } else if member.state == PublicState::LastServing {
+            member.state = PublicState::Offline;
+        }
+    }
+    (chain.version, chain.targets) = (chain.version.next(), transition::in_order(&chain.targets));
+    replace(cluster, chain)
+}
+
 fn set_preferred(
     cluster: &mut Cluster,
     id: ChainId,
@@ -409,7 +451,9 @@ fn force(
             since(cluster, target)
         )));
     }
-    if state == Some(PublicState::LastServing) {
+    // Its disk may have been replaced.
+    let may_be_empty = state == Some(PublicState::LastServing);
+    if may_be_empty && !is_beyond_rebuild(cluster, &chain) {
         return Err(conflict(format!(
             "target {target} is one of the last targets that served chain {id}: start its node, and the chain continues with it \
              without loss"
@@ -435,6 +479,10 @@ fn force(
     }
     chain.targets = transition::in_order(&chain.targets);
     replace(cluster, chain)?;
+    if may_be_empty && let Some(entry) = cluster.routing_mut().targets.get_mut(&target) {
+        // Its node then creates it on the disk that it has now.
+        entry.opened_on = None;
+    }
     // A target that has never served does not hold everything either.
     cluster.left_at.entry(target).or_insert(NEVER_SERVED);
     if cluster.losses.len() >= LOSSES_MAX {
@@ -477,6 +525,15 @@ fn since(cluster: &Cluster, target: TargetId) -> String {
 /// Explains to the operator what may be lost, before the loss is accepted.
 fn what_may_be_lost(cluster: &Cluster, chain: &Chain, loss: &Loss) -> String {
     let target = loss.target;
+    if let Some(group) = chain.group() {
+        return format!(
+            "chain {} is a member of group {} with the code {}. It would count as complete with the shards that target {target} \
+             has now, which may be none. Stripes with fewer than {} shards on the serving members are then lost for ever, \
+             because the other members are rebuilt without them. If a disk of this group can be brought back, do that instead. \
+             To continue with target {target} anyway, use --accept-loss",
+            chain.id, group.first, group.code, group.code.data
+        );
+    }
     let place = |(id, node, disk): &(TargetId, NodeId, _)| {
         format!("target {id} (node {node}, disk {disk})")
     };

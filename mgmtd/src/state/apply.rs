@@ -6,7 +6,8 @@
 use types::{
     access::Admission,
     chain::{Chain, ChainTarget},
-    extension::Extensions,
+    code::{Code, Group},
+    extension::{Extensions, Tag},
     id::{ChainId, ChainTableId, ClusterId, NamespaceId, NodeId, TargetId},
     node::{Node, NodeKind, NodeStatus},
     status::StatusCode,
@@ -55,8 +56,21 @@ fn carry_out(cluster: &mut Cluster, command: &Command) -> Outcome {
             asked,
         } => {
             return once(cluster, *asked, |cluster| {
-                let created = create_chains(cluster, *table, chains)?;
+                let created = create_chains(cluster, *table, None, chains)?;
                 Ok((Change::Made, created))
+            });
+        }
+        Command::CreateGroups {
+            table,
+            code,
+            groups,
+            asked,
+        } => {
+            return once(cluster, *asked, |cluster| {
+                Ok((
+                    Change::Made,
+                    create_chains(cluster, *table, Some(*code), groups)?,
+                ))
             });
         }
         Command::Act { action, asked } => {
@@ -169,15 +183,16 @@ fn replace_chain(cluster: &mut Cluster, new: &Chain) -> bool {
     let Some(old) = cluster.routing.chains.get(&new.id) else {
         return false;
     };
-    if let Err(error) = transition::check_transition(old, new) {
+    // An entry that was read from the log has no extensions, and must have the same effect.
+    let new = Chain {
+        extensions: old.extensions.clone(),
+        ..new.clone()
+    };
+    if let Err(error) = transition::check_transition(old, &new) {
         tracing::info!(chain = %new.id, %error, "the decision about a chain is out of date and is ignored");
         return false;
     }
-    let extensions = old.extensions.clone();
-    cluster.put_chain(Chain {
-        extensions,
-        ..new.clone()
-    });
+    cluster.put_chain(new);
     true
 }
 
@@ -288,38 +303,37 @@ fn once(
     }
 }
 
+/// With a code, each list of locations becomes a group.
 fn create_chains(
     cluster: &mut Cluster,
     table: ChainTableId,
-    chains: &[Vec<Location>],
+    code: Option<Code>,
+    lists: &[Vec<Location>],
 ) -> Result<Outcome, Outcome> {
-    for locations in chains {
+    cluster
+        .check_form(table, code)
+        .map_err(|status| refuse(status.code, status.message))?;
+    for locations in lists {
         check_locations(cluster, locations)?;
+        if code.is_some_and(|code| !code.is_valid() || code.width() != locations.len()) {
+            return Err(refuse(
+                StatusCode::InvalidArgument,
+                "a group does not fit its code".to_owned(),
+            ));
+        }
     }
-    let mut made = Vec::with_capacity(chains.len());
-    for locations in chains {
-        let id = ChainId(cluster.next_chain);
-        cluster.next_chain += 1;
-        let targets = locations.iter().map(|location| {
-            let target = Target {
-                id: TargetId(cluster.next_target),
-                node: location.node,
-                disk: location.disk,
-                chain: id,
-                opened_on: None,
-            };
-            cluster.next_target += 1;
-            target
+    let mut made = Vec::with_capacity(lists.len());
+    for locations in lists {
+        let group = code.map(|code| Group {
+            first: ChainId(cluster.next_chain),
+            code,
         });
-        let targets: Vec<Target> = targets.collect();
-        cluster.put_chain(new_chain(id, &targets));
-        let replicas = u32::try_from(targets.len()).unwrap_or(u32::MAX);
-        cluster.replicas.insert(id, replicas);
-        cluster
-            .routing_mut()
-            .targets
-            .extend(targets.into_iter().map(|target| (target.id, target)));
-        made.push(id);
+        let length = group.map_or(locations.len(), |_| 1);
+        made.extend(
+            locations
+                .chunks(length)
+                .map(|locations| add_chain(cluster, locations, group)),
+        );
     }
     let newest = cluster.routing.newest_table(table);
     let mut all = newest.map_or_else(Vec::new, |newest| newest.chains.clone());
@@ -329,6 +343,39 @@ fn create_chains(
         chains: made,
         version,
     })
+}
+
+fn add_chain(cluster: &mut Cluster, locations: &[Location], group: Option<Group>) -> ChainId {
+    let id = ChainId(cluster.next_chain);
+    cluster.next_chain += 1;
+    let targets = locations.iter().map(|location| {
+        let target = Target {
+            id: TargetId(cluster.next_target),
+            node: location.node,
+            disk: location.disk,
+            chain: id,
+            opened_on: None,
+        };
+        cluster.next_target += 1;
+        target
+    });
+    let targets: Vec<Target> = targets.collect();
+    let mut chain = new_chain(id, &targets);
+    if let Some(group) = group {
+        chain
+            .extensions
+            .set(Tag::GROUP, &group)
+            .expect("a new chain has no other extension");
+    }
+    cluster.put_chain(chain);
+    cluster
+        .replicas
+        .insert(id, u32::try_from(targets.len()).unwrap_or(u32::MAX));
+    cluster
+        .routing_mut()
+        .targets
+        .extend(targets.into_iter().map(|target| (target.id, target)));
+    id
 }
 
 /// The first version of a chain. It serves at once: all targets are empty, so each holds everything.

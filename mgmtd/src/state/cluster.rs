@@ -11,6 +11,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use types::{
     chain::{Chain, ChainTable, ChainTarget},
+    code::Code,
     codec::{self, DecodeError, Versioned},
     id::{ChainId, ChainTableId, DiskId, NodeId, TargetId},
     node::{Node, NodeKind, NodeStatus},
@@ -176,6 +177,37 @@ impl Cluster {
         version
     }
 
+    /// Checks that a table can get groups with this code, or chains with replicas.
+    pub(crate) fn check_form(&self, table: ChainTableId, code: Option<Code>) -> Result<(), Status> {
+        let message = match self.routing.code_of(table) {
+            _ if code.is_some() && table == ChainTableId(1) => "new files are written to table 1, so it needs replicas; choose another one, like --table 2".to_owned(),
+            present if present == code || self.routing.newest_table(table).is_none() => return Ok(()),
+            Some(present) => format!("table {table} has the code {present}; use that code, or another table"),
+            None => format!("table {table} has chains with replicas; use another table for a code"),
+        };
+        Err(Status::new(StatusCode::InvalidArgument, message))
+    }
+
+    /// Returns the targets that must be on distinct nodes: those of a chain, or of its whole group.
+    pub(crate) fn related<'a>(&'a self, chain: &'a Chain) -> impl Iterator<Item = &'a Target> {
+        let members = chain
+            .group()
+            .into_iter()
+            .flat_map(|group| group.members(&self.routing));
+        let chains = members.filter(|other| other.id != chain.id).chain([chain]);
+        chains
+            .flat_map(|it| &it.targets)
+            .filter_map(|it| self.routing.targets.get(&it.id))
+    }
+
+    /// Returns how many more targets can be lost without a loss of the data of a chain. `None` if it cannot be copied or rebuilt now.
+    pub(crate) fn spare(&self, chain: &Chain) -> Option<usize> {
+        match chain.group().filter(|_| chain.head().is_none()) {
+            Some(group) => group.spare(&self.routing),
+            None => chain.serving().count().checked_sub(1),
+        }
+    }
+
     /// Returns the chains in all versions of a table.
     pub(crate) fn chains_of(&self, table: ChainTableId) -> BTreeSet<ChainId> {
         let versions = self
@@ -241,6 +273,7 @@ impl Cluster {
         let mut wrong = Vec::new();
         self.check_chains(&mut wrong);
         self.check_tables(&mut wrong);
+        self.check_groups(&mut wrong);
         self.access.check(&mut wrong);
         self.jobs.check(&self.routing, &mut wrong);
         for (id, target) in &self.routing.targets {
@@ -320,6 +353,22 @@ impl Cluster {
                         wrong.push(format!("chain {id} names the unknown target {}", target.id))
                     }
                 }
+            }
+        }
+    }
+
+    fn check_groups(&self, wrong: &mut Vec<String>) {
+        for group in self.routing.groups() {
+            let members = group
+                .members(&self.routing)
+                .filter(|it| it.group() == Some(group));
+            let mut nodes = BTreeSet::new();
+            let mut targets = self.related(&self.routing.chains[&group.first]);
+            if members.count() != group.code.width() || !targets.all(|it| nodes.insert(it.node)) {
+                wrong.push(format!(
+                    "group {} lacks a member, or has two targets on one node",
+                    group.first
+                ));
             }
         }
     }

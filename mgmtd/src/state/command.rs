@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use types::{
     access::{Admission, Encryption, Principal, PublicKey},
     chain::Chain,
+    code::Code,
     grant::Grant,
     id::{
         ChainId, ChainTableId, ClientId, ClusterId, DiskId, DiskIndex, JobId, NamespaceId, NodeId,
@@ -72,6 +73,13 @@ pub(crate) enum Command {
     Found { id: ClusterId, level: u16 },
     /// Records the files of the namespace.
     RecordStoredNamespace(types::rpc::mgmtd::RecordStoredNamespaceRequest),
+    /// Creates groups, like `CreateChains`. Each list has the locations of the members of one.
+    CreateGroups {
+        table: ChainTableId,
+        code: Code,
+        groups: Vec<Vec<Location>>,
+        asked: Asked,
+    },
 }
 
 /// A step of the scheduler (see `schedule`).
@@ -115,6 +123,10 @@ pub(crate) enum Step {
         job: JobId,
         old: TargetId,
     },
+    /// A member of a group no longer waits for this target, which has served last (protocol EC8).
+    GiveUp(TargetId),
+    /// It continues with this target, which has rebuilt its shards.
+    TakeOver(TargetId),
 }
 
 /// An operator's action (see `action`).

@@ -7,6 +7,9 @@
 //! 3. Each two nodes share equally many chains, so that all nodes take over the readers of a dead one.
 //! 4. For new chains: heads and the sources of resyncs are even (`order`).
 //!
+//! A group counts as one chain, with the id of its first member. A rack may have as many of its members as it has parity shards. Groups
+//! and chains are spread separately, because their targets differ in size (protocol EC1).
+//!
 //! For 2 and 3, "even" means that the sum of the squares is smallest. A rebalance makes only moves that lower this sum, so
 //! it ends.
 
@@ -21,7 +24,8 @@ use std::{
 
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use types::{
-    chain::CREATED_MAX,
+    chain::{CREATED_MAX, Chain},
+    code::{CREATED_MEMBERS_MAX, Code},
     id::{ChainId, DiskIndex, NodeId, TargetId},
     node::Node,
     routing::RoutingInfo,
@@ -88,9 +92,28 @@ impl Load {
     }
 }
 
-/// Where the targets of all chains are, or will be.
+/// What a placement is about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Form {
+    /// The chains with replicas.
+    Chains,
+    Groups,
+}
+
+impl Form {
+    /// The form of a chain, and the id under which a placement knows it.
+    pub(crate) fn of(chain: &Chain) -> (Self, ChainId) {
+        chain.group().map_or((Self::Chains, chain.id), |group| {
+            (Self::Groups, group.first)
+        })
+    }
+}
+
+/// Where the targets of all chains or groups are, or will be.
 #[derive(Debug)]
 pub(crate) struct Placement {
+    /// How many members of each group a rack may have.
+    per_rack: BTreeMap<ChainId, usize>,
     /// The members of each chain, in the preferred order.
     chains: BTreeMap<ChainId, Vec<Location>>,
     /// The disks that can get targets.
@@ -112,6 +135,7 @@ pub(crate) fn rack_of(node: &Node) -> Option<&str> {
 impl Placement {
     /// The layout of a map without the targets in `leaving`. Only the disks in `usable` get or give targets.
     pub(crate) fn new(
+        form: Form,
         routing: &RoutingInfo,
         usable: &BTreeMap<Location, Space>,
         leaving: &BTreeSet<TargetId>,
@@ -123,6 +147,10 @@ impl Placement {
         }
         let used: BTreeSet<_> = usable.keys().map(|at| racks.get(&at.node)).collect();
         let mut layout = Self {
+            per_rack: routing
+                .groups()
+                .map(|it| (it.first, it.code.parity.into()))
+                .collect(),
             chains: BTreeMap::new(),
             disks: BTreeMap::new(),
             nodes: BTreeMap::new(),
@@ -139,10 +167,10 @@ impl Placement {
                 .insert(*at, (Load { targets: 0, weight }, *space));
             layout.nodes.entry(at.node).or_default().weight += weight;
         }
-        for chain in routing.chains.values() {
+        for chain in routing.chains.values().filter(|it| Form::of(it).0 == form) {
             let staying = chain.preferred.iter().filter(|id| !leaving.contains(id));
             for target in staying.filter_map(|id| routing.targets.get(id)) {
-                layout.enter(chain.id, Location::of(target));
+                layout.enter(Form::of(chain).1, Location::of(target));
             }
         }
         layout
@@ -186,6 +214,11 @@ impl Placement {
     /// Notes that a chain will get a target, and reserves its room.
     pub(crate) fn add(&mut self, chain: ChainId, to: Location, bytes: u64) {
         self.enter(chain, to);
+        self.reserve(to, bytes);
+    }
+
+    /// Notes that a disk will have less room.
+    pub(crate) fn reserve(&mut self, to: Location, bytes: u64) {
         if let Some((_, space)) = self.disks.get_mut(&to) {
             space.used = space.used.saturating_add(bytes);
         }
@@ -213,7 +246,7 @@ impl Placement {
             .map(|at| at.node)
     }
 
-    /// How many other members are in the rack of `node`. With too few racks for `replicas`, racks do not count.
+    /// How many members too many the rack of `node` would have with it. With too few racks for `replicas`, racks do not count.
     fn crowding(
         &self,
         chain: ChainId,
@@ -221,13 +254,15 @@ impl Placement {
         node: NodeId,
         replicas: usize,
     ) -> usize {
-        if self.rack_count < replicas {
+        let allowed = self.per_rack.get(&chain).copied().unwrap_or(1);
+        if self.rack_count * allowed < replicas {
             return 0;
         }
         let rack = self.racks.get(&node);
         self.others(chain, but)
             .filter(|other| self.racks.get(other) == rack)
             .count()
+            .saturating_sub(allowed - 1)
     }
 
     /// The same for a node in place of a member.
@@ -362,10 +397,61 @@ impl Placement {
     ///
     /// # Errors
     /// InvalidArgument for numbers out of range; Conflict when there are too few nodes.
-    pub(crate) fn place(mut self, count: u32, replicas: u32) -> Result<Vec<Vec<Location>>, Status> {
+    pub(crate) fn place(self, count: u32, replicas: u32) -> Result<Vec<Vec<Location>>, Status> {
         self.check_request(count, replicas)?;
+        Ok(self.choose(count, replicas, 1))
+    }
+
+    /// The same for groups.
+    ///
+    /// # Errors
+    /// As `place`.
+    pub(crate) fn place_groups(self, count: u32, code: Code) -> Result<Vec<Vec<Location>>, Status> {
+        let (width, nodes) = (
+            u32::from(code.data) + u32::from(code.parity),
+            self.nodes.len(),
+        );
+        if !code.is_valid() || !(1..=CREATED_MEMBERS_MAX / width).contains(&count) {
+            let message = format!(
+                "{count} groups with the code {code}: a code has 2 to 12 data shards and 1 to 4 parity shards, and a request creates 1 to {CREATED_MEMBERS_MAX} members"
+            );
+            return Err(Status::new(StatusCode::InvalidArgument, message));
+        }
+        if nodes < code.width() {
+            let codes = [
+                (2, 1),
+                (2, 2),
+                (3, 2),
+                (4, 2),
+                (6, 2),
+                (6, 3),
+                (8, 3),
+                (10, 4),
+            ]
+            .map(|(data, parity)| Code { data, parity });
+            let fitting = Vec::from_iter(
+                codes
+                    .iter()
+                    .filter(|it| it.width() <= nodes)
+                    .map(Code::to_string),
+            );
+            let message = format!(
+                "the code {code} needs {width} alive storage nodes with a working disk that is not drained, there are {nodes}; {}",
+                match fitting.is_empty() {
+                    true => "the smallest code is 2+1".to_owned(),
+                    false => format!("these codes fit: {}", fitting.join(", ")),
+                }
+            );
+            return Err(Status::new(StatusCode::Conflict, message));
+        }
+        Ok(self.choose(count, width, code.parity.into()))
+    }
+
+    fn choose(mut self, count: u32, replicas: u32, per_rack: usize) -> Vec<Vec<Location>> {
         let first = self.chains.keys().next_back().map_or(0, |last| last.0 + 1);
         let new: Vec<ChainId> = (first..first + count).map(ChainId).collect();
+        self.per_rack
+            .extend(new.iter().map(|chain| (*chain, per_rack)));
         let mut random = SmallRng::seed_from_u64(first.into());
         for chain in &new {
             for _ in 0..replicas {
@@ -399,7 +485,7 @@ impl Placement {
             .split_off(&ChainId(first))
             .into_values()
             .collect();
-        Ok(order::order(self.chains.values(), made, &mut random))
+        order::order(self.chains.values(), made, &mut random)
     }
 
     fn check_request(&self, count: u32, replicas: u32) -> Result<(), Status> {

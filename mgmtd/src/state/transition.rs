@@ -191,7 +191,8 @@ pub fn check_chain(chain: &Chain) -> Result<(), TransitionError> {
         return Err(TransitionError::Syncing);
     }
     match (serving, last_serving) {
-        (0, 0) => Err(TransitionError::Lost),
+        // The shards of a member of a group can be rebuilt (protocol EC8).
+        (0, 0) if chain.group().is_none() => Err(TransitionError::Lost),
         (1.., 1..) => Err(TransitionError::LastServing),
         _ => Ok(()),
     }

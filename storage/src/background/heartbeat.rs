@@ -192,7 +192,8 @@ impl Heartbeats {
             let Some(target) = node.target(*id) else {
                 return false;
             };
-            let report = target.resync.lock().as_mut().map(|it| it.report(now));
+            let mut copies = [&target.resync, &target.rebuild].into_iter();
+            let report = copies.find_map(|it| it.lock().as_mut().map(|it| it.report(now)));
             let is_busy = report.is_some() || !target.reach.lock().lost().is_empty();
             resyncs.extend(report);
             cut_off.extend(reach::cut_off(&target));

@@ -11,6 +11,7 @@ use std::{
 use common::shutdown::ShutdownSignal;
 use engine::Engine;
 use types::{
+    chain::Chain,
     chunk::ChunkMeta,
     id::DiskId,
     routing::RoutingInfo,
@@ -121,12 +122,7 @@ async fn apply(node: &Node, target: &Target, map: &RoutingInfo) -> Result<(), St
             publish(node, target, view.local, next(LocalState::Online));
             continue;
         }
-        // The public state before counts only when no version was missed: in between, the target may have had any
-        // state.
-        let (seen, newest) = (view.chain.version, chain.version);
-        let contiguous = seen == newest || seen.is_followed_by(newest);
-        let before = contiguous.then(|| view.public(target.id));
-        match step(view.local, before, public) {
+        match next_step(target, &view, &chain) {
             Step::Stay => {
                 if publish(node, target, view.local, next(view.local)) {
                     return Ok(());
@@ -145,6 +141,24 @@ async fn apply(node: &Node, target: &Target, map: &RoutingInfo) -> Result<(), St
             }
         }
     }
+}
+
+/// The step of a target that is on its disk, from its view to this chain.
+fn next_step(target: &Target, view: &View, chain: &Chain) -> Step {
+    let public = chain.state_of(target.id).unwrap_or(PublicState::Offline);
+    let (seen, newest) = (view.chain.version, chain.version);
+    // Only a rebuild makes a waiting target up to date, and that counts for one version of its chain (protocol EC8).
+    if seen == newest && (view.local, public) == (LocalState::UpToDate, PublicState::Waiting) {
+        return Step::Stay;
+    }
+    // The public state before counts only when no version was missed: in between, the target may have had any
+    // state.
+    let contiguous = seen == newest || seen.is_followed_by(newest);
+    step(
+        view.local,
+        contiguous.then(|| view.public(target.id)),
+        public,
+    )
 }
 
 /// Publishes a view. Returns false when the local state changed meanwhile, so that the step has to be chosen again.

@@ -6,33 +6,31 @@
 //! next update or a resync may repair it, and the next read queues it again. Some such chunks are also tried again now and then, and
 //! operators are told about them (OP24).
 //!
+//! A shard is decoded from the other members of its group (EC9).
+//!
 //! Targets that do not serve are asked too. After a restart of a whole chain, they wait for a resync that the damaged chunk would stop.
 
 use std::{sync::Arc, time::Duration};
 
 use common::{buf::SharedBuf, shutdown::ShutdownSignal};
 use engine::{Change, UpdateRequest};
-use net::Bulk;
 use tokio::sync::mpsc;
 use types::{
     checksum::Checksum,
-    chunk::{ChunkId, ChunkMeta},
+    chunk::{ChunkId, ChunkMeta, UpdateTag},
+    code::SHARD_SIZE_MAX,
     id::TargetId,
-    rpc::{
-        BulkIndex,
-        storage::{ReadChunks, ReadItem, ReadMode, ReadRequest},
-    },
+    rpc::storage::ReadMode,
     status::{Status, StatusCode},
     target::PublicState,
+    version::ChunkVersion,
 };
 
+use super::shards::{self, Member};
 use crate::{
     metrics,
     node::{Damage, Node},
-    replica::{
-        role::{Standing, address_of},
-        version::size_class,
-    },
+    replica::{role::Standing, version::size_class},
     target::{Target, View},
 };
 
@@ -103,8 +101,10 @@ async fn try_again(node: &Node) {
     while let Some(Damage { target, chunk }) = first() {
         if let Some(target) = node.target(target)
             && let Ok(engine) = target.disk.engine()
-            && matches!(engine.scrub_chunk(target.key(chunk)).await, Ok(Some(_)))
-            && try_once(node, &target, chunk).await.is_err()
+            && match engine.scrub_chunk(target.key(chunk)).await {
+                Ok(Some(_)) => try_once(node, &target, chunk).await.is_err(),
+                _ => is_inconsistent(node, &target, chunk).await,
+            }
         {
             node.unrepaired.lock().rotate_left(1);
             return;
@@ -140,11 +140,50 @@ async fn try_once(node: &Node, target: &Target, chunk: ChunkId) -> Result<(), St
             _ => ReadMode::Stored,
         };
         match fetch(node, &view, other.id, mode, &meta).await {
-            Ok(content) => return put(target, &view, &meta, content).await,
+            Ok(content) => {
+                return put(target, &view, chunk, meta.commit_version, meta.tag, content).await;
+            }
             Err(status) => last = status,
         }
     }
-    Err(last)
+    let Some(member) = Member::of(node, &view.chain) else {
+        return Err(last);
+    };
+    // The checksum shows whether the result is right.
+    let content = member.reproduce(&meta, meta.length, 0).await?;
+    let gone = || {
+        Status::new(
+            StatusCode::ChunkCorrupt,
+            "too few other members have the stripe",
+        )
+    };
+    put(
+        target,
+        &view,
+        chunk,
+        meta.commit_version,
+        meta.tag,
+        content.ok_or_else(gone)?,
+    )
+    .await
+}
+
+/// Whether a shard contradicts the others of its stripe (protocol EC9).
+async fn is_inconsistent(node: &Node, target: &Target, chunk: ChunkId) -> bool {
+    let meta = target
+        .disk
+        .engine()
+        .ok()
+        .and_then(|engine| engine.get(target.key(chunk)).ok()?);
+    let Some((member, meta)) =
+        Member::of(node, &target.view().chain).zip(meta.filter(|it| it.exists))
+    else {
+        return false;
+    };
+    let reproduced = member
+        .reproduce(&meta, SHARD_SIZE_MAX, member.group.code.parity.into())
+        .await;
+    reproduced.is_err_and(|status| status.code == StatusCode::DataLost)
 }
 
 /// Fetches the whole chunk from another target, at the version that is committed here.
@@ -155,77 +194,37 @@ async fn fetch(
     mode: ReadMode,
     meta: &ChunkMeta,
 ) -> Result<SharedBuf, Status> {
-    let address = address_of(&node.routing.current(), other)?;
-    let item = ReadItem {
-        chain: view.chain.id,
-        chain_version: view.chain.version,
-        target: other,
-        chunk: meta.id,
-        offset: 0,
-        length: meta.length,
-        destination: BulkIndex(0),
-        destination_offset: 0,
-        capability: None,
-    };
-    let request = ReadRequest {
-        reads: vec![item],
-        mode,
-    };
-    let length = meta.length as usize;
-    let bulk = Bulk {
-        destinations: vec![node.endpoint.buffers().allocate(length)],
-        ..Bulk::default()
-    };
-    let (caller, deadline) = (node.caller(), node.env.now() + LIMIT);
-    let call = node
-        .endpoint
-        .call::<ReadChunks>(&address, &caller, &request, bulk, deadline);
-    let mut reply = call.await;
-    let done = reply.result?.results.pop();
-    let done = done.unwrap_or_else(|| Err(Status::new(StatusCode::Malformed, "no result")))?;
-    let content = reply
-        .destinations
-        .pop()
-        .map(common::buf::RegisteredBuf::freeze);
-    let content = content.filter(|content| content.len() == length);
-    match content {
-        Some(content)
-            if done.commit_version == meta.commit_version
-                && Checksum::of(&content) == meta.checksum =>
-        {
-            Ok(content)
-        }
-        _ => {
-            let why = format!("target {other} has another version of chunk {}", meta.id);
-            Err(Status::new(StatusCode::VersionGone, why))
-        }
+    let (done, content) =
+        shards::read(node, &view.chain, other, mode, meta.id, meta.length).await?;
+    if done.commit_version != meta.commit_version || Checksum::of(&content) != meta.checksum {
+        let why = format!("target {other} has another version of chunk {}", meta.id);
+        return Err(Status::new(StatusCode::VersionGone, why));
     }
+    Ok(content.freeze())
 }
 
-/// Writes the same version once more, to a new position.
-async fn put(
+/// Writes a version of a chunk to a new position, and commits it here. The caller holds the chunk lock.
+pub(super) async fn put(
     target: &Target,
     view: &View,
-    meta: &ChunkMeta,
+    chunk: ChunkId,
+    version: ChunkVersion,
+    tag: Option<UpdateTag>,
     content: SharedBuf,
 ) -> Result<(), Status> {
-    let engine = target.disk.engine()?;
-    let key = target.key(meta.id);
+    let (engine, key) = (target.disk.engine()?, target.key(chunk));
+    let length = u32::try_from(content.len()).unwrap_or(u32::MAX);
     let request = UpdateRequest {
         key,
-        chunk_size: size_class(meta.length),
-        change: Change::Replace {
-            length: meta.length,
-        },
-        update_version: meta.commit_version,
+        chunk_size: size_class(length),
+        change: Change::Replace { length },
+        update_version: version,
         chain_version: view.chain.version,
-        tag: meta.tag,
+        tag,
+        payload_checksum: Checksum::of(&content),
         payload: Some(content),
-        payload_checksum: meta.checksum,
     };
     engine.update(request).await?;
-    engine
-        .commit(key, meta.commit_version, view.chain.version)
-        .await?;
+    engine.commit(key, version, view.chain.version).await?;
     Ok(())
 }

@@ -23,7 +23,7 @@ use common::{
     worker::{Next, Worker},
 };
 use engine::{ChunkKey, Engine, ScrubBudget, ScrubDamage, Scrubbed};
-use types::{id::DiskIndex, status::Status};
+use types::{chain::Chain, id::DiskIndex, status::Status};
 
 use crate::{
     disk::Disk,
@@ -166,14 +166,15 @@ impl Scrubber {
         }
     }
 
-    /// Asks for the repair of a damaged chunk, if its chain has another target.
+    /// Asks for the repair of a damaged chunk, if its chain has another target or is in a group.
     fn found(&mut self, damage: ScrubDamage) {
         metrics::scrub_damaged(self.index);
         self.count(|counts| counts.damaged += 1);
         let ScrubDamage { key, error } = damage;
         let status = Status::from(error);
         let target = self.node.target(key.target);
-        match target.filter(|target| target.view().chain.targets.len() > 1) {
+        let has_others = |chain: &Chain| chain.targets.len() > 1 || chain.group().is_some();
+        match target.filter(|target| has_others(&target.view().chain)) {
             Some(target) => {
                 self.node.report_damage(&target, key.chunk, &status);
                 self.repairing.insert(key);

@@ -170,6 +170,22 @@ pub(crate) async fn check_chunks(
     Ok(CheckChunksReply { page, damaged })
 }
 
+/// A page of the shards of a member of a group, for another member (protocol EC8).
+///
+/// # Errors
+/// When this is not the head.
+pub(crate) async fn list_shards(
+    node: &Node,
+    request: &ListChunksRequest,
+    deadline: Instant,
+) -> Result<ListChunksReply, Status> {
+    let target = as_head(node, request.chain, request.chain_version, deadline).await?;
+    let limit = (request.limit as usize).clamp(1, LIMIT_MAX);
+    let chunks = target.disk.engine()?.list(target.id, request.from, limit)?;
+    let next = next_page(&chunks, limit);
+    Ok(ListChunksReply { chunks, next })
+}
+
 /// The targets on the disks that work.
 pub(crate) fn list_targets(node: &Node) -> Vec<(DiskIndex, TargetId)> {
     let mut all = Vec::new();

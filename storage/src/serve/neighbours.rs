@@ -16,7 +16,7 @@ use crate::{node::Node, replica::role::Refusal};
 pub(crate) enum Sender {
     /// That of the target directly before this node's.
     Predecessor,
-    /// That of any target of the chain.
+    /// That of any target of the chain, or of its group.
     Member,
 }
 
@@ -54,11 +54,15 @@ pub(crate) async fn check(
             let before = view.chain.predecessor(target.id);
             before.is_some_and(|before| is_senders(before.id))
         }
-        Sender::Member => view
-            .chain
-            .targets
-            .iter()
-            .any(|member| is_senders(member.id)),
+        Sender::Member => {
+            let group = view
+                .chain
+                .group()
+                .into_iter()
+                .flat_map(|group| group.members(&map));
+            let mut targets = group.chain([&*view.chain]).flat_map(|chain| &chain.targets);
+            targets.any(|member| is_senders(member.id))
+        }
     };
     let refusal = || Refusal::OtherSender { chain }.status(view.routing);
     is_allowed.then_some(()).ok_or_else(refusal)

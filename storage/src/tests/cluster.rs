@@ -211,6 +211,7 @@ impl Cluster {
             endpoint: endpoint.clone(),
             routing,
             polling: common::env::Polling::default(),
+            scrub_interval: None,
         }));
         node.set_disks(vec![Arc::new(Disk::new(opened, self.limits))]);
         node.lease.renew(self.env.now(), Duration::from_secs(3600));

@@ -78,6 +78,7 @@ messages! {
     manager::AddManager, manager::RemoveManager, manager::TakeVersion,
     manager::StartJob, manager::ChangeJobs, manager::PlanRebalance, manager::GetOverview,
     manager::SendReport, manager::ChangeSetting, manager::ListSettings, manager::ReportUnreachable,
+    meta::SetConversion, meta::GetConversion, manager::CreateGroups, storage::ListShards, mover::Encode,
     storage::GetDiskUse;
     Caller, Status, Extensions,
 }

@@ -1,5 +1,6 @@
 //! The rules that every run must obey, one file for each.
 
+pub(crate) mod archive;
 pub mod chain_invariants;
 pub mod linearizable;
 pub mod replicas_equal;

@@ -1,5 +1,6 @@
 //! Faults of metadata servers at moments that random faults rarely hit, with clusters that are healthy otherwise (protocol LE5, MS7 and MS9).
 
+pub mod coded;
 pub mod layers;
 
 use std::time::Duration;

@@ -292,9 +292,16 @@ impl Faults {
                 .filter_map(|target| map.targets.get(&target.id));
             nodes.map(|target| target.node.0).any(|id| id == node)
         };
-        let chains = map.chains.values().filter(|chain| mine(chain));
+        // Each member of a group needs the others.
+        let chains = map
+            .chains
+            .values()
+            .filter(|chain| mine(chain) || chain.group().is_some());
         let replaceable = chains.clone().all(|chain| {
-            let others = chain.targets.len() > 1;
+            // Without an operator, the managers wait for minutes until they rebuild a member.
+            let others = chain
+                .group()
+                .map_or(chain.targets.len() > 1, |_| world.scenario.has_operator());
             let whole = chain.targets.iter().all(|target| target.state == Serving);
             let before = self.replaced_at.get(&chain.id);
             others && whole && before.is_none_or(|before| chain.version > *before)
@@ -307,7 +314,9 @@ impl Faults {
         if !replaceable || others_away || !all_ready {
             return Ok(());
         }
-        let versions = chains.map(|chain| (chain.id, chain.version));
+        let versions = chains
+            .filter(|chain| mine(chain))
+            .map(|chain| (chain.id, chain.version));
         self.replaced_at.extend(versions);
         world
             .context

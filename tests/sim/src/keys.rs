@@ -37,7 +37,8 @@ pub(crate) fn first_list(scenario: &Scenario) -> BTreeMap<String, FirstPrincipal
         | Load::Pauses
         | Load::Servers
         | Load::Chains
-        | Load::Snapshots => entries.extend((0..scenario.metadata_servers).map(|number| {
+        | Load::Snapshots
+        | Load::Coded => entries.extend((0..scenario.metadata_servers).map(|number| {
             (
                 format!("meta-{number}"),
                 Role::Meta,

@@ -33,6 +33,8 @@ use crate::{
 
 /// The table that contains all chains.
 pub const TABLE: ChainTableId = ChainTableId(1);
+/// The table with groups, if the scenario has one.
+pub(crate) const CODED_TABLE: ChainTableId = ChainTableId(2);
 /// The size of all chunks.
 pub(crate) const CHUNK_SIZE: u32 = 128 << 10;
 /// The file of the first chunk. Each chunk is in a file of its own.
@@ -208,7 +210,7 @@ impl SimClient {
         Ok(())
     }
 
-    fn mount(&self) -> &Mount {
+    pub(crate) fn mount(&self) -> &Mount {
         self.mount.as_ref().expect("the client uses files")
     }
 

@@ -39,6 +39,8 @@ penstock-sim [OPTIONS]
   --servers    short runs with three metadata servers on FoundationDB, which hang, die and are cut off
   --chains     short runs with two metadata servers whose namespace is on the chains
   --snapshots  short runs with files, of which snapshots and clones are taken
+  --coded      the same with erasure coding, and with larger files that are checked byte by byte
+  --rebuild N  no other faults: print what it takes to rebuild one of N nodes with the code 8+3
   --scaling    no faults: print how many files 1 to 16 metadata servers create on FoundationDB
   --large N D  print what large events cost the managers of N nodes with D disks each, and 1,000 clients
   --log        print the whole log of each seed that breaks a rule
@@ -55,6 +57,7 @@ fn all_mistakes() -> impl Iterator<Item = &'static str> {
         .chain(sim::LENDING_MISTAKES)
         .chain(sim::CHAIN_MISTAKES)
         .chain(sim::LAYER_MISTAKES)
+        .chain(sim::CODE_MISTAKES)
         .chain(sim::RARE_MISTAKES)
 }
 
@@ -99,7 +102,8 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Option<Options>,
             "--first" => &mut options.first,
             "--seeds" => &mut options.seeds,
             "--threads" => &mut options.threads,
-            "--files" | "--access" | "--pauses" | "--servers" | "--chains" | "--snapshots" => {
+            "--files" | "--access" | "--pauses" | "--servers" | "--chains" | "--snapshots"
+            | "--coded" => {
                 let mut loads = [
                     Load::Files,
                     Load::Access,
@@ -107,6 +111,7 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Option<Options>,
                     Load::Servers,
                     Load::Chains,
                     Load::Snapshots,
+                    Load::Coded,
                 ]
                 .into_iter();
                 options.load = loads
@@ -266,6 +271,15 @@ fn scaling() -> Result<(), String> {
 }
 
 /// Prints one line for each event.
+fn rebuild(nodes: Option<&String>) -> Result<(), String> {
+    let nodes = nodes
+        .and_then(|it| it.parse().ok())
+        .filter(|it| (12..=1000).contains(it));
+    let nodes = nodes.ok_or("--rebuild needs a number of nodes from 12 to 1000")?;
+    println!("{:#?}", sim::directed::coded::rebuild(nodes)?);
+    Ok(())
+}
+
 fn large(numbers: &[String]) -> Result<(), String> {
     let parsed = |nodes: &String, disks: &String| nodes.parse().ok().zip(disks.parse().ok());
     let size = numbers
@@ -304,6 +318,7 @@ fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let measured = match arguments.first().map(String::as_str) {
         Some("--scaling") => Some(scaling()),
+        Some("--rebuild") => Some(rebuild(arguments.get(1))),
         Some("--large") => Some(large(&arguments[1..])),
         _ => None,
     };

@@ -149,6 +149,7 @@ impl Metadata {
             stripe_size: self.stripe_size,
             mark_ms: self.mark_ms,
             cleanup_delay_s: 2,
+            coded_bytes_min: 1,
             kv: match self.database.is_some() {
                 true => KvKind::Fdb,
                 false => KvKind::Embedded,

@@ -136,7 +136,8 @@ async fn until_idle(world: &World) -> Result<(), String> {
             .values()
             .flat_map(|chain| chain.serving())
             .collect();
-        let wanted = (world.scenario.chains * world.scenario.replicas) as usize;
+        let wanted =
+            (world.scenario.chains * world.scenario.replicas) as usize + world.scenario.members();
         if jobs.is_empty()
             && stored == serving
             && (serving.len(), map.targets.len()) == (wanted, wanted)
@@ -151,6 +152,24 @@ async fn until_idle(world: &World) -> Result<(), String> {
         }
         env.sleep(LOOK_EVERY).await;
     }
+}
+
+/// Ends a pause of the jobs if there are groups, because a member on a replaced disk is rebuilt by a job.
+///
+/// # Errors
+/// If the managers do not answer.
+pub(crate) async fn allow_rebuilds(world: &World) -> Result<(), String> {
+    let scenario = &world.scenario;
+    if !scenario.has_operator() || scenario.groups.is_none() {
+        return Ok(());
+    }
+    // The last command may still be on its way.
+    world
+        .context
+        .env
+        .sleep(scenario.links.again_max + LOOK_EVERY)
+        .await;
+    ask::<ChangeJobs>(world, &JobChange::Resume(None)).await
 }
 
 /// Ends what the operator has begun. Then takes a node away, if the others are enough.
@@ -177,7 +196,7 @@ pub(crate) async fn finish(world: &mut World) -> Result<(), String> {
     if scenario.operator == Operator::Undisturbed {
         leave_last(world).await?;
     }
-    if scenario.storage > scenario.replicas {
+    if scenario.storage > scenario.nodes_needed() {
         let index = usize::try_from(env.random_below(scenario.storage.into())).unwrap_or(0);
         let node = NodeId(world.hosts[index].id());
         // With two replicas, the other one may just be rotating.
@@ -269,8 +288,8 @@ pub(crate) fn check_replicas(
     before: &RoutingInfo,
     after: &RoutingInfo,
 ) -> Vec<String> {
-    let wanted = scenario.replicas as usize;
     let broken = after.chains.values().filter_map(|chain| {
+        let wanted = chain.group().map_or(scenario.replicas as usize, |_| 1);
         let (count, serving) = (chain.targets.len(), chain.serving().count());
         let served = before
             .chains

@@ -13,7 +13,7 @@ use types::{checksum::Checksum, routing::RoutingInfo};
 
 use crate::load::snapshots::Snapshots;
 use crate::{
-    checks::{chain_invariants, linearizable, replicas_equal},
+    checks::{archive::Archive, chain_invariants, linearizable, replicas_equal},
     context::Context,
     faults::Faults,
     history::{Action, CELLS},
@@ -172,6 +172,17 @@ pub const LAYER_MISTAKES: [&str; 14] = [
     "buffer-without-top",
 ];
 
+/// The same for erasure coding. `directed::coded` finds them.
+///
+/// - `missing-shard-is-hole`: a client reads zeros for a shard that its member lacks (EC5).
+/// - `give-up-replicas-early`: a coded layer replaces the replicas although not all of its shards are stored (RW3).
+/// - `rebuild-from-stale-member`: a rebuild ends although too few other members serve to show all stripes (EC8).
+pub const CODE_MISTAKES: [&str; 3] = [
+    "missing-shard-is-hole",
+    "give-up-replicas-early",
+    "rebuild-from-stale-member",
+];
+
 /// Old faults that only one of hundreds or thousands of seeds shows.
 ///
 /// - `resync-old-target`: the old target of a move is resynced and serves again before it is removed (OP3).
@@ -290,7 +301,8 @@ async fn judge(seed: u64, env: &Env, scenario: Scenario) -> Report {
         | Load::Pauses
         | Load::Servers
         | Load::Chains
-        | Load::Snapshots => {
+        | Load::Snapshots
+        | Load::Coded => {
             let raced = races::files(chunks.end);
             linearizable::check_files(&context.history, chunks.chain(raced))
         }
@@ -329,7 +341,8 @@ async fn live(world: &mut World, faults: &mut Faults) -> Result<(), String> {
         };
         clients.push((world.context.env).spawn("sim-races", races.run()));
     }
-    if world.scenario.load == Load::Snapshots {
+    let archive = Archive::start(world, stop.signal()).await?;
+    if world.scenario.load.has_snapshots() {
         let snapshots = Snapshots {
             context: world.context.clone(),
             clients: world.clients.clone(),
@@ -351,6 +364,7 @@ async fn live(world: &mut World, faults: &mut Faults) -> Result<(), String> {
     if let Some(intruder) = intruder {
         let _ended = intruder.join().await;
     }
+    operator::allow_rebuilds(world).await?;
     world.wait_until_recovered().await?;
     operator::finish(world).await?;
     stop.trigger();
@@ -360,11 +374,14 @@ async fn live(world: &mut World, faults: &mut Faults) -> Result<(), String> {
         }
     };
     let limit = match world.scenario.load {
-        Load::Snapshots => FINISH_LIMIT + NEXT_PAUSE_MAX,
+        Load::Snapshots | Load::Coded => FINISH_LIMIT + NEXT_PAUSE_MAX,
         _ => FINISH_LIMIT,
     };
     let finished = world.context.env.timeout(limit, finished).await;
     finished.map_err(|_| format!("clients are not done {limit:?} after the repair"))?;
+    if let Some(archive) = archive {
+        Archive::finish(archive, world, limit).await?;
+    }
     prove(world).await?;
     // The managers may learn only now about events before the end of the faults.
     world.wait_until_recovered().await

@@ -5,6 +5,7 @@ use std::time::Duration;
 use common::env::Env;
 use mgmtd::JobSettings;
 use net::LinkFaults;
+use types::code::Code;
 
 /// What the clients use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,11 +24,17 @@ pub enum Load {
     Chains,
     /// Files in a small cluster, of which snapshots and clones are taken all the time.
     Snapshots,
+    /// The same with groups, on which these files and larger ones are coded all the time.
+    Coded,
 }
 
 impl Load {
     pub(crate) fn has_files(self) -> bool {
         self != Self::Chunks
+    }
+
+    pub(crate) fn has_snapshots(self) -> bool {
+        matches!(self, Self::Snapshots | Self::Coded)
     }
 }
 
@@ -91,6 +98,8 @@ pub struct Scenario {
     pub changes_replicas: bool,
     /// The number of racks; 0 if the nodes name none.
     pub racks: u32,
+    /// The code of the second table, and the number of its groups.
+    pub groups: Option<(Code, u32)>,
 }
 
 impl Scenario {
@@ -138,10 +147,12 @@ impl Scenario {
             operator: Operator::Absent,
             changes_replicas: false,
             racks: 0,
+            groups: None,
         }
         .with_files(env)
         .with_operator(env)
         .shortened()
+        .with_groups(env)
     }
 
     /// One of each, without faults and clients.
@@ -187,9 +198,9 @@ impl Scenario {
                 (self.replicas, self.chains.min(2), 2, 3);
             self.trouble /= 3;
         }
-        if self.load == Load::Snapshots {
+        if self.load.has_snapshots() {
             // One run in twelve keeps its large cluster, in which an operator moves chains.
-            if self.managers == 1 || !self.has_operator() {
+            if self.load == Load::Snapshots && (self.managers == 1 || !self.has_operator()) {
                 (self.operator, self.managers, self.replicas) =
                     (Operator::Absent, 1, self.replicas.min(3));
                 self.storage = self.replicas;
@@ -202,6 +213,41 @@ impl Scenario {
             (self.clients, self.managers, self.closes_early) = (2, 1, true);
         }
         self
+    }
+
+    fn with_groups(mut self, env: &Env) -> Self {
+        if self.load != Load::Coded {
+            return self;
+        }
+        let one_more = || u8::from(env.random_below(2) == 0);
+        let code = Code {
+            data: 2 + one_more(),
+            parity: 1 + one_more(),
+        };
+        (self.groups, self.storage) = (
+            Some((code, 1 + u32::from(one_more()))),
+            u32::from(code.data + code.parity + one_more()),
+        );
+        (self.replicas, self.changes_replicas) = (self.replicas.min(3), false);
+        // Only with an operator, members are rebuilt within seconds.
+        if !self.closes_early && !self.has_operator() {
+            self.operator = Operator::DuringFaults;
+        }
+        self
+    }
+
+    /// The chains that are members of groups.
+    pub(crate) fn members(&self) -> usize {
+        self.groups
+            .map_or(0, |(code, count)| code.width() * count as usize)
+    }
+
+    /// The storage nodes that chains and groups need.
+    pub(crate) fn nodes_needed(&self) -> u32 {
+        self.replicas.max(
+            self.groups
+                .map_or(0, |(code, _)| (code.data + code.parity).into()),
+        )
     }
 
     fn with_operator(mut self, env: &Env) -> Self {

@@ -11,7 +11,10 @@ use tempfile::TempDir;
 use types::{
     node::NodeKind,
     routing::RoutingInfo,
-    rpc::mgmtd::{CreateChains, CreateChainsRequest, WatchRouting, WatchRoutingRequest},
+    rpc::mgmtd::{
+        CreateChains, CreateChainsRequest, CreateGroups, CreateGroupsRequest, WatchRouting,
+        WatchRoutingRequest,
+    },
     status::Status,
     target::PublicState,
     version::{ChainTableVersion, RoutingVersion},
@@ -23,7 +26,7 @@ use crate::{
     host::Host,
     intruder::Intruder,
     keys::OPERATOR,
-    load::{Placement, SimClient, TABLE, view_of},
+    load::{CODED_TABLE, Placement, SimClient, TABLE, view_of},
     manager::{self, Manager},
     metadata::Metadata,
     scenario::{Load, Scenario},
@@ -129,7 +132,7 @@ impl World {
             };
             world.clients.push(client);
         }
-        if world.scenario.load == Load::Snapshots {
+        if world.scenario.load.has_snapshots() {
             let prepared = snapshots::prepare(&mut world.clients).await;
             prepared.map_err(|status| format!("no directory for the files: {status}"))?;
         }
@@ -148,7 +151,7 @@ impl World {
             _ => Metadata::several(&self.context, count, self.directory()),
         };
         for metadata in &mut self.metadata {
-            if self.scenario.load == Load::Snapshots {
+            if self.scenario.load.has_snapshots() {
                 metadata.chunk_size = snapshots::CHUNK_SIZE;
                 metadata.stripe_size = self.scenario.chains;
             }
@@ -183,6 +186,15 @@ impl World {
         };
         let made = self.mgmtd.call::<CreateChains>(&request, deadline).await;
         let reply = made.map_err(|status| format!("the managers made no chains: {status}"))?;
+        if let Some((code, count)) = self.scenario.groups {
+            let request = CreateGroupsRequest {
+                table: CODED_TABLE,
+                count,
+                code,
+            };
+            let made = self.mgmtd.call::<CreateGroups>(&request, deadline).await;
+            made.map_err(|status| format!("the managers made no groups: {status}"))?;
+        }
         Ok(reply.version)
     }
 
@@ -222,7 +234,7 @@ impl World {
             let asked = self.ask_for_map(deadline).await;
             let map = asked.map_err(|status| format!("the managers tell no map: {status}"))?;
             missing = not_serving(&map);
-            if map.chains.len() != self.scenario.chains as usize {
+            if map.chains.len() != self.scenario.chains as usize + self.scenario.members() {
                 missing.push(format!("{} chains", map.chains.len()));
             }
             self.routing.offer(map);

@@ -1,5 +1,6 @@
 //! Tests of the simulation itself. To run many seeds: `cargo run --release -p penstock-sim -- --seeds N`.
 
+mod coded;
 mod scaling;
 
 use common::testing::by_effort;
@@ -13,6 +14,7 @@ fn the_same_seed_gives_the_same_log_twice() {
         (Load::Servers, 1..=2),
         (Load::Chains, 1..=2),
         (Load::Snapshots, 1..=2),
+        (Load::Coded, 1..=2),
     ] {
         for seed in seeds {
             let (first, second) = (sim::run(seed, load), sim::run(seed, load));

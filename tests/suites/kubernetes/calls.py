@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from plugin import EPHEMERAL, GIB, MIB, MULTI_NODE_READER_ONLY, Refused, capability, refused
-from suite import run, until
+from suite import PROGRAM, run, until
 from world import Node, World, fails_with
 
 INVALID = "INVALID_ARGUMENT"
@@ -143,6 +143,20 @@ def test_a_claim_and_its_removal_survive_a_crash_of_the_metadata_server(world):
         assert (world.top / "claims/durable").exists() == exists
 
 
+def test_a_claim_gets_the_table_of_its_storage_class(world):
+    def shown(name):
+        return run(PROGRAM, "fileset", "show", world.top / "claims" / name)
+
+    for _ in range(2):
+        world.csi.create("cold", parameters={"table": "1"})
+        assert "unchanged for 1 h 0 min" in shown("cold")
+    world.csi.create("warm")
+    refused("ALREADY_EXISTS", "warm", world.csi.create, "warm", parameters={"table": "1"})
+    assert "unchanged" not in shown("warm")
+    refused(INVALID, "no chain table 9", world.csi.create, "nowhere", parameters={"table": "9"})
+    assert not (world.top / "claims/nowhere").exists()
+
+
 def test_bad_requests_to_the_controller(world):
     csi = world.csi
     refused(INVALID, "name", csi.create, "")
@@ -156,7 +170,14 @@ def test_bad_requests_to_the_controller(world):
         ('"sync" is unknown; allowed are ro, noexec', capability(mount_flags=["sync"])),
     ]:
         refused(INVALID, words, csi.create, "x", volume_capabilities=[capability(), wrong])
-    for words, parameters in [("allowed are mode", {"color": "red"}), ("octal", {"mode": "9"}), ("size", {"bytesPerFile": "0"}), ("true", {"cache": "1"})]:
+    for words, parameters in [
+        ("allowed are mode", {"color": "red"}),
+        ("octal", {"mode": "9"}),
+        ("size", {"bytesPerFile": "0"}),
+        ("true", {"cache": "1"}),
+        ("number of a chain table", {"table": "cold"}),
+        ("files of a cache", {"table": "1", "cache": "true"}),
+    ]:
         refused(INVALID, words, csi.create, "x", parameters=parameters)
     for sizes in [{"required_bytes": -1}, {"limit_bytes": -1}, {"required_bytes": 2, "limit_bytes": 1}]:
         refused(INVALID, "capacity_range", csi.create, "x", capacity_range=sizes)

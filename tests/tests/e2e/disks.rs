@@ -74,7 +74,7 @@ fn start_ailing(cluster: &Cluster) {
     assert_eq!(ended.code, Some(1), "{}", ended.stdout);
 }
 
-fn init(cluster: &Cluster, dir: &Path, more: &[&str]) {
+pub(super) fn init(cluster: &Cluster, dir: &Path, more: &[&str]) {
     let dir = dir.display().to_string();
     let args = [&["admin", "disk", "init", &dir], more].concat();
     cluster.command(&args).expect_ok("disk init");

@@ -5,7 +5,7 @@ mod death;
 mod hostile;
 mod random_deaths;
 mod survival;
-mod zero_copy;
+pub(super) mod zero_copy;
 
 use std::{
     fs::{self, File},

@@ -15,7 +15,7 @@ const PAGE: &str = include_str!("../../../docs/use/snapshots.md");
 const SMALL: [&str; 4] = ["--storage", "1", "--replicas", "1"];
 
 /// A cluster that frees space at once, and whose sessions end soon.
-fn impatient(options: &[&str]) -> Cluster {
+pub(super) fn impatient(options: &[&str]) -> Cluster {
     let cluster = Cluster::up(options);
     for (service, key, value) in [
         ("meta-1", "cleanup_delay_s", "1"),
@@ -28,7 +28,7 @@ fn impatient(options: &[&str]) -> Cluster {
     cluster
 }
 
-fn run_script(cluster: &Cluster, script: &str) {
+pub(super) fn run_script(cluster: &Cluster, script: &str) {
     let second = SecondMount::new(cluster);
     let mut python = Command::new("python3");
     python.arg("-B").arg(
@@ -49,7 +49,7 @@ fn run_script(cluster: &Cluster, script: &str) {
 }
 
 /// Returns the number of chunks.
-fn check(cluster: &Cluster) -> u64 {
+pub(super) fn check(cluster: &Cluster) -> u64 {
     cluster.wait_all_serving();
     let report = cluster
         .command(&["admin", "check", "--json"])
@@ -60,7 +60,7 @@ fn check(cluster: &Cluster) -> u64 {
     report["chunks"].as_u64().expect("it counts chunks")
 }
 
-fn until_chunks(cluster: &Cluster, most: u64) {
+pub(super) fn until_chunks(cluster: &Cluster, most: u64) {
     wait::until(
         "the space to be freed",
         Duration::from_secs(90),
@@ -71,7 +71,7 @@ fn until_chunks(cluster: &Cluster, most: u64) {
     );
 }
 
-fn shell(directory: &Path, script: &str) -> String {
+pub(super) fn shell(directory: &Path, script: &str) -> String {
     let program = binary::path();
     let programs = format!(
         "{}:/usr/bin:/bin",
@@ -87,12 +87,10 @@ fn shell(directory: &Path, script: &str) -> String {
 }
 
 /// The lines with a prompt are run. Each other line of such a block must be printed, except for the parts that are `...`.
-#[test]
-fn the_commands_of_the_page_work() {
-    let cluster = Cluster::up(&SMALL);
+pub(super) fn run_page(cluster: &Cluster, page: &str) {
     let mount = cluster.mount().display().to_string();
     let blocks = Vec::from_iter(
-        PAGE.split("```console\n")
+        page.split("```console\n")
             .skip(1)
             .filter_map(|it| it.split("```").next()),
     );
@@ -100,9 +98,12 @@ fn the_commands_of_the_page_work() {
     for block in blocks.into_iter().map(|it| it.replace("/mnt", &mount)) {
         let (commands, expected): (Vec<_>, Vec<_>) =
             block.lines().partition(|line| line.starts_with("$ "));
+        let (file, data) = (cluster.dir().join("cluster.toml"), cluster.dir());
+        let script = Vec::from_iter(commands.iter().map(|it| &it[2..])).join("\n");
+        let script = format!("export PENSTOCK_CLUSTER={}\n{script}", file.display());
         let printed = shell(
             &cluster.mount(),
-            &Vec::from_iter(commands.iter().map(|it| &it[2..])).join("\n"),
+            &script.replace("/tmp/ec", &data.display().to_string()),
         );
         for line in expected {
             let is_shown = |shown: &str| line.split("...").all(|part| shown.contains(part.trim()));
@@ -112,7 +113,12 @@ fn the_commands_of_the_page_work() {
             );
         }
     }
-    check(&cluster);
+    check(cluster);
+}
+
+#[test]
+fn the_commands_of_the_page_work() {
+    run_page(&Cluster::up(&SMALL), PAGE);
 }
 
 #[test]

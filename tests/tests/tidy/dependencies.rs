@@ -12,7 +12,7 @@ use super::files;
 
 /// For each crate, the crates of this workspace that it may use. All crates may use `types` and `common`, except these
 /// two themselves.
-const ALLOWED: [(&str, &[&str]); 34] = [
+const ALLOWED: [(&str, &[&str]); 35] = [
     ("types", &[]),
     // Memory that is shared with other processes. `ring` uses it too.
     ("mapping", &[]),
@@ -24,6 +24,8 @@ const ALLOWED: [(&str, &[&str]); 34] = [
     ("measure", &["types", "common"]),
     // Checks the journals of fjall, for the two crates that use fjall.
     ("journal", &["common"]),
+    // Reed-Solomon codes, for those who read, write and rebuild shards.
+    ("erasure", &["types"]),
     ("kv", &["common", "journal"]),
     // They need the client library of FoundationDB. No other program may link them.
     ("kv-fdb", &["common", "kv"]),
@@ -38,7 +40,7 @@ const ALLOWED: [(&str, &[&str]); 34] = [
     ("engine", &["types", "common", "journal"]),
     (
         "client",
-        &["types", "common", "net", "discovery", "handover"],
+        &["types", "common", "net", "discovery", "handover", "erasure"],
     ),
     // Files, directories and locks. No server knows them.
     (
@@ -47,7 +49,15 @@ const ALLOWED: [(&str, &[&str]); 34] = [
     ),
     (
         "storage",
-        &["types", "common", "engine", "discovery", "net", "role"],
+        &[
+            "types",
+            "common",
+            "engine",
+            "discovery",
+            "net",
+            "role",
+            "erasure",
+        ],
     ),
     (
         "meta",

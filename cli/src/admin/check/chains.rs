@@ -42,6 +42,8 @@ pub(super) struct Found {
     pub(super) unchecked: BTreeSet<ChainId>,
     /// For each file: the bytes of its chunks, and where the last one ends.
     pub(super) held: BTreeMap<InodeId, (u64, u64)>,
+    /// The number of shards of each coded layer.
+    pub(super) shards: BTreeMap<InodeId, u64>,
     /// Inodes that the namespace has no file for, with their chains.
     pub(super) unknown: BTreeMap<InodeId, BTreeSet<ChainId>>,
     pub(super) outside: BTreeMap<InodeId, Vec<(ChainId, u32)>>,
@@ -52,9 +54,11 @@ pub(super) struct Found {
 impl Found {
     /// Whether all chains of a file have answered.
     pub(super) fn has_all_of(&self, map: &RoutingInfo, file: &File) -> bool {
-        let mut chains =
-            (0..file.layout.stripe_size).filter_map(|column| file.layout.chain_of(map, column));
-        !chains.any(|it| self.unchecked.contains(&it.id))
+        !file
+            .layout
+            .chains(map)
+            .iter()
+            .any(|it| self.unchecked.contains(it))
     }
 
     /// Counts a chunk that a chain has.
@@ -70,6 +74,7 @@ impl Found {
         match file {
             None if types::stored_namespace::owns(id.inode) => {}
             None => drop(self.unknown.entry(id.inode).or_default().insert(chain)),
+            Some(file) if file.layout.is_coded() => *self.shards.entry(id.inode).or_default() += 1,
             Some(file)
                 if file
                     .layout

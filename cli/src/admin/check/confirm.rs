@@ -6,10 +6,12 @@ use client::{Client, Layers};
 use meta::{backup::check::Subject, store::filesets::references::Holder};
 use types::{
     chunk::ChunkId,
+    code::Coding,
     id::{ChainId, ClientId, InodeId, ROOT_INODE},
+    layout::Layout,
     node::{NodeKind, NodeStatus},
     rpc::{
-        meta::{Correction, FileState, InodeRequest, InspectFile},
+        meta::{Correction, FileState, InodeRequest, InspectFile, IsLayerUsed},
         mgmtd::ListLeftovers,
         storage::ListTargets,
     },
@@ -60,6 +62,7 @@ pub(super) async fn check(
         .extend(of_files(client, files, &found).await?);
     add_marked(client, &mut report).await?;
     of_chunks(chains, &found, &mut report).await;
+    name_files(&first.layered, &mut report);
     let subjects = first
         .problems
         .subjects
@@ -95,6 +98,22 @@ pub(super) async fn check(
         report.kept = kept(cluster, first.kept).await?;
     }
     Ok(report)
+}
+
+/// A chunk has the id of its layer. Its finding gets a file with that layer instead, if possible a present one.
+fn name_files(layered: &BTreeMap<Holder, Layered>, report: &mut Report) {
+    let is_of_chunk =
+        |it: &&mut Problem| matches!(it.kind, Kind::DamagedChunk | Kind::ReplicasDiffer);
+    for problem in report.problems.iter_mut().filter(is_of_chunk) {
+        let holders = layered.iter().filter(|(_, it)| {
+            problem
+                .inode
+                .is_some_and(|layer| it.layers.contains(&layer))
+        });
+        if let Some((holder, _)) = holders.max_by_key(|(_, it)| it.is_present) {
+            problem.inode = Some(holder.inode);
+        }
+    }
 }
 
 fn path_of(scan: &Scan, inode: InodeId) -> String {
@@ -213,8 +232,21 @@ async fn of_layered(
         {
             continue;
         }
+        let coded = file
+            .layers
+            .last()
+            .and_then(|id| Some((*id, &layers.get(id)?.layout)))
+            .filter(|(_, it)| it.is_coded());
+        if let Some((layer, layout)) = coded {
+            report
+                .problems
+                .extend(of_coded(client, holder.inode, layer, layout, found).await?);
+        }
         let held = file.layers.iter().filter_map(|it| found.held.get(it));
-        let is_short = held.map(|(bytes, _)| bytes).sum::<u64>() < file.data;
+        let coded_bytes = coded
+            .and_then(|(_, it)| it.coding())
+            .map_or(0, |it| it.length);
+        let is_short = held.map(|(bytes, _)| bytes).sum::<u64>() + coded_bytes < file.data;
         // The sum says little if layers can hide chunks of others.
         if file.is_present && (is_short || file.layers.len() > 1) {
             report.problems.extend(of_file(client, holder.inode).await?);
@@ -223,6 +255,50 @@ async fn of_layered(
         }
     }
     Ok(short)
+}
+
+/// Whether a coded layer of a file lacks shards (protocol EC10).
+async fn of_coded(
+    client: &Client,
+    file: InodeId,
+    layer: InodeId,
+    layout: &Layout,
+    found: &Found,
+) -> Result<Option<Problem>, Status> {
+    let is_short = |it: &Coding| {
+        found.shards.get(&layer).copied().unwrap_or(0)
+            != u64::from(it.stripes()) * it.code.width() as u64
+    };
+    let Some(coding) = layout.coding().filter(is_short) else {
+        return Ok(None);
+    };
+    let missing = client.storage.missing_shards(layer, layout).await?;
+    // Its shards are removed only after its last reference.
+    if missing.is_empty() || !ask::<IsLayerUsed>(client, &InodeRequest { inode: layer }).await? {
+        return Ok(None);
+    }
+    let lost = missing
+        .values()
+        .filter(|it| **it > coding.code.parity.into())
+        .count();
+    let (kind, text) = match lost {
+        0 => (
+            Kind::MissingShards,
+            format!(
+                "{} of its {} stripes lack a shard, but can be decoded",
+                missing.len(),
+                coding.stripes()
+            ),
+        ),
+        _ => (
+            Kind::LostStripes,
+            format!(
+                "{lost} of its {} stripes have too few shards to be decoded",
+                coding.stripes()
+            ),
+        ),
+    };
+    Ok(Some(Problem::new(kind, Some(file), text, Cure::None)))
 }
 
 /// Those of these suspects that were the same before and after their chunks were listed.

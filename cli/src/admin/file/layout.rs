@@ -6,6 +6,7 @@ use serde::Serialize;
 use types::{
     id::{ChainId, ChainTableId, InodeId},
     inode::{FileKind, Inode, InodeData},
+    layer::Layer,
     layout::Layout,
     rpc::meta::{LayoutWish, SetLayout, SetLayoutRequest},
 };
@@ -27,6 +28,9 @@ struct Shown<'a> {
     layout: Option<ShownLayout>,
     /// The frozen layers of a file, the upper one first. Snapshots and clones may share them.
     frozen_layers: Vec<InodeId>,
+    /// The code of the lowest of them, like `8+3`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    code: Option<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -61,6 +65,12 @@ fn print(client: &Client, path: &str, inode: &Inode, json: bool) -> anyhow::Resu
         gid: inode.gid,
         nlink: inode.nlink,
         frozen_layers: inode.stack().frozen.iter().map(|it| it.id).collect(),
+        code: inode
+            .stack()
+            .frozen
+            .last()
+            .and_then(|it| it.layout.coding())
+            .map(|it| it.code.to_string()),
         layout: layout.map(|(layout, chains)| ShownLayout {
             table: layout.table,
             chunk_size: layout.chunk_size,
@@ -91,19 +101,26 @@ fn print(client: &Client, path: &str, inode: &Inode, json: bool) -> anyhow::Resu
         Some(layout) => out::say(&describe(layout)),
     }
     for layer in inode.stack().frozen {
-        let chains = Vec::from_iter(
-            chains(client, &layer.layout)
-                .iter()
-                .map(ToString::to_string),
-        );
-        out::say(&format!(
-            "frozen layer {}: up to byte {}, on the chains {}",
-            layer.id,
-            layer.limit,
-            chains.join(", ")
-        ));
+        out::say(&describe_layer(client, &layer));
     }
     Ok(())
+}
+
+fn describe_layer(
+    client: &Client,
+    Layer {
+        id, limit, layout, ..
+    }: &Layer,
+) -> String {
+    let chains = Vec::from_iter(chains(client, layout).iter().map(ToString::to_string)).join(", ");
+    let coding = layout.coding().map_or(String::new(), |it| {
+        format!(
+            " coded with {} in shards of {},",
+            it.code,
+            out::bytes(it.shard_size.into())
+        )
+    });
+    format!("frozen layer {id}: up to byte {limit},{coding} on the chains {chains}")
 }
 
 fn describe(layout: &ShownLayout) -> String {
@@ -127,10 +144,7 @@ fn describe(layout: &ShownLayout) -> String {
 }
 
 fn chains(client: &Client, layout: &Layout) -> Vec<ChainId> {
-    let map = client.routing.current();
-    let columns = 0..layout.stripe_size;
-    let chains = columns.filter_map(|column| layout.chain_of(&map, column));
-    chains.map(|chain| chain.id).collect()
+    layout.chains(&client.routing.current())
 }
 
 /// Sets the given parameters and keeps the others.

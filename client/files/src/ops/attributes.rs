@@ -51,7 +51,13 @@ impl FileSystem {
             false => self.ctx.chains_of(layout, &range),
         };
         let mut chains = chains.iter().filter_map(|id| map.chains.get(id));
+        let lowest = file.stack().frozen.pop();
         chains.all(|chain| chain.serving().next().is_some())
+            && lowest.is_none_or(|it| {
+                it.layout
+                    .groups(&map)
+                    .all(|group| group.spare(&map).is_some())
+            })
     }
 
     /// The attributes of an inode, as fstat(2) returns them, and since when they are known. With leases, they may come from the cache.

@@ -54,6 +54,8 @@ impl FileSystem {
                 SetFileset,
                 GetFileset,
                 RemoveFileset,
+                SetConversion,
+                GetConversion,
                 CreateSnapshot,
                 RemoveSnapshot,
                 ListSnapshots,

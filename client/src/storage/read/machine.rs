@@ -7,6 +7,8 @@
 //! | `answered` with bytes that differ from their checksum | The same replica is asked again, and verifies its disk |
 //! | `answered` with another failure | If no other replica is being asked: the next replica, or a pause after the last one |
 //! | `hedge` | A second replica is asked, into another buffer |
+//! | a data shard fails, is missing or is late | It is decoded from other shards, once before each pause (protocol EC6) |
+//! | `decoded` | The part ends, or pauses unless its shard may still answer |
 //! | `resume`, after a pause or with a capability | The part begins again, or fails |
 //! | `end_call` | Its parts are not asked for again |
 //!
@@ -25,6 +27,7 @@ use slab::Slab;
 use smallvec::SmallVec;
 use types::{
     capability::Capability,
+    chain::Chain,
     chunk::ChunkId,
     extension::Tag,
     id::{InodeId, NodeId, TargetId},
@@ -78,6 +81,63 @@ pub(super) struct Wanted {
     pub(super) layout: Layout,
     pub(super) chunk: ChunkRange,
     pub(super) position: Position,
+    pub(super) stored: Stored,
+}
+
+/// How the bytes of a part are stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Stored {
+    Replicas,
+    /// In the data shard with this number. The chunk is its stripe.
+    Shard(u8),
+    /// In a shard from which another one is decoded. It is asked only once.
+    Source(u8),
+}
+
+impl Wanted {
+    /// `chunk` is a part of `Layout::split`.
+    pub(super) fn new(layout: &Layout, mut chunk: ChunkRange, position: Position) -> Self {
+        let stored = layout.coding().map_or(Stored::Replicas, |coding| {
+            let (number, data) = (chunk.chunk.index, u32::from(coding.code.data));
+            chunk.chunk.index = number / data;
+            Stored::Shard(u8::try_from(number % data).unwrap_or(0))
+        });
+        Self {
+            layout: layout.clone(),
+            chunk,
+            position,
+            stored,
+        }
+    }
+
+    fn chain<'a>(&self, map: &'a RoutingInfo) -> Result<&'a Chain, Status> {
+        let chunk = self.chunk.chunk;
+        match self.stored {
+            Stored::Replicas => stripe::chain_of(map, &self.layout, chunk.index),
+            Stored::Shard(shard) | Stored::Source(shard) => {
+                let group = stripe::group_of(map, &self.layout, chunk.index)?;
+                stripe::chain(map, group.chain_of(chunk, shard.into()))
+            }
+        }
+    }
+
+    /// How many ranges another attempt reads.
+    fn cost(&self) -> usize {
+        self.layout.coding().map_or(1, |it| it.code.data.into())
+    }
+}
+
+/// A range of a data shard has to be computed from other shards. The machine has to get this back with `decoded`.
+#[derive(Debug)]
+pub(super) struct Decode {
+    pub(super) part: PartId,
+    pub(super) layout: Layout,
+    pub(super) range: ChunkRange,
+    pub(super) shard: u8,
+    /// Why the shard cannot be read. `None` if it is only late.
+    pub(super) cause: Option<Status>,
+    pub(super) deadline: Instant,
+    used: RoutingVersion,
 }
 
 /// The result of a part.
@@ -94,6 +154,8 @@ pub(super) struct Ended<M> {
 pub(super) struct World<'a> {
     pub(super) map: &'a RoutingInfo,
     pub(super) now: Instant,
+    /// A mistake that the simulation plants.
+    pub(super) takes_shards_for_holes: bool,
     /// What a read of a file has to show. `None` if a metadata server has to be asked for it.
     pub(super) capability: &'a dyn Fn(InodeId) -> Option<Option<Capability>>,
 }
@@ -160,6 +222,7 @@ pub(super) enum Output {
     /// Calls `take_request` for this node soon.
     Request(NodeId),
     Wait(Box<Wait>),
+    Decode(Box<Decode>),
     /// A caller has a result, or waits for something else than before.
     Wake(Waker),
     /// A failure with this code is repeated at another replica.
@@ -184,8 +247,12 @@ struct Part<M> {
     tried: SmallVec<[TargetId; 4]>,
     /// Its attempts, or 1 while it waits.
     holders: u8,
-    /// The first node that is being asked. Then the part counts for the load of its call.
+    /// The first node that is being asked.
     node: Option<NodeId>,
+    /// What it adds to the load of its call.
+    load: usize,
+    /// It is being decoded, or that has failed since the last pause.
+    is_decoded: bool,
     /// The capability that was fetched for the next attempt.
     fetched: Option<Capability>,
     /// Of the first replica, while the second one has not answered.
@@ -268,6 +335,8 @@ impl<M: Memory> Machine<M> {
                 tried: SmallVec::new(),
                 holders: 0,
                 node: None,
+                load: 0,
+                is_decoded: false,
                 fetched: None,
                 failure: None,
                 retries: None,
@@ -302,10 +371,83 @@ impl<M: Memory> Machine<M> {
             Ok(mut attempt) => {
                 let part = &mut self.parts[id.0];
                 (attempt.into, part.node) = (part.into.take(), Some(attempt.ticket.node));
-                self.calls[part.call.0].load += load_of(attempt.bytes());
+                self.load(id, 1);
                 self.send(attempt);
             }
-            Err(status) => self.wait(id, Some((status, world.map.version))),
+            Err(status) => self.give_up(world, id, status, world.map.version),
+        }
+    }
+
+    /// Goes on with a part that no replica can answer now.
+    fn give_up(&mut self, world: &World<'_>, id: PartId, status: Status, used: RoutingVersion) {
+        let part = &mut self.parts[id.0];
+        let is_of_member =
+            is_for_another_replica(status.code) || status.code == StatusCode::ChunkNotFound;
+        match part.wanted.stored {
+            Stored::Shard(_) if is_of_member && !part.is_decoded => {
+                let cost = part.wanted.cost();
+                self.load(id, cost);
+                self.decode(world, id, Some(status));
+            }
+            Stored::Source(_) => {
+                part.holders += 1;
+                self.end(world, id, Err(status), None);
+            }
+            // Decoding has just failed as a hedge, so it has to be tried again with this knowledge.
+            Stored::Shard(_) if status.code == StatusCode::ChunkNotFound => {
+                part.is_decoded = false;
+                self.give_up(world, id, status, used);
+            }
+            Stored::Shard(_) | Stored::Replicas => self.wait(id, Some((status, used))),
+        }
+    }
+
+    fn decode(&mut self, world: &World<'_>, id: PartId, cause: Option<Status>) {
+        let part = &mut self.parts[id.0];
+        let Stored::Shard(shard) = part.wanted.stored else {
+            return;
+        };
+        (part.holders, part.is_decoded) = (part.holders + 1, true);
+        self.outputs.push(Output::Decode(Box::new(Decode {
+            part: id,
+            layout: part.wanted.layout.clone(),
+            range: part.wanted.chunk,
+            shard,
+            cause,
+            deadline: self.calls[part.call.0].deadline,
+            used: world.map.version,
+        })));
+    }
+
+    /// Takes the bytes that a `Decode` has computed.
+    pub(super) fn decoded(
+        &mut self,
+        world: &World<'_>,
+        decode: &Decode,
+        result: Result<M, Status>,
+    ) {
+        let id = decode.part;
+        if !self.is_wanted(id) {
+            return self.release(id);
+        }
+        let part = &mut self.parts[id.0];
+        match result {
+            Ok(bytes) => {
+                self.outputs
+                    .extend((part.holders > 1).then_some(Output::HedgeWon));
+                self.end(world, id, Ok(Found::All), Some(bytes));
+            }
+            Err(_) if part.holders > 1 => part.holders -= 1,
+            Err(status) => {
+                let (call, first) = (part.call, part.failure.take());
+                part.holders = 0;
+                self.unload(id);
+                match first {
+                    Some(first) => self.give_up(world, id, first.0, first.1),
+                    None => self.wait(id, Some((status, decode.used))),
+                }
+                self.go_on(world, call);
+            }
         }
     }
 
@@ -319,7 +461,7 @@ impl<M: Memory> Machine<M> {
     ) -> Result<Attempt<M>, Status> {
         let part = &mut self.parts[id.0];
         let (range, call) = (part.wanted.chunk, &self.calls[part.call.0]);
-        let chain = stripe::chain_of(world.map, &part.wanted.layout, range.chunk.index)?;
+        let chain = part.wanted.chain(world.map)?;
         let is_leaving = |node| range.length as usize <= SMALL_MAX && self.lanes.is_leaving(node);
         let ticket = self
             .choice
@@ -363,6 +505,7 @@ impl<M: Memory> Machine<M> {
         let part = &mut self.parts[id.0];
         if failure.is_some() {
             part.tried.clear();
+            part.is_decoded = false;
         }
         part.holders += 1;
         let (inode, deadline) = (
@@ -401,18 +544,25 @@ impl<M: Memory> Machine<M> {
         !part.has_ended && !self.calls[part.call.0].is_abandoned
     }
 
-    /// Whether another replica may answer before the one of this attempt.
-    pub(super) fn can_hedge(&self, map: &RoutingInfo, attempt: &Attempt<M>) -> bool {
+    /// How many ranges have to be read for another answer before that of this attempt. `None` if there can be none.
+    pub(super) fn hedge_cost(&self, map: &RoutingInfo, attempt: &Attempt<M>) -> Option<usize> {
         let part = &self.parts[attempt.part.0];
-        attempt.purpose != Purpose::Hedge
-            && part.holders == 1
-            && self.is_wanted(attempt.part)
-            && has_untried(map, part)
+        let has_other = match part.wanted.stored {
+            Stored::Replicas => has_untried(map, part),
+            Stored::Shard(_) => !part.is_decoded,
+            Stored::Source(_) => false,
+        };
+        let is_alone = attempt.purpose != Purpose::Hedge && part.holders == 1;
+        (has_other && is_alone && self.is_wanted(attempt.part)).then(|| part.wanted.cost())
     }
 
-    /// Asks a second replica. The caller has checked `can_hedge`.
+    /// Asks a second replica, or decodes the shard. The caller has checked `hedge_cost`.
     pub(super) fn hedge(&mut self, world: &World<'_>, late: &Attempt<M>) {
-        if let Ok(attempt) = self.choose(world, late.part, late.item.capability, Purpose::Hedge) {
+        if self.parts[late.part.0].wanted.stored != Stored::Replicas {
+            self.decode(world, late.part, None);
+        } else if let Ok(attempt) =
+            self.choose(world, late.part, late.item.capability, Purpose::Hedge)
+        {
             self.send(attempt);
         }
     }
@@ -429,6 +579,20 @@ impl<M: Memory> Machine<M> {
             return self.release(id);
         }
         let part = &mut self.parts[id.0];
+        let result = match result {
+            _ if part.wanted.stored == Stored::Replicas || world.takes_shards_for_holes => result,
+            // A missing shard is never a hole (protocol EC5).
+            Ok(Found::NotAll) => Err(Status::new(
+                StatusCode::ChunkNotFound,
+                format!(
+                    "chain {} lacks its shard of stripe {}",
+                    attempt.item.chain, attempt.item.chunk
+                ),
+            )),
+            // The zeros at the end of a shard are not stored. Only a buffer has got them.
+            Ok(Found::Short) if !into.as_ref().is_some_and(M::is_of_program) => Ok(Found::All),
+            result => result,
+        };
         let status = match result {
             Ok(found) => {
                 if attempt.purpose == Purpose::Hedge
@@ -473,7 +637,7 @@ impl<M: Memory> Machine<M> {
             self.outputs.push(Output::Retried(status.code));
             self.ask(world, id);
         } else {
-            self.wait(id, Some((status, used)));
+            self.give_up(world, id, status, used);
         }
         self.go_on(world, call);
     }
@@ -528,11 +692,17 @@ impl<M: Memory> Machine<M> {
         self.go_on(world, call);
     }
 
+    /// Counts so many ranges of the length of a part for the load of its call.
+    fn load(&mut self, id: PartId, ranges: usize) {
+        let part = &mut self.parts[id.0];
+        part.load = ranges * load_of(part.wanted.chunk.length as usize);
+        self.calls[part.call.0].load += part.load;
+    }
+
     fn unload(&mut self, id: PartId) {
         let part = &mut self.parts[id.0];
-        if part.node.take().is_some() {
-            self.calls[part.call.0].load -= load_of(part.wanted.chunk.length as usize);
-        }
+        part.node = None;
+        self.calls[part.call.0].load -= std::mem::take(&mut part.load);
     }
 
     /// Asks for the parts of a call that fit now, and wakes its caller.
@@ -615,8 +785,7 @@ impl<M: Memory> Machine<M> {
 
 /// Whether a replica serves that was not tried yet.
 fn has_untried<M>(map: &RoutingInfo, part: &Part<M>) -> bool {
-    let Wanted { layout, chunk, .. } = &part.wanted;
-    stripe::chain_of(map, layout, chunk.chunk.index).is_ok_and(|chain| {
+    part.wanted.chain(map).is_ok_and(|chain| {
         // The targets that `TargetChoice` can choose.
         let mut known = chain
             .serving()

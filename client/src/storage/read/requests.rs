@@ -7,7 +7,7 @@ use std::{pin::pin, sync::Arc, time::Duration};
 
 use common::{
     buf::{BufPool, Destination, ProgramBuf, RegisteredBuf},
-    env::{Instant, yield_to_ready_tasks},
+    env::{Env, Instant, yield_to_ready_tasks},
     sync::Mutex,
     trace,
 };
@@ -57,13 +57,20 @@ pub(in crate::storage) struct Reader {
     /// Notified when parts are no longer wanted that replicas have not answered.
     pub(super) abandoned: Notify,
     client_verifies: Extensions,
+    /// See `World`.
+    takes_shards_for_holes: bool,
 }
 
 impl Reader {
-    pub(in crate::storage) fn new(choice: TargetChoice, attempt_limit: Duration) -> Self {
+    pub(in crate::storage) fn new(
+        env: &Env,
+        choice: TargetChoice,
+        attempt_limit: Duration,
+    ) -> Self {
         Self {
             machine: Mutex::new(Machine::new(choice, attempt_limit)),
             abandoned: Notify::new(),
+            takes_shards_for_holes: env.makes_mistake("missing-shard-is-hole"),
             client_verifies: Extensions::marks(&[Tag::CLIENT_VERIFIES]),
         }
     }
@@ -110,6 +117,7 @@ impl Shared {
                 &World {
                     map: &map,
                     now,
+                    takes_shards_for_holes: self.reader.takes_shards_for_holes,
                     capability: &capability,
                 },
             );
@@ -122,6 +130,9 @@ impl Shared {
                     .spawn_detached("read", self.clone().read_from(node)),
                 Output::Wait(wait) => {
                     drop(self.env.spawn_here("read-retry", self.clone().wait(*wait)))
+                }
+                Output::Decode(decode) => {
+                    drop(self.env.spawn_here("decode", self.clone().decode(*decode)))
                 }
                 Output::Wake(waker) => waker.wake(),
                 Output::Retried(code) => discovery::retried("storage.read", code),
@@ -438,7 +449,8 @@ impl Request<'_> {
         let (shared, attempts) = (self.shared, self.attempts.lock());
         shared.step(shared.env.now(), |machine, world| {
             for attempt in attempts.iter().flatten() {
-                if machine.can_hedge(world.map, attempt) && shared.hedging.spend(1) {
+                let cost = machine.hedge_cost(world.map, attempt);
+                if cost.is_some_and(|cost| shared.hedging.spend(cost)) {
                     metrics::hedged_read();
                     machine.hedge(world, attempt);
                 }

@@ -119,7 +119,8 @@ impl MemNetwork {
             .insert(host.to_owned(), (time, None));
     }
 
-    /// The bytes in the requests and replies that a host has sent since the previous call, without headers and bulk data. The first call returns 0.
+    /// The bytes in the requests and replies that a host has sent since the previous call, without headers and the payloads of updates.
+    /// The first call returns 0.
     pub fn take_sent(&self, host: &str) -> u64 {
         let mut sent = self.shared.sent.lock();
         sent.insert(host.to_owned(), 0).unwrap_or(0)
@@ -483,6 +484,7 @@ impl MemConnection {
             identified: self.listener.identify(self.key)?,
             body: message.body.clone(),
             bulk: Box::new(MemBulk {
+                server: (self.network.clone(), self.name.clone()),
                 sources: message.sources.clone(),
                 lengths: message.lengths.clone(),
                 program: message.program.clone(),
@@ -579,6 +581,8 @@ fn check_limits(
 }
 
 struct MemBulk {
+    /// Whose pushes these are.
+    server: (MemNetwork, String),
     sources: Vec<SharedBuf>,
     lengths: Vec<usize>,
     program: Option<ProgramBuf>,
@@ -614,6 +618,7 @@ impl BulkAccess for MemBulk {
             data,
         } in pushes
         {
+            self.server.0.count_sent(&self.server.1, data.len());
             if let Some(program) = &self.program {
                 program.fill(offset, &data);
                 continue;

@@ -89,6 +89,7 @@ impl Layout {
         self.chunk_size.is_power_of_two()
             && (CHUNK_SIZE_MIN..=CHUNK_SIZE_MAX).contains(&self.chunk_size)
             && (1..=STRIPE_SIZE_MAX).contains(&self.stripe_size)
+            && (!self.is_coded() || self.coding().is_some())
     }
 
     /// The table position of a chunk's chain. The table has `table_length` chains.

@@ -15,6 +15,7 @@ use crate::{
     checksum::Checksum,
     chunk::ChunkId,
     codec,
+    extension::Tag,
     id::{ChainId, ChainTableId, ClusterId, NamespaceId, NodeId, TargetId},
     version::{ChainTableVersion, RoutingVersion},
 };
@@ -116,8 +117,11 @@ impl RoutingInfo {
 }
 
 impl Layout {
-    /// The chain of a chunk; `None` when the map does not know the table or the chain.
+    /// The chain of a chunk; `None` when the map does not know the table or the chain, and for a coded layer.
     pub fn chain_of<'a>(&self, routing: &'a RoutingInfo, index: u32) -> Option<&'a Chain> {
+        if self.extensions.has(Tag::CODING) {
+            return None;
+        }
         let table = routing.tables.get(&(self.table, self.table_version))?;
         let position = self.chain_position(index, table.chains.len());
         routing.chains.get(table.chains.get(position)?)
@@ -129,7 +133,7 @@ fn weight(node: &Node, duty: u64) -> u64 {
 }
 
 /// The final steps of SplitMix64, used as a hash function.
-fn mix(number: u64) -> u64 {
+pub(super) fn mix(number: u64) -> u64 {
     let mut z = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

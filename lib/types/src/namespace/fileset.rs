@@ -5,7 +5,8 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    id::{InodeId, ids},
+    code::Code,
+    id::{ChainTableId, InodeId, ids},
     namespace::inode::FileKind,
 };
 
@@ -78,6 +79,44 @@ impl FilesetInfo {
         let kept = self.snapshot_bytes.saturating_add(self.trash_bytes);
         (self.warnings.is_empty(), std::cmp::Reverse(kept), self.id)
     }
+}
+
+/// Where the files of a fileset are to be stored (protocol EC11).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Destination {
+    /// A coded table, or one with replicas.
+    pub table: ChainTableId,
+    /// A file is converted when it has been unchanged for so many seconds.
+    pub after_seconds: u64,
+}
+
+impl Destination {
+    /// The usual value of `after_seconds`.
+    pub const AFTER_SECONDS: u64 = 3600;
+}
+
+/// The data of the files of a fileset, in bytes. What only snapshots and the trash keep is not counted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Converted {
+    /// Files that are on the table. A small change of a coded file stays on replicas, and counts here too.
+    pub done_bytes: u64,
+    /// Files that are not there yet.
+    pub waiting_bytes: u64,
+    /// Files that keep their replicas, because they are small or have holes.
+    pub unsuitable_bytes: u64,
+}
+
+/// How far the files of a fileset are converted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Conversion {
+    /// The settings.
+    pub destination: Destination,
+    /// The code of the table. `None` if it has replicas.
+    pub code: Option<Code>,
+    /// The result of the last count.
+    pub counted: Converted,
+    /// When that has ended, in nanoseconds since 1970. 0: never
+    pub counted_ns: u64,
 }
 
 /// A snapshot that has a name.

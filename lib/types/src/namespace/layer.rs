@@ -68,11 +68,16 @@ impl Stack {
         let fits = |it: &Layer| {
             it.layout.is_valid()
                 && it.layout.chunk_size == layout.chunk_size
-                && (1..=FILE_LENGTH_MAX).contains(&it.limit)
+                && (1..=it.layout.coding().map_or(FILE_LENGTH_MAX, |it| it.length))
+                    .contains(&it.limit)
         };
+        // A coded layer has all chunks, so it would hide those below it.
+        let mut upper = self.frozen.iter().rev().skip(1);
         self.version != u64::MAX
             && self.frozen.len() <= LAYERS_MAX
             && self.frozen.iter().all(fits)
+            && !layout.is_coded()
+            && !upper.any(|it| it.layout.is_coded())
             && self
                 .frozen
                 .is_sorted_by(|upper, lower| upper.limit >= lower.limit)
@@ -138,10 +143,12 @@ impl Stack {
 }
 
 impl Layout {
-    /// The same layout for reads of a frozen layer, which do not fail because it is sealed (protocol LY9).
+    /// The same layout for reads of a frozen layer, which do not fail because it is sealed (protocol LY9). For a coded
+    /// layer, its chunks are the data shards.
     #[must_use]
     pub fn for_frozen(&self) -> Self {
         let mut layout = self.clone();
+        layout.chunk_size = self.coding().map_or(self.chunk_size, |it| it.shard_size);
         // Without the mark, reads fail.
         let _fits = layout.extensions.set(Tag::FROZEN, &()).is_ok();
         layout

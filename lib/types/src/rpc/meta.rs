@@ -16,7 +16,7 @@ mod trees;
 
 use crate::{
     capability::Capability,
-    fileset::{FilesetInfo, SnapshotInfo},
+    fileset::{Conversion, Destination, FilesetInfo, SnapshotInfo},
     id::InodeId,
     namespace::{
         data_set::{DataSet, DataSetUse},
@@ -293,4 +293,8 @@ methods! { Meta:
     EmptyTrash = 118, "meta.empty_trash", At<TrashRequest> => TrashPage, by CLIENTS;
     /// Like `ProvideTree`, with the content of another inner tree (protocol KU26).
     ProvideClone = 119, "meta.provide_clone", ProvideCloneRequest => InnerTree, by CLIENTS;
+    /// Chooses the table to which the files of a fileset are converted, or none (protocol EC11). Only root may do this.
+    SetConversion = 120, "meta.set_conversion", At<Option<Destination>> => (), by CLIENTS;
+    /// That table, and how far the files are.
+    GetConversion = 121, "meta.get_conversion", At<()> => Option<Conversion>, by CLIENTS;
 }

@@ -13,6 +13,7 @@ use crate::{
         setting::{Setting, SettingKey, SettingValues},
         target::LocalState,
     },
+    code::Code,
     extension::Extensions,
     grant::Grant,
     health::{Event, Overview},
@@ -49,6 +50,8 @@ methods! { Mgmtd:
     ListClientSessions = 4, "mgmtd.list_client_sessions", () => Vec<ClientSession>, by META.and(VIEWERS);
     /// Creates chains on the live storage nodes, and appends a version with them to a chain table.
     CreateChains = 5, "mgmtd.create_chains", CreateChainsRequest => CreateChainsReply, by ADMINS;
+    /// The same for the groups of a coded table (protocol EC1). The reply names all their members.
+    CreateGroups = 57, "mgmtd.create_groups", CreateGroupsRequest => CreateChainsReply, by ADMINS;
     /// The space of all storage nodes.
     GetSpace = 6, "mgmtd.get_space", () => SpaceReply, by SERVERS.and(VIEWERS);
     /// The leader and the members of the manager group. Any member answers.
@@ -342,6 +345,17 @@ pub struct CreateChainsRequest {
     pub count: u32,
     /// The number of targets per chain, on different nodes.
     pub replicas: u32,
+}
+
+/// Creates groups.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CreateGroupsRequest {
+    /// The chain table that gets a new version. It is created if it does not exist.
+    pub table: ChainTableId,
+    /// The number of groups.
+    pub count: u32,
+    /// Their code.
+    pub code: Code,
 }
 
 /// The created chains.

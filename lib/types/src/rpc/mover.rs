@@ -1,5 +1,7 @@
 //! The methods and messages of movers, which fetch the chunks of data sets from buckets (protocol DS5 to DS9).
 
+use std::ops::Range;
+
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -7,6 +9,7 @@ use crate::{
     checksum::Checksum,
     data_set::Listing,
     id::InodeId,
+    layer::Layer,
     rpc::{
         BulkIndex,
         callers::{CLIENTS, META},
@@ -19,6 +22,19 @@ methods! { Mover:
     Fetch = 1, "mover.fetch", FetchRequest => FetchReply, by META.and(CLIENTS);
     /// Begins a task, unless the same request has begun it, and waits a moment for its end. The client repeats this until it is done.
     RunTask = 2, "mover.run_task", TaskRequest => TaskState, by CLIENTS;
+    /// Reads layers, and stores some stripes of the coded layer that will stand for them (protocol EC11). It can be repeated.
+    Encode = 3, "mover.encode", EncodeRequest => (), by META;
+}
+
+/// See `Encode`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EncodeRequest {
+    /// The lowest layers of a file, the upper one first. Together they have no holes.
+    pub sources: Vec<Layer>,
+    /// The coded layer.
+    pub layer: Layer,
+    /// Which of its stripes.
+    pub stripes: Range<u32>,
 }
 
 /// Asks for work on a file or directory of a data set.

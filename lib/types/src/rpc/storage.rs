@@ -55,6 +55,8 @@ methods! { Storage:
     GetDiskUse = 18, "storage.get_disk_use", () => Vec<DiskUse>, by MOVERS;
     /// Metadata server to head: ends all updates of layers. Returns the last chunk of each (LY4).
     SealLayers = 19, "storage.seal_layers", SealRequest => Vec<Option<LastChunk>>, by META;
+    /// Member of a group to another one that serves: a page of its shards (EC8).
+    ListShards = 20, "storage.list_shards", ListChunksRequest => ListChunksReply, by STORAGE;
 }
 
 /// How far a layer is on a chain. The number is the version of its marker.

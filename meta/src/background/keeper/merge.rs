@@ -3,15 +3,18 @@
 //! The new layer has a reference of its own until a transaction swaps it in. If this server stops, `watch` removes that reference.
 
 use std::{
+    ops::Range,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
-use futures::future::join_all;
+use common::env::Instant;
+use futures::future::{BoxFuture, join_all};
 use kv::Kv as _;
 use kv::{ReadMode, Transaction};
 use types::{
     chunk::ChunkId,
+    codec,
     id::{ClientId, InodeId},
     inode::Inode,
     layer::{Layer, Stack},
@@ -28,8 +31,10 @@ use crate::{
     store::{
         self,
         filesets::{
+            past::{self, Saved},
             references::{self, Holder, Merging, Release},
             tasks::{self, Task},
+            trash,
         },
         garbage::Garbage,
     },
@@ -39,13 +44,25 @@ use crate::{
 const STOPPED_AFTER: Duration = Duration::from_secs(600);
 
 /// How often it says that it makes progress.
-const RENEWED_EVERY: Duration = Duration::from_secs(60);
+pub(super) const RENEWED_EVERY: Duration = Duration::from_secs(60);
 
 /// The bytes that it copies at the same time, or one chunk.
 const BYTES_AT_ONCE: u32 = 8 << 20;
 
 /// Above this percentage of a disk, a file has to be unchanged only for `RENEWED_EVERY`.
-const DISK_PERCENT_MAX: u64 = 80;
+pub(super) const DISK_PERCENT_MAX: u64 = 80;
+
+/// The records that get a new layer in one transaction.
+const SWAPPED_AT_ONCE: usize = 16;
+
+/// Which neighbouring layers of a file become one.
+pub(super) struct Plan {
+    pub(super) range: Range<usize>,
+    /// That of the new layer. `None` if the first one hides the others, and stays.
+    pub(super) layout: Option<Layout>,
+    /// The other records that get it.
+    pub(super) others: Vec<Holder>,
+}
 
 impl Keeper {
     pub(super) async fn merge(&self, id: InodeId) -> Again {
@@ -68,29 +85,73 @@ impl Keeper {
             stack.freeze(layout, file.length());
         }
         let layers = self.measure_layers(&stack.frozen).await?;
-        let Some(range) =
-            merging::choose(&layers, if is_urgent { LAYERS_WANTED } else { usize::MAX })
-        else {
-            return Ok(None);
+        let coded = match is_urgent {
+            true => None,
+            false => self.plan_recoding(&file, &layers).await?,
         };
-        let (run, now) = (&layers[range.clone()], file.stack());
-        if now.top == Some(run[0].layer.id) || now.lacks_seal && range.start == 0 {
-            namespace
-                .freezer
-                .freeze(&[id], Some(Author::new(ClientId(0), self.deadline())))
-                .await?;
-            return Ok(Some(self.now_ns()));
+        let (most, percent) = (
+            if is_urgent { LAYERS_WANTED } else { usize::MAX },
+            self.percent_of(layout),
+        );
+        let merged = || {
+            let range = merging::choose(&layers, most, percent)?;
+            let layout = Some(layout.clone())
+                .filter(|_| !merging::is_hidden_by_first(&layers[range.clone()]));
+            Some(Plan {
+                range,
+                layout,
+                others: Vec::new(),
+            })
+        };
+        match coded.or_else(merged) {
+            Some(plan) => self
+                .rewrite(&file, &layers, plan)
+                .await
+                .map(|()| Some(self.now_ns())),
+            None => Ok(None),
         }
-        let new = match merging::is_hidden_by_first(run) {
-            true => run[0].layer.clone(),
-            false => self.build(id, layout, run).await?,
+    }
+
+    /// Carries out a plan, or only freezes the file if the plan needs its top. So the caller has to look at the file again.
+    pub(super) async fn rewrite(
+        &self,
+        file: &Inode,
+        layers: &[Measured],
+        plan: Plan,
+    ) -> Result<(), MetaError> {
+        let (namespace, id) = (&*self.namespace, file.id);
+        let (run, now) = (&layers[plan.range.clone()], file.stack());
+        if now.top == Some(run[0].layer.id) || now.lacks_seal && plan.range.start == 0 {
+            let author = Author::new(ClientId(0), self.deadline());
+            return namespace.freezer.freeze(&[id], Some(author)).await;
+        }
+        let new = match plan.layout {
+            Some(layout) => self.build(id, layout, run).await?,
+            None => run[0].layer.clone(),
         };
         let change = Arc::new((Vec::from_iter(run.iter().map(|it| it.layer.clone())), new));
-        let swapped = namespace.run_own(self.deadline(), move |txn, ctx| {
-            let change = change.clone();
-            Box::pin(async move { swap(txn, ctx, id, &change.0, &change.1).await })
-        });
-        swapped.await.map(|()| Some(self.now_ns()))
+        // The file comes last, because its swap ends the reference of the merge.
+        let own = [Holder::present(id)];
+        for holders in plan.others.chunks(SWAPPED_AT_ONCE).chain([&own[..]]) {
+            let (change, holders) = (change.clone(), Arc::<[Holder]>::from(holders));
+            let swapped = namespace.run_own(self.deadline(), move |txn, ctx| {
+                let (change, holders) = (change.clone(), holders.clone());
+                Box::pin(async move { swap(txn, ctx, id, &holders, &change.0, &change.1).await })
+            });
+            swapped.await?;
+        }
+        Ok(())
+    }
+
+    /// The space for 100 bytes with this layout.
+    fn percent_of(&self, layout: &Layout) -> u64 {
+        let map = self.namespace.cluster.routing();
+        let replicas = layout
+            .chain_of(&map, 0)
+            .map_or(1, |chain| chain.targets.len());
+        layout
+            .coding()
+            .map_or(100 * replicas as u64, |it| it.code.percent())
     }
 
     /// Whether the file is the only holder of a layer that can have hidden bytes.
@@ -123,7 +184,10 @@ impl Keeper {
         Ok((is_written || age < delay).then(|| tasks::next(self.now_ns(), delay)))
     }
 
-    async fn measure_layers(&self, layers: &[Layer]) -> Result<Vec<Measured>, MetaError> {
+    pub(super) async fn measure_layers(
+        &self,
+        layers: &[Layer],
+    ) -> Result<Vec<Measured>, MetaError> {
         let mut measured = Vec::new();
         for layer in layers {
             let is_shared = references::holders(
@@ -143,6 +207,7 @@ impl Keeper {
                 layer: layer.clone(),
                 chunks,
                 is_shared,
+                percent: self.percent_of(&layer.layout),
             });
         }
         Ok(measured)
@@ -152,60 +217,65 @@ impl Keeper {
     async fn build(
         &self,
         file: InodeId,
-        layout: &Layout,
+        layout: Layout,
         run: &[Measured],
     ) -> Result<Layer, MetaError> {
-        let (namespace, sources) = (&*self.namespace, Vec::from_iter(merging::sources(run)));
+        let namespace = &*self.namespace;
         let id = namespace.ids.next(None, self.deadline()).await?;
         let new = Layer {
             id,
             limit: run[0].layer.limit,
             is_cut: false,
-            layout: layout.clone(),
+            layout,
         };
         self.renew(file, &new, true).await?;
         // A loss of power must not take the reference away, or the chunks would stay.
         namespace.kv.sync().await?;
-        let mut renewed = namespace.env.now();
+        let mut pace = Pace {
+            keeper: self,
+            file,
+            layer: &new,
+            renewed: namespace.env.now(),
+        };
+        let written = match new.layout.coding() {
+            Some(coding) => self.encode(&mut pace, run, coding).await,
+            None => self.copy(&mut pace, run).await,
+        };
+        if written.is_err() {
+            // Otherwise the attempts at a full disk would fill it again before the first one is collected.
+            let layout = new.layout.clone();
+            namespace
+                .run_own(self.deadline(), move |txn, ctx| {
+                    let layout = layout.clone();
+                    Box::pin(async move { end(txn, ctx, file, id, &layout).await })
+                })
+                .await?;
+        }
+        written.map(|()| new)
+    }
+
+    async fn copy(&self, pace: &mut Pace<'_>, run: &[Measured]) -> Result<(), MetaError> {
+        let (chunks, sources) = (
+            &*self.namespace.chunks,
+            Vec::from_iter(merging::sources(run)),
+        );
+        let (inode, layout) = (pace.layer.id, &pace.layer.layout);
         for batch in sources.chunks((BYTES_AT_ONCE / layout.chunk_size).max(1) as usize) {
-            let (began, served) = (namespace.env.now(), namespace.served());
-            let copy = |(index, (position, _)): &(u32, (usize, u32))| {
-                namespace.chunks.copy(
-                    &run[*position].layer,
-                    ChunkId {
-                        inode: id,
-                        index: *index,
-                    },
-                    layout,
-                )
+            let copy = |&(index, (position, _)): &(u32, (usize, u32))| {
+                chunks.copy(&run[position].layer, ChunkId { inode, index }, layout)
             };
-            join_all(Vec::from_iter(batch.iter().map(copy)))
-                .await
-                .into_iter()
-                .collect::<Result<(), Status>>()?;
-            if namespace.served() != served {
-                // Half of the time belongs to the clients.
-                namespace
-                    .env
-                    .sleep((namespace.env.now() - began).min(Duration::from_secs(1)))
-                    .await;
-            }
-            if namespace.env.now() >= renewed + RENEWED_EVERY {
-                self.renew(file, &new, false).await?;
-                renewed = namespace.env.now();
-            }
+            pace.step(Vec::from_iter(batch.iter().map(copy))).await?;
         }
         // A chain can lose what it has acknowledged if all of its disks lose power.
-        let stored = namespace.chunks.lengths(id, layout).await?;
-        match stored.into_iter().eq(sources
+        let stored = chunks.lengths(inode, layout).await?;
+        let expected = sources
             .into_iter()
-            .map(|(index, (_, length))| (index, length)))
-        {
-            true => Ok(new),
-            false => Err(MetaError::InProgress {
-                what: "the chains lack chunks of a merged layer, so it is written again",
-            }),
-        }
+            .map(|(index, (_, length))| (index, length));
+        stored
+            .into_iter()
+            .eq(expected)
+            .then_some(())
+            .ok_or(INCOMPLETE)
     }
 
     async fn renew(&self, file: InodeId, layer: &Layer, is_new: bool) -> Result<(), MetaError> {
@@ -216,13 +286,15 @@ impl Keeper {
                 alive_ns: ctx.now_ns,
             };
             Box::pin(async move {
+                // The first one reads too. Else an attempt whose commit arrives late could bring the reference back after the swap.
+                let is_held = references::merging(txn, file, layer).await?.is_some();
                 if is_new {
                     tasks::add(
                         txn,
                         Task::WatchMerge { file, layer },
                         tasks::next(ctx.now_ns, RENEWED_EVERY),
                     );
-                } else if references::merging(txn, file, layer).await?.is_none() {
+                } else if !is_held {
                     return Err(LOST);
                 }
                 references::store_merging(txn, file, layer, &merging);
@@ -233,15 +305,96 @@ impl Keeper {
     }
 }
 
+/// The writing of a new layer.
+pub(super) struct Pace<'a> {
+    keeper: &'a Keeper,
+    file: InodeId,
+    pub(super) layer: &'a Layer,
+    renewed: Instant,
+}
+
+impl Pace<'_> {
+    /// Waits for some writes, gives way to clients, and keeps the reference.
+    pub(super) async fn step(
+        &mut self,
+        writes: Vec<BoxFuture<'_, Result<(), Status>>>,
+    ) -> Result<(), MetaError> {
+        let (namespace, env) = (&self.keeper.namespace, &self.keeper.namespace.env);
+        let (began, served) = (env.now(), namespace.served());
+        join_all(writes)
+            .await
+            .into_iter()
+            .collect::<Result<(), Status>>()?;
+        if namespace.served() != served {
+            // Half of the time belongs to the clients.
+            env.sleep((env.now() - began).min(Duration::from_secs(1)))
+                .await;
+        }
+        if env.now() >= self.renewed + RENEWED_EVERY {
+            self.keeper.renew(self.file, self.layer, false).await?;
+            self.renewed = env.now();
+        }
+        Ok(())
+    }
+}
+
+pub(super) const INCOMPLETE: MetaError = MetaError::InProgress {
+    what: "the chains lack chunks of a merged layer, so it is written again",
+};
+
 const LOST: MetaError = MetaError::InProgress {
     what: "a merge took too long and has lost its layer, so it begins again",
 };
 
-/// Lets `new` stand for `old`, if the file still has these layers. No snapshot shows the difference, so nothing is saved.
+/// A record with references to layers.
+pub(super) enum Held {
+    Present(Inode),
+    Trashed(Saved),
+    /// In a snapshot, under this key.
+    Saved(Vec<u8>, Saved),
+}
+
+impl Held {
+    /// Conflicts when the record changes.
+    pub(super) async fn load(
+        txn: &mut dyn Transaction,
+        holder: Holder,
+    ) -> Result<Option<Self>, MetaError> {
+        if holder.copy > 0 {
+            return Ok(past::of_holder(txn, holder)
+                .await?
+                .map(|(key, saved)| Self::Saved(key, saved)));
+        }
+        match store::inode::load_unsaved(txn, holder.inode, ReadMode::Serializable).await? {
+            Some(file) => Ok(Some(Self::Present(file))),
+            None => Ok(trash::load_inode(txn, holder.inode)
+                .await?
+                .map(Self::Trashed)),
+        }
+    }
+
+    pub(super) fn inode(&mut self) -> &mut Inode {
+        match self {
+            Self::Present(inode) => inode,
+            Self::Trashed(saved) | Self::Saved(_, saved) => &mut saved.inode,
+        }
+    }
+
+    fn store(&self, txn: &mut dyn Transaction) {
+        match self {
+            Self::Present(inode) => store::inode::store(txn, inode),
+            Self::Trashed(saved) => trash::store_inode(txn, saved),
+            Self::Saved(key, saved) => txn.set(key, &codec::encode(saved)),
+        }
+    }
+}
+
+/// Lets `new` stand for `old` in those of these records that still have these layers. No snapshot shows the difference, so nothing is saved.
 async fn swap(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
     id: InodeId,
+    holders: &[Holder],
     old: &[Layer],
     new: &Layer,
 ) -> Result<(), MetaError> {
@@ -252,40 +405,53 @@ async fn swap(
     {
         return Err(LOST);
     }
-    if let Some(mut file) = store::inode::load_unsaved(txn, id, ReadMode::Serializable).await?
-        && let Some(mut stack) = merging::swapped(&file.stack(), old, new.clone())
-    {
-        if ctx.env.makes_mistake("swap-forgets-limit") {
-            stack
-                .frozen
-                .iter_mut()
-                .filter(|it| it.id == new.id)
-                .for_each(|it| it.limit = new.limit);
+    let why = Release {
+        now_ns: ctx.now_ns,
+        garbage: Garbage::Replaced,
+    };
+    for holder in holders {
+        if let Some(mut held) = Held::load(txn, *holder).await?
+            && let Some(mut stack) = merging::swapped(&held.inode().stack(), old, new.clone())
+            && held
+                .inode()
+                .layout()
+                .is_some_and(|layout| stack.is_valid(layout))
+        {
+            if ctx.env.makes_mistake("swap-forgets-limit") {
+                stack
+                    .frozen
+                    .iter_mut()
+                    .filter(|it| it.id == new.id)
+                    .for_each(|it| it.limit = new.limit);
+            }
+            references::restack_as(txn, *holder, held.inode(), stack, why).await?;
+            held.store(txn);
         }
-        references::restack(
-            txn,
-            &mut file,
-            stack,
-            Release {
-                now_ns: ctx.now_ns,
-                garbage: Garbage::Replaced,
-            },
-        )
-        .await?;
-        store::inode::store(txn, &file);
-    }
-    if is_built {
-        references::release(
-            txn,
-            new.id,
-            &new.layout,
-            Holder::merge(id),
-            Release::at(ctx.now_ns),
-        )
-        .await?;
     }
     ctx.queued.store(true, Ordering::Relaxed);
-    Ok(())
+    match is_built && holders.contains(&Holder::present(id)) {
+        true => end(txn, ctx, id, new.id, &new.layout).await,
+        false => Ok(()),
+    }
+}
+
+/// Removes the reference of a merge.
+async fn end(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    file: InodeId,
+    layer: InodeId,
+    layout: &Layout,
+) -> Result<(), MetaError> {
+    ctx.queued.store(true, Ordering::Relaxed);
+    references::release(
+        txn,
+        layer,
+        layout,
+        Holder::merge(file),
+        Release::at(ctx.now_ns),
+    )
+    .await
 }
 
 /// Gives up the layer of a merge that has stopped.
@@ -301,13 +467,7 @@ pub(super) async fn watch(
     if Duration::from_nanos(ctx.now_ns.saturating_sub(merging.alive_ns)) < STOPPED_AFTER {
         return Ok(Some(tasks::next(ctx.now_ns, RENEWED_EVERY)));
     }
-    references::release(
-        txn,
-        layer,
-        &merging.layout,
-        Holder::merge(file),
-        Release::at(ctx.now_ns),
-    )
-    .await
-    .map(|()| None)
+    end(txn, ctx, file, layer, &merging.layout)
+        .await
+        .map(|()| None)
 }

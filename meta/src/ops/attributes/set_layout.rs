@@ -54,6 +54,14 @@ fn wanted(
     wish: &LayoutWish,
 ) -> Result<Layout, MetaError> {
     let refused = |reason| MetaError::InvalidArgument { reason };
+    if wish
+        .table
+        .is_some_and(|table| ctx.routing.code_of(table).is_some())
+    {
+        return Err(refused(
+            "files are not written to a coded table, but converted later; run `penstock fileset set DIRECTORY --table ID`",
+        ));
+    }
     let layout = ctx.picker.of_directory(&ctx.routing, before, wish);
     let layout = layout.ok_or_else(|| refused("there is no such chain table"))?;
     if layout.is_valid() {

@@ -1,8 +1,10 @@
 //! The requests of clients that change the stack of a file: a new top layer, and copy_file_range(2) (protocol LY6, LY11).
 
+use crate::ops::history::membership;
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
+    fileset::Destination,
     inode::{FileKind, Inode, InodeData, InodeFlags},
     layer::{LAYERS_MAX, Stack},
     lease::Fact,
@@ -200,6 +202,13 @@ async fn can_share(
     let continues =
         offset == 0 || (beginning.top, own.top) == (None, None) && beginning.frozen == own.frozen;
     if !is_suitable || !continues {
+        return Ok(false);
+    }
+    // A layer that both have could be converted for neither.
+    let table = |it: Option<Destination>| it.map(|it| it.table);
+    if table(membership::destination(txn, source).await?)
+        != table(membership::destination(txn, file).await?)
+    {
         return Ok(false);
     }
     open::check_whole(txn, source).await?;

@@ -3,7 +3,7 @@
 use kv::{ReadMode, Transaction};
 use types::{
     extension::Tag,
-    fileset::{FilesetId, Schedule},
+    fileset::{Destination, FilesetId, Schedule},
     id::InodeId,
     inode::{FileKind, Inode, InodeData},
 };
@@ -15,6 +15,7 @@ use crate::{
     store::{
         self,
         filesets::{
+            conversion,
             fileset::{self, Fileset, Membership},
             set_extension,
             tasks::Task,
@@ -367,4 +368,24 @@ pub(crate) async fn walk(txn: &mut dyn Transaction, id: FilesetId) -> Result<boo
         }
     }
     Ok(!directories.is_empty())
+}
+
+/// The table of the innermost fileset of a file that has one (protocol EC11). Its top is the one that lies in the most filesets.
+pub(crate) async fn destination(
+    txn: &mut dyn Transaction,
+    file: &Inode,
+) -> Result<Option<Destination>, MetaError> {
+    let mut found = Vec::new();
+    for id in Membership::of(file)?.filesets {
+        if let Some(record) = conversion::load(txn, id, ReadMode::Snapshot).await?
+            && let Some(top) = fileset::load(txn, id).await?.and_then(|it| it.top)
+            && let Some(top) = store::inode::load(txn, top, ReadMode::Snapshot).await?
+        {
+            found.push((Membership::of(&top)?.filesets.len(), record.destination));
+        }
+    }
+    Ok(found
+        .into_iter()
+        .max_by_key(|(depth, _)| *depth)
+        .map(|(_, it)| it))
 }

@@ -18,6 +18,8 @@ use crate::{error::MetaError, store::decode};
 
 pub(in crate::store) const PREFIX: [u8; 4] = *b"FSET";
 pub(in crate::store) const STATE: [u8; 4] = *b"FSTA";
+/// See `conversion`.
+pub(in crate::store) const CONVERSION: [u8; 4] = *b"FTAB";
 
 /// A pause that would end later than this comes from a wrong clock, and does not count.
 const PAUSE_NS_MAX: u64 = 30_000_000_000;
@@ -146,10 +148,11 @@ pub fn store(txn: &mut dyn Transaction, id: FilesetId, fileset: &Fileset) {
     txn.set(&key_of(PREFIX, &[id.0]), &codec::encode(fileset));
 }
 
-/// Removes both records.
+/// Removes all records of a fileset.
 pub fn clear(txn: &mut dyn Transaction, id: FilesetId) {
     txn.clear(&key_of(PREFIX, &[id.0]));
     txn.clear(&key_of(STATE, &[id.0]));
+    txn.clear(&key_of(CONVERSION, &[id.0]));
 }
 
 /// Up to `limit` filesets that follow this one. Conflicts with nothing.

@@ -193,29 +193,58 @@ fn put(txn: &mut dyn Transaction, start: &[u8], number: u64, value: &[u8]) {
     txn.set(&[&key_of(LIST, &[number]), start].concat(), b"");
 }
 
-/// The first record of a key from this snapshot on.
+/// The first record of a key from this snapshot on, with its own key.
 async fn from<T: Versioned>(
     txn: &mut dyn Transaction,
     start: &[u8],
     number: u64,
-) -> Result<Option<T>, MetaError> {
+    mode: ReadMode,
+) -> Result<Option<(Vec<u8>, T)>, MetaError> {
     let range = KeyRange::new(numbered(start, number), KeyRange::prefix(start).end);
-    let items = first(txn, range, 1, ReadMode::Snapshot).await?;
+    let items = first(txn, range, 1, mode).await?;
     items
         .first()
-        .map(|(key, value)| decode(key, value))
+        .map(|(key, value)| Ok((key.to_vec(), decode(key, value)?)))
         .transpose()
 }
 
-/// The record that counts for a snapshot, if the inode has changed since.
+/// The record that counts for a snapshot, if the inode has changed since. Conflicts when it gets other layers (protocol RW4),
+/// because the caller may copy them.
 pub async fn inode(
     txn: &mut dyn Transaction,
     inode: InodeId,
     number: u64,
 ) -> Result<Option<Saved>, MetaError> {
-    let saved: Option<Saved> = from(txn, &key_of(INODES, &[inode.0]), number).await?;
-    saved.iter().try_for_each(|it| it.inode.check_supported())?;
-    Ok(saved)
+    Ok(inode_with_key(txn, inode, number)
+        .await?
+        .map(|(_, saved)| saved))
+}
+
+async fn inode_with_key(
+    txn: &mut dyn Transaction,
+    inode: InodeId,
+    number: u64,
+) -> Result<Option<(Vec<u8>, Saved)>, MetaError> {
+    let found = from::<Saved>(
+        txn,
+        &key_of(INODES, &[inode.0]),
+        number,
+        ReadMode::Serializable,
+    )
+    .await?;
+    found
+        .iter()
+        .try_for_each(|(_, it)| it.inode.check_supported())?;
+    Ok(found)
+}
+
+/// The saved record that has these references, and its key.
+pub async fn of_holder(
+    txn: &mut dyn Transaction,
+    holder: Holder,
+) -> Result<Option<(Vec<u8>, Saved)>, MetaError> {
+    let found = inode_with_key(txn, holder.inode, holder.copy).await?;
+    Ok(found.filter(|(_, saved)| saved.holder().is_ok_and(|it| it == holder)))
 }
 
 /// The same for a name.
@@ -224,7 +253,8 @@ pub async fn name(
     name: Name<'_>,
     number: u64,
 ) -> Result<Option<SavedName>, MetaError> {
-    from(txn, &name_key(NAMES, name, &[]), number).await
+    let found = from(txn, &name_key(NAMES, name, &[]), number, ReadMode::Snapshot).await?;
+    Ok(found.map(|(_, saved)| saved))
 }
 
 /// Names with saved records that follow this one in its directory, and whether there may be more.

@@ -174,13 +174,24 @@ pub fn queue_merge(txn: &mut dyn Transaction, file: InodeId, now_ns: u64) {
 pub async fn restack(
     txn: &mut dyn Transaction,
     file: &mut Inode,
+    stack: Stack,
+    why: Release,
+) -> Result<(), MetaError> {
+    restack_as(txn, Holder::present(file.id), file, stack, why).await
+}
+
+/// The same for any record.
+pub async fn restack_as(
+    txn: &mut dyn Transaction,
+    holder: Holder,
+    file: &mut Inode,
     mut stack: Stack,
     why: Release,
 ) -> Result<(), MetaError> {
     let Some(layout) = file.layout().cloned() else {
         return Ok(());
     };
-    let (old, holder) = (file.stack(), Holder::present(file.id));
+    let old = file.stack();
     for (layer, _) in stack
         .all(&layout)
         .filter(|(layer, _)| !file.has_layers() || !old.has(*layer))
@@ -210,7 +221,17 @@ pub async fn holders(
     layer: InodeId,
     mode: ReadMode,
 ) -> Result<Vec<Holder>, MetaError> {
-    let items = first(txn, range_of(LAYERS, &[layer.0]), 2, mode).await?;
+    holders_up_to(txn, layer, 2, mode).await
+}
+
+/// The same with another limit.
+pub async fn holders_up_to(
+    txn: &mut dyn Transaction,
+    layer: InodeId,
+    limit: usize,
+    mode: ReadMode,
+) -> Result<Vec<Holder>, MetaError> {
+    let items = first(txn, range_of(LAYERS, &[layer.0]), limit, mode).await?;
     items.iter().map(|(key, _)| Ok(read(key)?.1)).collect()
 }
 

@@ -22,6 +22,8 @@ pub enum Lane {
     Merges = 0,
     /// All others.
     Filesets = 1,
+    /// `Task::Convert`. A whole archive can wait there, which must not delay merges.
+    Conversions = 2,
 }
 
 /// What is to be done.
@@ -48,6 +50,10 @@ pub enum Task {
     WatchClone(InodeId),
     /// Remove the trash of a directory that is gone for good.
     EmptyTrash(InodeId),
+    /// Count the files of a fileset, and queue those that are to be on another table (protocol EC11).
+    Sweep(FilesetId),
+    /// Rewrite layers of a file on the table of its fileset.
+    Convert(InodeId),
 }
 
 impl Task {
@@ -61,11 +67,13 @@ impl Task {
             Self::FillClones(id, since_ns) => [5, id.fileset.0, id.number, since_ns],
             Self::WatchClone(top) => [6, top.0, 0, 0],
             Self::EmptyTrash(directory) => [7, directory.0, 0, 0],
+            Self::Sweep(fileset) => [8, fileset.0, 0, 0],
+            Self::Convert(file) => [9, file.0, 0, 0],
         };
-        let lane = if matches!(self, Self::Merge(_)) {
-            Lane::Merges
-        } else {
-            Lane::Filesets
+        let lane = match self {
+            Self::Merge(_) => Lane::Merges,
+            Self::Convert(_) => Lane::Conversions,
+            _ => Lane::Filesets,
         };
         key_of(PREFIX, &[&[lane as u64, due_ns][..], &numbers].concat())
     }
@@ -85,6 +93,8 @@ impl Task {
             5 => Self::FillClones(SnapshotId { fileset, number }, since_ns),
             6 => Self::WatchClone(inode),
             7 => Self::EmptyTrash(inode),
+            8 => Self::Sweep(fileset),
+            9 => Self::Convert(inode),
             _ => return Err(bad_key(key)),
         };
         Ok((due_ns, task))

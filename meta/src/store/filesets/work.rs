@@ -1,9 +1,9 @@
 //! `WORK` + fileset + kind + inode id -> what keeps a fileset from having a snapshot now (protocol VO3, SN2).
 //!
 //! Kind 0 is a directory whose entries may lack the fileset. The value is the last name that has it. Kind 1 is a file whose top layer may
-//! still be written.
+//! still be written. Kind 2 is a directory in which a sweep goes on after that name (EC11), and keeps no snapshot waiting.
 
-use kv::{ReadMode, Transaction};
+use kv::{KeyRange, ReadMode, Transaction};
 use types::{fileset::FilesetId, id::InodeId};
 
 use super::keys::{after, first, key_of, range_of, split};
@@ -18,6 +18,8 @@ pub enum Work {
     Walk = 0,
     /// A file.
     Freeze = 1,
+    /// A directory whose files are being counted and queued for their conversion.
+    Sweep = 2,
 }
 
 /// Writes an entry. This conflicts only with a snapshot.
@@ -41,15 +43,15 @@ pub fn clear_all(txn: &mut dyn Transaction, fileset: FilesetId) {
     txn.clear_range(range_of(PREFIX, &[fileset.0]));
 }
 
-/// The kind of the first entry. Conflicts when an entry is added meanwhile.
+/// Removes those of one kind.
+pub fn clear_kind(txn: &mut dyn Transaction, fileset: FilesetId, work: Work) {
+    txn.clear_range(range_of(PREFIX, &[fileset.0, work as u64]));
+}
+
+/// The kind of the first entry for which a snapshot has to wait. Conflicts when an entry is added meanwhile.
 pub async fn any(txn: &mut dyn Transaction, fileset: FilesetId) -> Result<Option<Work>, MetaError> {
-    let items = first(
-        txn,
-        range_of(PREFIX, &[fileset.0]),
-        1,
-        ReadMode::Serializable,
-    )
-    .await?;
+    let [start, end] = [Work::Walk, Work::Sweep].map(|it| key_of(PREFIX, &[fileset.0, it as u64]));
+    let items = first(txn, KeyRange::new(start, end), 1, ReadMode::Serializable).await?;
     let Some((key, _)) = items.first() else {
         return Ok(None);
     };

@@ -89,7 +89,7 @@ impl Judge<'_> {
                     "node {node} has damaged chunks that no other replica could repair: {}",
                     some_of(named)
                 );
-                let remedy = "start the nodes of the other replicas. If there are none, `find MOUNT -inum INODE` names the file: write it again, or remove it";
+                let remedy = "start the nodes of the other replicas. If there are none, `penstock admin check --data` names the file: write it again, or remove it";
                 self.add(Kind::DataDamaged, format!("node {node}"), text, remedy);
             }
         }

@@ -264,6 +264,23 @@ impl Heard {
         reported.collect()
     }
 
+    /// Returns whether a target has rebuilt its shards for the present version of its chain (protocol EC8).
+    pub(crate) fn is_rebuilt(
+        &self,
+        routing: &RoutingInfo,
+        chain: &Chain,
+        member: &ChainTarget,
+    ) -> bool {
+        let is_opened = routing
+            .targets
+            .get(&member.id)
+            .is_some_and(|it| it.opened_on.is_some());
+        let state = self.known(routing, member.id).and_then(|known| known.state);
+        member.state == PublicState::Waiting
+            && is_opened
+            && state == Some((LocalState::UpToDate, chain.version))
+    }
+
     /// Returns the removed targets that their nodes have deleted.
     pub(crate) fn deleted(&self, cluster: &Cluster) -> Vec<TargetId> {
         let deleted = cluster.jobs.leftovers.iter().filter(|(id, left)| {
@@ -278,7 +295,12 @@ impl Heard {
         let mut reply = SpaceReply::default();
         // The number of targets is not used: a chain has one more while one of them is replaced.
         // The typical chain counts, so that a replica that an operator adds to one chain does not shrink the whole cluster.
-        let mut replicas: Vec<u32> = cluster.replicas.values().copied().collect();
+        let chains = cluster
+            .routing
+            .chains
+            .values()
+            .filter(|chain| chain.group().is_none());
+        let mut replicas: Vec<u32> = chains.map(|chain| cluster.replicas_of(chain)).collect();
         replicas.sort_unstable();
         reply.replicas = replicas
             .get(replicas.len() / 2)

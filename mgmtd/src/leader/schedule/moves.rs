@@ -75,7 +75,10 @@ impl Planner<'_> {
             }))
         };
         if chain.head().is_none() {
-            return Err(unavailable(chain.id));
+            return match chain.group() {
+                Some(_) => self.next_step_of_rebuild(chain, moving),
+                None => Err(unavailable(chain)),
+            };
         }
         if !serves(moving.new) && self.facts.mistake == Some("second-move") {
             // The move is forgotten, so its job begins another one.
@@ -126,7 +129,7 @@ impl Planner<'_> {
     }
 
     /// Whether a copy that is not complete is given up.
-    fn is_unwanted(&self, chain: &Chain, moving: Move) -> bool {
+    pub(super) fn is_unwanted(&self, chain: &Chain, moving: Move) -> bool {
         let (cluster, facts) = (self.cluster, self.facts);
         let job = &cluster.jobs.all[&moving.job];
         let has_returned =
@@ -159,7 +162,7 @@ pub(super) fn missing(cluster: &Cluster, facts: &Facts, id: TargetId) -> Option<
             Some("check the network"),
         )
     } else if resyncs.any(|resync| resync.target == id && resync.left_chunks > 0) {
-        let remedy = "the log of the sending node names them; if no replica can read them, remove their files";
+        let remedy = "`penstock admin check --data` names their files; if no node can read them, remove these";
         (
             "some chunks cannot be read or sent".to_owned(),
             Some(remedy),

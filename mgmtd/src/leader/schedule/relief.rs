@@ -80,8 +80,7 @@ impl Planner<'_> {
                 bytes,
                 percent: ROOM_PERCENT,
             };
-            self.layout
-                .destination(target.chain, at, need, |node| node != at.node)
+            self.destination(target, need, |node| node != at.node)
                 .is_ok()
         });
         movable.map(|(_, target)| target.id)

@@ -54,6 +54,7 @@ impl Planner<'_> {
             .best_disk(chain, None, Need { bytes, percent }, |_| true);
         let to = found.map_err(|obstacle| explain(obstacle, chain, None, percent))?;
         self.layout.add(chain, to, bytes);
+        self.groups.reserve(to, bytes);
         self.taken.insert(chain);
         self.begin_copy(job, chain, to, Class::Drain)?;
         self.steps.push(Step::Grow {

@@ -86,6 +86,7 @@ impl Model {
 
     pub(crate) fn with_chains(mut self, count: u32, replicas: u32) -> Self {
         let layout = Placement::new(
+            Form::Chains,
             &self.cluster.routing,
             &self.facts.usable(&self.cluster),
             &BTreeSet::new(),
@@ -94,6 +95,29 @@ impl Model {
         self.apply(&Command::CreateChains {
             table: ChainTableId(1),
             chains,
+            asked,
+        });
+        self.observe();
+        self
+    }
+
+    pub(crate) fn with_groups(mut self, count: u32, code: &str) -> Self {
+        let (usable, code) = (self.facts.usable(&self.cluster), code.parse().unwrap());
+        let layout = Placement::new(
+            Form::Groups,
+            &self.cluster.routing,
+            &usable,
+            &BTreeSet::new(),
+        );
+        let (table, groups, asked) = (
+            ChainTableId(2),
+            layout.place_groups(count, code).unwrap(),
+            self.asked(),
+        );
+        self.apply(&Command::CreateGroups {
+            table,
+            code,
+            groups,
             asked,
         });
         self.observe();
@@ -109,7 +133,9 @@ impl Model {
     }
 
     fn apply(&mut self, command: &Command) {
-        apply(&mut self.cluster, command).accepted().unwrap();
+        // As a follower does, which gets no extensions of chains.
+        let command = types::codec::decode_body(&types::codec::encode_body(command)).unwrap();
+        apply(&mut self.cluster, &command).accepted().unwrap();
         self.cluster.check().unwrap();
     }
 
@@ -172,6 +198,18 @@ impl Model {
             .values()
             .flat_map(Chain::serving);
         self.facts.bytes = serving.map(|id| (id, CHAIN_BYTES)).collect();
+        let (cluster, chains) = (&self.cluster, self.cluster.routing.chains.values());
+        let absent = chains.filter(|it| it.group().is_some() && it.head().is_none());
+        let rebuilt = |chain: &Chain| {
+            let waiting = chain
+                .targets
+                .iter()
+                .find(|it| it.state == PublicState::Waiting);
+            waiting
+                .filter(|_| cluster.spare(chain).is_some())
+                .map(|it| it.id)
+        };
+        self.facts.absent_members = absent.map(|chain| (chain.id, rebuilt(chain))).collect();
     }
 
     /// Takes the steps of the scheduler once. Returns them.

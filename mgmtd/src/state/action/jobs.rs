@@ -8,7 +8,9 @@ use types::{
     rpc::mgmtd::StepDown,
 };
 
-use super::{Change, access::next, add_target, conflict, drop_target, invalid, rotate, unknown};
+use super::{
+    Change, access::next, add_target, conflict, drop_target, invalid, rely_on, rotate, unknown,
+};
 use crate::state::{
     cluster::Cluster,
     command::{Acted, Location, Outcome, Step},
@@ -110,6 +112,9 @@ fn check_replicas(cluster: &Cluster, table: ChainTableId, count: u32) -> Result<
             "there is no table {table}; `penstock admin table list` shows all"
         )));
     }
+    cluster
+        .check_form(table, None)
+        .map_err(|status| invalid(status.message))?;
     let nodes = cluster.routing.nodes.values();
     let nodes = nodes.filter(|node| node.kind == NodeKind::Storage).count();
     // A move needs one target more.
@@ -290,6 +295,8 @@ pub(crate) fn take_step(cluster: &mut Cluster, step: Step) -> Result<(), Outcome
         Step::Rotate(chain) => drop(rotate(cluster, chain)?),
         Step::End(id) => end(cluster, id)?,
         Step::Remove(target) => drop_target(cluster, target)?,
+        Step::GiveUp(target) => rely_on(cluster, chain_of(cluster, target)?, None)?,
+        Step::TakeOver(target) => rely_on(cluster, chain_of(cluster, target)?, Some(target))?,
         Step::Deleted(target) => drop(cluster.jobs.leftovers.remove(&target)),
         Step::EndMaintenance(node) => drop(cluster.jobs.maintenance.remove(&node)),
     }

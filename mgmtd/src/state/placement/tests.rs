@@ -18,7 +18,12 @@ struct Figures {
 
 fn judge(model: &Model) -> Figures {
     let usable = model.facts.usable(&model.cluster);
-    let layout = Placement::new(&model.cluster.routing, &usable, &BTreeSet::new());
+    let layout = Placement::new(
+        Form::Chains,
+        &model.cluster.routing,
+        &usable,
+        &BTreeSet::new(),
+    );
     let range = |counts: Vec<u64>| (*counts.iter().min().unwrap(), *counts.iter().max().unwrap());
     let heads_of = |node: &NodeId| {
         layout
@@ -165,8 +170,15 @@ fn a_rebalance_separates_replicas_when_nodes_get_racks() {
 fn too_few_nodes_are_named() {
     let model = Model::new(2, 1, 0);
     let usable = model.facts.usable(&model.cluster);
-    let place =
-        |count| Placement::new(&model.cluster.routing, &usable, &BTreeSet::new()).place(count, 3);
+    let place = |count| {
+        Placement::new(
+            Form::Chains,
+            &model.cluster.routing,
+            &usable,
+            &BTreeSet::new(),
+        )
+        .place(count, 3)
+    };
     let status = place(4).unwrap_err();
     assert_eq!(status.code, StatusCode::Conflict);
     assert!(

@@ -13,6 +13,7 @@ use types::{
         ListChunksRequest,
     },
     status::{Status, StatusCode},
+    target::PublicState,
     version::ChainVersion,
 };
 
@@ -142,7 +143,7 @@ pub(crate) async fn finish_sync(
     let target = syncing_target(node, request.chain, request.target, version, deadline).await?;
     let _open = keep_syncing(node, &target, version, deadline).await?;
     believe_all(node, &target).await?;
-    if !target.finish_sync(version) {
+    if !target.finish_sync(version, PublicState::Syncing) {
         let why = format!("target {} is not syncing any more", target.id);
         return Err(Status::new(StatusCode::WrongRole, why));
     }

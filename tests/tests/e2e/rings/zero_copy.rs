@@ -26,6 +26,7 @@ use tests::{
 };
 
 use super::{MEMORY, MIB, Program, content, create, deadline, minus, perform};
+use crate::e2e::erasure_coding::{convert, create_groups};
 
 /// Memory of both kinds: that of the mount, and a file that the program has registered itself.
 struct Memories {
@@ -165,6 +166,71 @@ fn expect_no_copy(cluster: &Cluster, memories: &Memories) {
     }
 }
 
+/// Protocol EC6. The shards of the second file are smaller than its chunks.
+#[test]
+fn coded_reads_are_not_copied_and_a_damaged_shard_is_decoded() {
+    let cluster = Cluster::up(&["--storage", "3", "--replicas", "2", "--transport", "tcp"]);
+    create_groups(&cluster, "2+1");
+    let (memories, top) = (
+        Memories::new(&cluster.mount()),
+        cluster.mount().join("cold"),
+    );
+    fs::create_dir(&top).expect("it can be made");
+    let files = [8 * MIB, 3 * MIB].map(|length| (top.join(length.to_string()), content(length)));
+    files
+        .iter()
+        .for_each(|(path, bytes)| fs::write(path, bytes).expect("it can be written"));
+    convert(&cluster, "cold", 2);
+    let before = of_mount(&cluster, "ring_copied_bytes_total");
+    for (path, bytes) in &files {
+        let file = memories
+            .program
+            .register(&File::open(path).expect("it exists"));
+        assert!(
+            memories
+                .read(&memories.program.memory, &file, 0, bytes.len())
+                .as_ref()
+                == Ok(bytes)
+        );
+    }
+    // What is decoded because its shard is late arrives in a buffer.
+    let decoded = of_mount(&cluster, "client_decoded_bytes_total");
+    assert!(of_mount(&cluster, "ring_copied_bytes_total") - before <= decoded && decoded < 8e6);
+    let mark = b"the data of a coded file, marked";
+    let (path, bytes) = (top.join("marked"), mark.repeat(2 * MIB / mark.len()));
+    fs::write(&path, &bytes).expect("it can be written");
+    wait::until("its shards", Duration::from_secs(60), || {
+        let shown = cluster
+            .command(&["admin", "file", "show", "/cold/marked"])
+            .stdout;
+        shown.contains("coded with").then_some(()).ok_or(shown)
+    });
+    let file = memories
+        .program
+        .register(&File::open(path).expect("it exists"));
+    let mut repaired = 0.0;
+    for node in ["storage-1", "storage-2", "storage-3"] {
+        damage(&cluster, node, mark);
+        assert!(
+            memories
+                .read(&memories.program.memory, &file, 0, bytes.len())
+                .as_ref()
+                == Ok(&bytes)
+        );
+        wait::until("the repair", Duration::from_secs(60), || {
+            let checked = cluster.command(&["admin", "check", "--data"]);
+            (checked.code == Some(0))
+                .then_some(())
+                .ok_or(checked.stdout)
+        });
+        repaired += metrics::sum(
+            &cluster.service(node).admin_address,
+            "penstock_storage_repaired_chunks_total",
+        );
+    }
+    assert!(repaired >= 2.0);
+}
+
 #[test]
 fn large_ios_over_tcp_are_not_copied() {
     let cluster = Cluster::up(&["--storage", "1", "--transport", "tcp"]);
@@ -190,7 +256,7 @@ fn large_ios_over_rdma_are_not_copied_and_are_right() {
 }
 
 /// Flips a bit in each block of a node that begins with `mark`. Returns their number.
-fn damage(cluster: &Cluster, node: &str, mark: &[u8]) -> usize {
+pub(crate) fn damage(cluster: &Cluster, node: &str, mark: &[u8]) -> usize {
     let (mut count, mut block) = (0, vec![0; 4096]);
     let data = cluster.dir().join(node).join("data");
     for path in run::ok("find", [&*data.to_string_lossy(), "-type", "f"])

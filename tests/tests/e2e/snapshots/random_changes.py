@@ -1,4 +1,7 @@
-"""Two mounts change a file at random, and it is frozen or copied every 100 ms, while servers are killed. All equals plain copies."""
+"""Two mounts change a file at random, and it is frozen or copied every 100 ms, while servers are killed. All equals plain copies.
+
+If the cluster has a coded table 2, the file and its copies are also coded whenever they are closed for a moment.
+"""
 
 import mmap
 import os
@@ -16,6 +19,9 @@ dice, plain, copies = random.Random(seed), bytearray(), {}
 penstock("admin", "file", "set-layout", "/lab", "--chunk-size", CHUNK, "--stripe", 3, "--cluster", f"{DATA}/cluster.toml")
 (ONE / "file").touch()
 penstock("snapshot", "create", ONE, "empty")
+is_coded = '"code"' in penstock("admin", "table", "list", "--json", "--cluster", f"{DATA}/cluster.toml")
+if is_coded:
+    penstock("fileset", "set", ONE, "--table", 2, "--after", "1s")
 
 
 def write(file, data, start):
@@ -39,6 +45,8 @@ def change(file):
     kind = dice.choice(["write"] * 6 + ["read"] * 3 + ["truncate", "punch"])
     if kind != "truncate" and dice.random() < 0.3:
         start = max(0, len(plain) - dice.randrange(2 * CHUNK))
+    if is_coded and dice.random() < 0.95:
+        start, kind = min(start, len(plain)), kind.replace("punch", "write")
     if kind == "write":
         data = dice.randbytes(length)
         write(file, data, start)
@@ -72,9 +80,25 @@ def drop(top, name):
     (top / name).parent.rmdir() if name.startswith(".") else (top / name).unlink()
 
 
+def has_shards(name):
+    return "coded with" in penstock("admin", "file", "show", f"/lab/{name}", "--cluster", f"{DATA}/cluster.toml")
+
+
+def fill_and_wait():
+    """Replaces the holes, and waits until the file is coded."""
+    plain.extend(dice.randbytes(max(0, 8 * CHUNK - len(plain))))
+    (ONE / "file").write_bytes(plain)
+    end = time.monotonic() + 90
+    while not has_shards("file"):
+        assert time.monotonic() < end, "the file is not coded"
+        time.sleep(0.1)
+
+
 def work():
     end, number = time.monotonic() + SECONDS, 0
     while time.monotonic() < end or number < 30:
+        if is_coded and dice.random() < 0.5 and not has_shards("file"):
+            fill_and_wait()
         file = os.open(dice.choice([ONE, TWO]) / "file", os.O_RDWR)
         for _ in range(dice.randrange(1, 3)):
             for _ in range(dice.randrange(8)):
@@ -96,7 +120,7 @@ def freeze():
 
 def kill():
     if not stop.wait(3):
-        name = random.choice(["meta-1", "storage-1", "storage-2", "storage-3"])
+        name = random.choice(["meta-1", "storage-1", "storage-2", "storage-3"] + ["mgmtd-1"] * is_coded)
         # One child does both. A new child first closes its copy of the open file, which would wait for the dead server.
         restart = 'for verb in kill start; do "$0" dev $verb "$1" --data "$2"; done'
         subprocess.run(["sh", "-ec", restart, PROGRAM, name, DATA], check=True, stdout=subprocess.DEVNULL)

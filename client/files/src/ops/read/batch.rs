@@ -168,6 +168,17 @@ impl FileSystem {
         batch
     }
 
+    /// The bytes of an open file that one request can read: its chunk size, or the size of its shards. 0 if it is not open.
+    pub fn read_unit(&self, handle: HandleId) -> u32 {
+        self.ctx.handles.file(handle).map_or(0, |open| {
+            let layers = open.file.layers();
+            let first = layers.as_deref().and_then(Layers::first);
+            first
+                .map_or(&open.file.layout, |(_, layout, _)| layout)
+                .chunk_size
+        })
+    }
+
     /// Reads a range of one chunk of an open file into the memory of a program. **A late replica may write to it until the caller has ended the
     /// loan.** Unless the bytes are `There`, its content is undefined.
     ///
@@ -185,7 +196,13 @@ impl FileSystem {
             offset.saturating_add(into.len() as u64),
         );
         let (file, (layer, layout)) = (&readable.open.file, readable.layer());
-        if end > readable.end {
+        // The file may have been coded since the caller has asked for `read_unit`.
+        let is_split = layout.is_coded()
+            && layout
+                .split(layer, offset, into.len() as u64)
+                .nth(1)
+                .is_some();
+        if end > readable.end || is_split {
             return Ok(Landed::Nowhere);
         }
         let storage = self.ctx.storage()?;

@@ -49,11 +49,7 @@ fn wanted(index: u32, length: u32) -> Wanted {
         offset: 0,
         length,
     };
-    Wanted {
-        layout: layout(),
-        chunk,
-        position: (index as usize, None),
-    }
+    Wanted::new(&layout(), chunk, (index as usize, None))
 }
 
 impl Run {
@@ -63,6 +59,7 @@ impl Run {
             Machine::new(TargetChoice::default(), Duration::from_secs(3)),
         );
         let world = World {
+            takes_shards_for_holes: false,
             map: &map,
             now,
             capability: &|_| Some(None),
@@ -109,6 +106,7 @@ impl Run {
                     assert!(self.wait.replace(*wait).is_none());
                     self.asked.clear();
                 }
+                Output::Decode(_) => panic!("replicas are not decoded"),
                 Output::Wake(_) | Output::Retried(_) | Output::HedgeWon => {}
             }
         }
@@ -117,6 +115,7 @@ impl Run {
     /// Returns false if the input is not possible now.
     fn apply(&mut self, input: Input) -> bool {
         let world = World {
+            takes_shards_for_holes: false,
             map: &self.map,
             now: self.now,
             capability: &|_| Some(None),
@@ -133,7 +132,7 @@ impl Run {
                 if self
                     .attempts
                     .get(index)
-                    .is_some_and(|it| self.machine.can_hedge(&self.map, it)) =>
+                    .is_some_and(|it| self.machine.hedge_cost(&self.map, it).is_some()) =>
             {
                 self.machine.hedge(&world, &self.attempts[index]);
             }

@@ -1,0 +1,265 @@
+//! The table of a fileset, and the sweep that finds the files that are not there (protocol EC11).
+//!
+//! No operation of a program queues a file. The sweep reads the tree again and again instead, so it needs no care for renames or crashes.
+
+use async_trait::async_trait;
+use kv::{ReadMode, Transaction};
+use types::{
+    fileset::{Conversion, Converted, Destination, FilesetId},
+    id::InodeId,
+    inode::{FileKind, Inode},
+    release::CODES_LEVEL,
+    rpc::meta::{At, GetConversion, SetConversion},
+};
+
+use super::settings::directory;
+use crate::{
+    error::MetaError,
+    ops::{Context, Operation, history::membership, snapshots},
+    store::{
+        self,
+        filesets::{
+            conversion::{self, Record},
+            fileset,
+            tasks::{self, Task},
+            work::{self, Work},
+        },
+    },
+};
+
+const SECOND: u64 = 1_000_000_000;
+
+/// The longest time for which a file can be asked to be unchanged: ten years.
+const AFTER_SECONDS_MAX: u64 = 3650 * 24 * 3600;
+
+/// The names that one transaction looks at.
+const SWEPT_AT_ONCE: usize = 256;
+
+/// The pause after a sweep is at least so many times as long as that has taken.
+const PAUSE_FACTOR: u64 = 9;
+
+#[async_trait]
+impl Operation for SetConversion {
+    const RECORDED: bool = true;
+    const DURABLE: bool = true;
+
+    async fn run(
+        txn: &mut dyn Transaction,
+        ctx: &Context<'_>,
+        request: &At<Option<Destination>>,
+    ) -> Result<(), MetaError> {
+        let top = directory(txn, ctx, request.directory, ReadMode::Snapshot).await?;
+        if ctx.identity().uid != 0 {
+            return Err(MetaError::NotPermitted {
+                reason: "only root can choose the table of a fileset",
+            });
+        }
+        ctx.has_level(CODES_LEVEL)?
+            .then_some(())
+            .ok_or(MetaError::UpgradeUnfinished)?;
+        let id = fileset::of_top(&top)?.ok_or(snapshots::NO_FILESET)?;
+        fileset::load(txn, id).await?.ok_or(snapshots::NO_FILESET)?;
+        let refused = |reason| Err(MetaError::InvalidArgument { reason });
+        match request.what {
+            Some(it) if ctx.routing.newest_table(it.table).is_none() => {
+                return refused(
+                    "there is no such chain table; `penstock admin table list` shows all",
+                );
+            }
+            Some(it) if it.after_seconds > AFTER_SECONDS_MAX => {
+                return refused("a conversion can wait for at most ten years");
+            }
+            _ => {}
+        }
+        if conversion::load(txn, id, ReadMode::Serializable)
+            .await?
+            .map(|it| it.destination)
+            == request.what
+        {
+            return Ok(());
+        }
+        let record = request.what.map(|destination| Record {
+            destination,
+            counted: Converted::default(),
+            counted_ns: 0,
+            counting: Converted::default(),
+            began_ns: 0,
+        });
+        conversion::store(txn, id, record.as_ref());
+        work::clear_kind(txn, id, Work::Sweep);
+        ctx.add_task(txn, Task::Sweep(id));
+        Ok(())
+    }
+}
+
+#[async_trait]
+impl Operation for GetConversion {
+    const RECORDED: bool = false;
+
+    async fn run(
+        txn: &mut dyn Transaction,
+        ctx: &Context<'_>,
+        request: &At<()>,
+    ) -> Result<Option<Conversion>, MetaError> {
+        let top = directory(txn, ctx, request.directory, ReadMode::Snapshot).await?;
+        let Some(id) = fileset::of_top(&top)? else {
+            return Ok(None);
+        };
+        Ok(conversion::load(txn, id, ReadMode::Snapshot)
+            .await?
+            .map(|it| Conversion {
+                destination: it.destination,
+                code: ctx.routing.code_of(it.destination.table),
+                counted: it.counted,
+                counted_ns: it.counted_ns,
+            }))
+    }
+}
+
+/// Which files are converted now.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Limits {
+    /// Smaller files are not coded.
+    pub(crate) bytes_min: u64,
+    /// No file has to be unchanged for longer, whatever its fileset says.
+    pub(crate) seconds_max: u64,
+}
+
+impl Limits {
+    pub(crate) fn is_old(self, destination: Destination, file: &Inode, now_ns: u64) -> bool {
+        now_ns.saturating_sub(file.times.ctime_ns) / SECOND
+            >= destination.after_seconds.min(self.seconds_max)
+    }
+}
+
+/// One step of the sweeps of a fileset. Returns when the next one is due, unless they have ended.
+pub(crate) async fn sweep(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    id: FilesetId,
+    limits: Limits,
+) -> Result<Option<u64>, MetaError> {
+    let top = fileset::load(txn, id).await?.and_then(|it| it.top);
+    let Some((mut record, top)) = conversion::load(txn, id, ReadMode::Serializable)
+        .await?
+        .zip(top)
+    else {
+        return Ok(None);
+    };
+    let (mut left, now_ns) = (txn.batch_size(SWEPT_AT_ONCE), ctx.now_ns);
+    let directories = work::list(txn, id, Work::Sweep, InodeId(0), left.div_ceil(4)).await?;
+    if directories.is_empty() {
+        let seconds = record
+            .destination
+            .after_seconds
+            .min(limits.seconds_max)
+            .clamp(1, Destination::AFTER_SECONDS);
+        let pause = (seconds * SECOND).max(
+            record
+                .counted_ns
+                .saturating_sub(record.began_ns)
+                .saturating_mul(PAUSE_FACTOR),
+        );
+        // The second condition is for a clock that was set back.
+        if (record.counted_ns..record.counted_ns.saturating_add(pause)).contains(&now_ns) {
+            return Ok(Some(record.counted_ns.saturating_add(pause)));
+        }
+        // A file finds its table through its filesets.
+        if !work::list(txn, id, Work::Walk, InodeId(0), 1)
+            .await?
+            .is_empty()
+        {
+            return Ok(Some(now_ns + SECOND));
+        }
+        (record.counting, record.began_ns) = (Converted::default(), now_ns);
+        work::store(txn, id, Work::Sweep, top, b"");
+    }
+    for (directory, last) in &directories {
+        let (names, more) = store::dentry::list(txn, *directory, last, left).await?;
+        store::inode::prefetch(txn, names.iter().map(|(_, it)| it.inode)).await?;
+        for (_, dentry) in &names {
+            if let Some(inode) = store::inode::load(txn, dentry.inode, ReadMode::Snapshot).await? {
+                visit(txn, ctx, id, &mut record, &inode, limits).await?;
+            }
+        }
+        match names.last() {
+            Some((name, _)) if more => work::store(txn, id, Work::Sweep, *directory, name),
+            None if more => {}
+            _ => work::clear(txn, id, Work::Sweep, *directory),
+        }
+        left = left.saturating_sub(names.len());
+        if left == 0 {
+            break;
+        }
+    }
+    if work::list(txn, id, Work::Sweep, InodeId(0), 1)
+        .await?
+        .is_empty()
+    {
+        (record.counted, record.counted_ns) = (record.counting, now_ns);
+    }
+    conversion::store(txn, id, Some(&record));
+    Ok(Some(now_ns))
+}
+
+async fn visit(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    id: FilesetId,
+    record: &mut Record,
+    inode: &Inode,
+    limits: Limits,
+) -> Result<(), MetaError> {
+    if membership::is_left_out(txn, inode).await? {
+        return Ok(());
+    }
+    if inode.kind() == FileKind::Directory {
+        let has_own = match fileset::of_top(inode)? {
+            Some(inner) => conversion::load(txn, inner, ReadMode::Snapshot)
+                .await?
+                .is_some(),
+            None => false,
+        };
+        if !has_own {
+            work::store(txn, id, Work::Sweep, inode.id, b"");
+        }
+    }
+    let Some(layout) = inode
+        .layout()
+        .filter(|_| inode.kind() == FileKind::File && inode.length() > 0)
+    else {
+        return Ok(());
+    };
+    let (stack, table, counts) = (
+        inode.stack(),
+        record.destination.table,
+        &mut record.counting,
+    );
+    // Another name of the file can be in a fileset that decides otherwise.
+    if inode.nlink > 1
+        && membership::destination(txn, inode)
+            .await?
+            .is_some_and(|it| it.table != table)
+    {
+        return Ok(());
+    }
+    let is_coded = ctx.routing.code_of(table).is_some();
+    let is_all_there = stack.all(layout).all(|(_, it)| it.table == table);
+    let is_suitable =
+        !is_coded || inode.length() >= limits.bytes_min && inode.used() == inode.length();
+    let count = match stack.frozen.last() {
+        _ if is_all_there => &mut counts.done_bytes,
+        Some(lowest) if is_coded && lowest.layout.table == table => &mut counts.done_bytes,
+        _ if is_suitable => &mut counts.waiting_bytes,
+        _ => &mut counts.unsuitable_bytes,
+    };
+    // Each of its names is found.
+    *count = count.saturating_add(inode.used() / u64::from(inode.nlink.max(1)));
+    if is_suitable && !is_all_there && limits.is_old(record.destination, inode, ctx.now_ns) {
+        // With one time for all, the next sweep does not queue a file twice.
+        tasks::add(txn, Task::Convert(inode.id), 0);
+        ctx.has_tasks
+            .store(true, std::sync::atomic::Ordering::Relaxed);
+    }
+    Ok(())
+}
