@@ -332,6 +332,7 @@ impl MetaClient {
         let (shared, request) = (&*self.shared, body.encoded(0));
         let origin = self.origin.as_ref();
         let what = What::new(request.method, &request.body);
+        let mut is_repeated = origin.is_some_and(|origin| origin.repeats(what));
         let kept = origin.and_then(|origin| origin.id_of(what, &shared.origins));
         // Its channel is used for no other request meanwhile.
         let (id, _lease) = match kept {
@@ -341,7 +342,7 @@ impl MetaClient {
                 (lease.id, Some(lease))
             }
         };
-        let caller = Caller {
+        let mut caller = Caller {
             client: shared.client,
             request: id,
             identity: identity.clone(),
@@ -351,6 +352,9 @@ impl MetaClient {
         let mut retries = Retries::new(&shared.env, &shared.routing, request.name, deadline);
         let (mut about, follows) = (self.about, matches!(body, Body::Follow(_)));
         loop {
+            if std::mem::replace(&mut is_repeated, true) {
+                let _fits = caller.extensions.set(Tag::REPEATED, &()).is_ok();
+            }
             let map = shared.routing.current();
             let chosen = shared.servers.choose(&map, about.take());
             let result = match &chosen {
@@ -478,7 +482,17 @@ mod tests {
         let callers = callers.lock();
         assert_eq!(callers.len(), 4);
         assert!(callers.iter().all(|caller| caller.identity == identity));
-        assert!(callers[..3].iter().all(|caller| caller == &callers[0]));
+        assert!(
+            callers[..3]
+                .iter()
+                .all(|caller| caller.request == callers[0].request)
+        );
+        let repeated = Vec::from_iter(
+            callers[1..]
+                .iter()
+                .map(|it| it.extensions.has(Tag::REPEATED)),
+        );
+        assert_eq!(repeated, [true, true, false]);
         assert_ne!(callers[3].request, callers[0].request);
     }
 }

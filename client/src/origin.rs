@@ -249,6 +249,14 @@ impl Origin {
         unique_id(self.client, (self.number << 8) | (chosen & 0xff))
     }
 
+    /// Whether the previous process has sent this request, and this one has not.
+    pub(crate) fn repeats(&self, what: What) -> bool {
+        self.sent
+            .lock()
+            .iter()
+            .any(|sent| sent.what == what && !sent.is_repeated)
+    }
+
     /// The id of a request that is about to be sent. The first repetition of a change has the id that the previous process has used.
     ///
     /// `None` if the request need not have the same id when it is repeated.

@@ -410,7 +410,7 @@ impl AsKvError for MetaError {
 }
 
 impl MetaError {
-    fn code(&self) -> StatusCode {
+    pub(crate) fn code(&self) -> StatusCode {
         match self {
             Self::NotFound { .. } | Self::NotFoundUnlisted { .. } | Self::NotImported => {
                 StatusCode::NotFound

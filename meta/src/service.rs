@@ -216,7 +216,14 @@ impl Namespace {
         request: &SetAttrRequest,
     ) -> Result<Ran<Inode>, MetaError> {
         let changed = self.change_once::<SetAttr>(caller, deadline, request);
-        let changed = changed.await?;
+        let changed = match changed.await {
+            Ok(changed) => changed,
+            Err(error) => {
+                return Err(self
+                    .make_final::<SetAttr>(caller, deadline, request, error)
+                    .await);
+            }
+        };
         let inode = &changed.response;
         if let InodeData::File {
             truncating: Some(_),

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use meta::{background::prune, ops::Operation};
 use types::{
+    extension::{Extensions, Tag},
     id::LockOwner,
     lock::{FileLock, LockMode},
     rpc::{
@@ -253,4 +254,47 @@ async fn stored_results_are_removed_after_half_an_hour() {
     pruner.prune().await.unwrap();
     assert_eq!(scan(&*world.kv, b"ANSW").await.len(), 1);
     check(&*world.kv).await;
+}
+
+/// The client has turned to a second server, while the first one still has the request.
+#[tokio::test(start_paused = true)]
+async fn a_late_attempt_does_not_take_effect_after_the_client_has_got_an_error() {
+    let world = World::new().await;
+    let (namespace, request) = (world.namespace(), unlink(ROOT, "file"));
+    for is_first_faster in [false, true] {
+        let first = world.caller(&Identity::root());
+        let second = Caller {
+            extensions: Extensions::marks(&[Tag::REPEATED]),
+            ..first.clone()
+        };
+        let run = |caller| namespace.run::<Unlink>(caller, world.deadline(), &request);
+        let finish =
+            |error| namespace.make_final::<Unlink>(&second, world.deadline(), &request, error);
+        let error = run(&second).await.unwrap_err();
+        // In a channel of its own, as by another client.
+        let other = Caller {
+            client: types::id::ClientId(77),
+            ..world.caller(&Identity::root())
+        };
+        let made = async {
+            namespace
+                .run::<MakeNode>(&other, world.deadline(), &fifo(ROOT, "file"))
+                .await
+                .unwrap()
+        };
+        if is_first_faster {
+            made.await;
+            run(&first).await.unwrap();
+            assert_eq!(code(finish(error).await), StatusCode::InProgress);
+            run(&second).await.unwrap();
+        } else {
+            assert_eq!(code(finish(error).await), StatusCode::NotFound);
+            made.await;
+            assert_eq!(
+                run(&first).await.map(drop).map_err(code),
+                Err(StatusCode::NotFound)
+            );
+            world.unlink(ROOT, "file").await.unwrap();
+        }
+    }
 }

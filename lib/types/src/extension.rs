@@ -94,9 +94,11 @@ impl Tag {
     pub const GROUP: Self = Self::required(23);
     /// In the layout of a frozen layer: its `Coding` (protocol EC2).
     pub const CODING: Self = Self::required(24);
+    /// In a request to a metadata server: an earlier attempt of it may still be under way (protocol N2). It has no value.
+    pub const REPEATED: Self = Self::optional(25);
 
     /// All tags that this release knows, with their names in `docs/internals/format/extensions.md`.
-    pub const ALL: [(Self, &str); 24] = [
+    pub const ALL: [(Self, &str); 25] = [
         (Self::CACHEABLE, "CACHEABLE"),
         (Self::WRITE_LEASE, "WRITE_LEASE"),
         (Self::CAPABILITIES, "CAPABILITIES"),
@@ -121,6 +123,7 @@ impl Tag {
         (Self::MADE_BY_USER, "MADE_BY_USER"),
         (Self::GROUP, "GROUP"),
         (Self::CODING, "CODING"),
+        (Self::REPEATED, "REPEATED"),
     ];
 
     /// A tag that older releases may ignore.

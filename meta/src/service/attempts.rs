@@ -8,8 +8,10 @@ use common::{env::Instant, sync::Mutex, trace};
 use futures::future::BoxFuture;
 use kv::{ReadMode, Transaction, transact};
 use types::{
+    extension::Tag,
     id::{ClientId, InodeId, SessionId},
     rpc::Caller,
+    status::{Retry, Status, StatusCode},
 };
 
 use super::{Namespace, Ran, leasing::NewWriteLease};
@@ -122,6 +124,53 @@ impl Namespace {
             response,
             is_new,
             is_alone,
+        })
+    }
+
+    /// The error that the client may get for a request that has failed here. Before, this makes sure that no other attempt of the
+    /// request takes effect any more (protocol N2).
+    pub async fn make_final<M: Operation>(
+        &self,
+        caller: &Caller,
+        deadline: Instant,
+        request: &M::Request,
+        error: MetaError,
+    ) -> MetaError {
+        match M::is_recorded(request) && caller.extensions.has(Tag::REPEATED) {
+            true => {
+                self.record_failure(caller, deadline, M::METHOD, error.into())
+                    .await
+            }
+            false => error,
+        }
+    }
+
+    fn record_failure<'a>(
+        &'a self,
+        caller: &'a Caller,
+        deadline: Instant,
+        method: u16,
+        failure: Status,
+    ) -> BoxFuture<'a, MetaError> {
+        Box::pin(async move {
+            // The client repeats the request.
+            if failure.retry() != Retry::Never || failure.code == StatusCode::DeadlineExceeded {
+                return failure.into();
+            }
+            let now_ns = self.clock.now(&self.env);
+            let recorded = transact(&self.env, &self.kv, deadline, |txn| {
+                let (caller, failure) = (caller.clone(), failure.clone());
+                Box::pin(async move {
+                    store::idempotency::record_failure(txn, &caller, now_ns, method, &failure).await
+                })
+            });
+            match recorded.await {
+                Ok(true) => failure.into(),
+                Ok(false) => MetaError::InProgress {
+                    what: "another attempt of the request has succeeded, and the next one gets its result",
+                },
+                Err(error) => error,
+            }
         })
     }
 

@@ -162,10 +162,18 @@ impl Namespace {
             }
             lease = self.lease(incoming);
         };
-        let ran = ran.map_err(|error| match granted.is_cacheable {
-            true => Status::from(error).with_detail(Detail::Cacheable),
-            false => Status::from(error),
-        })?;
+        let ran = match ran {
+            Ok(ran) => ran,
+            Err(error) => {
+                let code = error.code();
+                let status =
+                    Status::from(self.make_final::<M>(caller, deadline, request, error).await);
+                return Err(match granted.is_cacheable && status.code == code {
+                    true => status.with_detail(Detail::Cacheable),
+                    false => status,
+                });
+            }
+        };
         if M::is_durable(request, &ran.response) {
             self.kv.sync().await.map_err(MetaError::from)?;
         }

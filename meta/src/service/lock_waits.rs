@@ -110,12 +110,18 @@ impl Namespace {
     ) -> Result<(), MetaError> {
         let mut asked = BTreeSet::from([caller.client]);
         while let Err(error) = self.run::<SetLock>(caller, deadline, request).await {
-            let MetaError::Locked { inode, client } = error else {
-                return Err(error);
+            let is_freed = match error {
+                MetaError::Locked { inode, client }
+                    if request.is_last_attempt && asked.insert(client) =>
+                {
+                    self.ask_for_unused(vec![(client, inode)], deadline).await?
+                }
+                _ => false,
             };
-            let asks = request.is_last_attempt && asked.insert(client);
-            if !asks || !self.ask_for_unused(vec![(client, inode)], deadline).await? {
-                return Err(error);
+            if !is_freed {
+                return Err(self
+                    .make_final::<SetLock>(caller, deadline, request, error)
+                    .await);
             }
         }
         if request.owner == MANAGER && matches!(request.change, LockChange::Lock(_)) {

@@ -1,8 +1,8 @@
 //! `ANSW` + client id + channel (big-endian) -> the result of the channel's last change, so that a retry changes
 //! nothing and gets the same result (protocol N2).
 //!
-//! A client has one request under way in each channel, so one result per channel is enough (ADR 0012). Only successes
-//! are stored. A failed request has changed nothing and can run again.
+//! A client has one request under way in each channel, so one result per channel is enough (ADR 0012). A failure is
+//! stored only if another attempt of the request may still be under way.
 
 use kv::{KeyRange, RangeOptions, ReadMode, Transaction};
 use serde::{Deserialize, Serialize};
@@ -10,12 +10,16 @@ use types::{
     codec::{self, DecodeError, Versioned},
     id::{ChannelId, ClientId, RequestId},
     rpc::{Caller, Rpc},
+    status::Status,
 };
 
 use super::decode;
 use crate::error::MetaError;
 
 pub(super) const PREFIX: [u8; 4] = *b"ANSW";
+
+/// Stands for the method if the response is the `Status` of a failure.
+const FAILED: u16 = 0;
 
 #[derive(Serialize, Deserialize)]
 struct Answer {
@@ -60,16 +64,23 @@ pub async fn replay<M: Rpc>(
             reason: "a later request of the same channel has taken effect",
         });
     }
+    let corrupt = |source| MetaError::Corrupt {
+        key: super::printable(&key),
+        source,
+    };
+    if answer.method == FAILED {
+        return Err(MetaError::Remote(
+            codec::decode_body(&answer.response).map_err(corrupt)?,
+        ));
+    }
     if answer.method != M::METHOD {
         return Err(MetaError::InvalidArgument {
             reason: "the request id was used for another method",
         });
     }
-    let response = codec::decode_body(&answer.response);
-    response.map(Some).map_err(|source| MetaError::Corrupt {
-        key: super::printable(&key),
-        source,
-    })
+    codec::decode_body(&answer.response)
+        .map(Some)
+        .map_err(corrupt)
 }
 
 /// Stores the result of `caller`'s request.
@@ -79,14 +90,42 @@ pub fn record<M: Rpc>(
     now_ns: u64,
     response: &M::Response,
 ) {
+    store(txn, caller, now_ns, M::METHOD, codec::encode_body(response));
+}
+
+/// Stores that `caller`'s request has failed, so that no other attempt takes effect. Returns false if one has done so meanwhile.
+pub async fn record_failure(
+    txn: &mut dyn Transaction,
+    caller: &Caller,
+    now_ns: u64,
+    method: u16,
+    failure: &Status,
+) -> Result<bool, MetaError> {
+    let key = key_of(caller);
+    if let Some(value) = txn.get(&key, ReadMode::Serializable).await? {
+        let answer: Answer = decode(&key, &value)?;
+        if answer.request >= caller.request {
+            return Ok((answer.request, answer.method) != (caller.request, method));
+        }
+    }
+    store(txn, caller, now_ns, FAILED, codec::encode_body(failure));
+    Ok(true)
+}
+
+fn store(
+    txn: &mut dyn Transaction,
+    caller: &Caller,
+    stored_ns: u64,
+    method: u16,
+    response: Vec<u8>,
+) {
     let answer = Answer {
         request: caller.request,
-        stored_ns: now_ns,
-        method: M::METHOD,
-        response: codec::encode_body(response),
+        stored_ns,
+        method,
+        response,
     };
-    let key = key_of(caller);
-    txn.set(&key, &codec::encode(&answer));
+    txn.set(&key_of(caller), &codec::encode(&answer));
 }
 
 /// The outcome of pruning one page of results.

@@ -117,6 +117,12 @@ fn seeds_3723_and_7502_finish_a_snapshot_after_a_long_pause() {
     }
 }
 
+/// Protocol N2. An unlink has failed at one server, and ran at another one seconds later, when the file existed.
+#[test]
+fn seed_32_keeps_a_file_that_is_newer_than_a_failed_unlink() {
+    assert_eq!(sim::run(32, Load::Snapshots).violations, [""; 0]);
+}
+
 /// Protocol LY4. A metadata server dies during a seal, which leaves a marker pending at the head, and the file needs no seal afterwards.
 #[test]
 fn seed_19981_goes_on_after_an_abandoned_seal() {
