@@ -474,7 +474,7 @@ async fn force(cluster: &Cluster, args: &ForceArgs, json: bool) -> anyhow::Resul
         return out::json(&loss);
     }
     out::say(&format!(
-        "chain {} continues with target {} as soon as its node is alive. Writes that only these targets had are given up:",
+        "chain {} continues with target {} as soon as its node is alive. What only the earlier disks of these targets had is given up:",
         loss.chain, loss.target
     ));
     say_losses(&[loss]);

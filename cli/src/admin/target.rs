@@ -156,7 +156,7 @@ async fn add(cluster: &Cluster, args: &TargetAddArgs, json: bool) -> anyhow::Res
         });
     }
     out::say(&format!(
-        "added target {} to chain {}; it is resynced in the background, and `penstock admin chain list` shows when it serves",
+        "added target {} to chain {}; it is filled in the background as soon as other targets have the data, and `penstock admin chain list` shows when it serves",
         reply.target, request.chain
     ));
     Ok(())

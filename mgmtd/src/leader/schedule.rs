@@ -116,11 +116,13 @@ pub(crate) fn schedule(cluster: &Cluster, facts: &Facts) -> Schedule {
     let has_work = jobs.active().next().is_some()
         || !jobs.moves.is_empty()
         || facts.is_quiet
-        || !facts.overfull.is_empty();
+        || !facts.overfull.is_empty()
+        || groups::surplus(cluster).next().is_some();
     let mut lacks_space = false;
     if has_work {
         let mut planner = Planner::new(cluster, facts, lost, progress);
         planner.continue_moves();
+        planner.trim_members();
         planner.empty_disks();
         planner.change_replicas();
         planner.rebalance();

@@ -21,6 +21,12 @@ fn seed_150_rebuilds_a_disk_after_a_pause_of_the_jobs() {
     assert_eq!(sim::run(150, Load::Coded).violations, [""; 0]);
 }
 
+/// A rebalance runs during the last checks of a scenario without faults.
+#[test]
+fn seed_404_keeps_all_replicas_during_a_late_rebalance() {
+    assert_eq!(sim::run(404, Load::Coded).violations, [""; 0]);
+}
+
 #[test]
 fn each_pair_of_lost_nodes_leaves_a_file_readable_and_three_give_an_error() {
     assert_eq!(coded::lost_pairs(), NONE);

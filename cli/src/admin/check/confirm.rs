@@ -110,8 +110,13 @@ fn name_files(layered: &BTreeMap<Holder, Layered>, report: &mut Report) {
                 .inode
                 .is_some_and(|layer| it.layers.contains(&layer))
         });
-        if let Some((holder, _)) = holders.max_by_key(|(_, it)| it.is_present) {
+        if let Some((holder, file)) = holders.max_by_key(|(_, it)| it.is_present) {
             problem.inode = Some(holder.inode);
+            if !file.is_present {
+                problem
+                    .text
+                    .push_str("; only a snapshot or the trash has this file");
+            }
         }
     }
 }

@@ -10,14 +10,39 @@
 
 use types::{
     chain::Chain,
+    id::TargetId,
     job::{Goal, Job, Wait},
     target::{PublicState, Target},
 };
 
 use super::{Planner, moves::missing, unavailable};
-use crate::state::{command::Step, jobs::Move};
+use crate::state::{cluster::Cluster, command::Step, jobs::Move};
+
+/// The last targets of the members that serve, and have more than one without a move. An operator has added these (protocol EC12).
+pub(super) fn surplus(cluster: &Cluster) -> impl Iterator<Item = (&Chain, TargetId)> {
+    let chains = cluster
+        .routing
+        .chains
+        .values()
+        .filter(|it| it.targets.len() > 1 && it.group().is_some());
+    let idle = chains.filter(|it| it.head().is_some() && !cluster.jobs.moves.contains_key(&it.id));
+    idle.filter_map(|it| Some((it, it.targets.last()?.id)))
+}
 
 impl Planner<'_> {
+    /// Leaves each member that serves with one target.
+    pub(super) fn trim_members(&mut self) {
+        for (chain, target) in surplus(self.cluster) {
+            self.taken.insert(chain.id);
+            self.steps
+                .extend(match chain.state_of(target) == Some(PublicState::Serving) {
+                    true => (!self.cluster.rotating.contains_key(&chain.id))
+                        .then_some(Step::HandOver(target)),
+                    false => Some(Step::Remove(target)),
+                });
+        }
+    }
+
     /// Gives up a lost target whose disk works. Returns whether it is one.
     pub(super) fn rebuilds_at_once(&mut self, job: &Job, target: &Target) -> bool {
         let (cluster, facts) = (self.cluster, self.facts);
@@ -162,6 +187,26 @@ mod tests {
             (&model.cluster.routing.targets, checks(&model)),
             (&before, vec!["group-unavailable".to_owned()])
         );
+    }
+
+    #[test]
+    fn a_member_to_which_an_operator_has_added_targets_ends_with_one() {
+        let mut model = Model::new(5, 1, 0).with_groups(1, "2+1");
+        let before = Vec::from_iter(model.cluster.routing.targets.values().cloned());
+        let lost = [before[0].node.0, before[1].node.0];
+        lose(&mut model, &lost, Duration::ZERO);
+        for node in (1..=5).filter(|node| before.iter().all(|it| it.node.0 != *node)) {
+            let action = Action::AddReplica {
+                chain: before[0].chain,
+                location: at(node, 0),
+            };
+            act(&mut model.cluster, &action).unwrap();
+        }
+        model.facts.away.clear();
+        lost.into_iter().for_each(|node| model.join(node, 1, None));
+        model.observe();
+        model.run();
+        assert!(model.is_complete() && model.cluster.routing.targets.len() == 3);
     }
 
     #[test]

@@ -436,6 +436,8 @@ impl Archive {
             world
                 .scenario
                 .groups
+                // There, each replica that stops serving during a move counts as a mistake of that.
+                .filter(|_| !world.scenario.is_calm())
                 .map_or(0, |(code, _)| code.parity.into()),
         );
         let first = index(env.random_below(hosts as u64));
