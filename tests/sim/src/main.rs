@@ -274,8 +274,8 @@ fn scaling() -> Result<(), String> {
 fn rebuild(nodes: Option<&String>) -> Result<(), String> {
     let nodes = nodes
         .and_then(|it| it.parse().ok())
-        .filter(|it| (12..=1000).contains(it));
-    let nodes = nodes.ok_or("--rebuild needs a number of nodes from 12 to 1000")?;
+        .filter(|it| (12..=100).contains(it));
+    let nodes = nodes.ok_or("--rebuild needs a number of nodes from 12 to 100")?;
     println!("{:#?}", sim::directed::coded::rebuild(nodes)?);
     Ok(())
 }
