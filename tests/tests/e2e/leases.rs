@@ -191,6 +191,39 @@ fn locks_that_a_mount_manages_survive_a_restart_of_the_metadata_server() {
     );
 }
 
+/// Protocol HD3.
+#[test]
+fn a_refused_lock_is_not_held_after_the_process_of_the_mount_has_died_in_the_request() {
+    let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);
+    let second = SecondMount::new(&cluster);
+    let open = |mount: &Path| fs::File::open(mount.join("file")).expect("it can be opened");
+    let is_refused = |file: &fs::File| matches!(file.try_lock(), Err(TryLockError::WouldBlock));
+    fs::write(cluster.mount().join("file"), "").expect("it can be written");
+    let [owner, refused, remote] = [&cluster.mount(), &cluster.mount(), second.path()].map(open);
+    owner.lock().expect("the file can be locked");
+    // From now on, the server decides.
+    assert!(is_refused(&remote) && is_refused(&refused));
+    let (meta, serving) = (cluster.pid("meta-1"), cluster.serving_pid());
+    process::signal(meta, Signal::STOP);
+    std::thread::scope(|scope| {
+        scope.spawn(|| assert!(is_refused(&refused)));
+        // Nothing shows that the request has left.
+        wait::pause(Duration::from_millis(500));
+        process::signal(serving, Signal::KILL);
+        process::signal(meta, Signal::CONT);
+    });
+    // Longer than the next process needs to get leases, with which it manages the locks.
+    for _ in 0..20 {
+        owner.unlock().expect("the lock can be released");
+        owner.try_lock().expect("no other program has the lock");
+        wait::pause(Duration::from_millis(100));
+    }
+    owner.unlock().expect("the lock can be released");
+    wait::until("the lock", TERM_MAX, || {
+        remote.try_lock().map_err(|error| error.to_string())
+    });
+}
+
 #[test]
 fn another_host_has_the_files_of_a_dead_one_when_its_write_leases_have_ended() {
     let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);

@@ -72,7 +72,7 @@ impl FileSystem {
                 let ended = locks.ended_before(holder.0);
                 // Noted before each attempt: the process may have closed another handle of the file while it waited, and
                 // the server may grant the lock although its answer is lost.
-                let Some(before) = locks.add(holder, id, lock, self.ctx.losses()) else {
+                let Some(request) = locks.request(holder, id, lock, self.ctx.losses()) else {
                     // This client has begun to manage the locks of the file.
                     drop(queued);
                     return self.lock(id, owner, lock, on_conflict).await;
@@ -82,9 +82,12 @@ impl FileSystem {
                 let changed = requests
                     .set_lock(&handle.identity, holder, change, fails)
                     .await;
-                let is_refused = |status: &Status| status.code == StatusCode::Locked;
-                if changed.as_ref().is_err_and(is_refused) {
-                    locks.refused(holder, before);
+                match changed.as_ref().map_err(|status| status.code) {
+                    Ok(()) => locks.taken(holder, id, request, self.ctx.losses()),
+                    Err(StatusCode::Locked | StatusCode::LockLimit) => {
+                        locks.refused(holder, request)
+                    }
+                    Err(_) => drop(request),
                 }
                 match (changed, on_conflict) {
                     (Ok(()), _) => break,
@@ -107,8 +110,6 @@ impl FileSystem {
                 }
             }
             drop(queued);
-            // Noted again: if the process has closed another handle since, that has removed the note.
-            locks.taken(holder, id, lock, self.ctx.losses());
             // With a time limit of its own, so that there is time left to release the lock after a failure.
             let deadline = self.env().now() + OPERATION_LIMIT;
             let seen = operation::run(deadline, waits.see_changes(&handle)).await;

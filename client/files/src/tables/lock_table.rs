@@ -3,6 +3,7 @@
 //! reach the chains any more. `managed` has the locks that no server knows.
 
 mod managed;
+mod unanswered;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,8 +16,9 @@ use types::{
     lock::{FileLock, MANAGER, OwnedLocks},
 };
 
-use self::managed::Managed;
 pub(crate) use self::managed::{LocalLock, Return, Unlocking, Wanted};
+pub(crate) use self::unanswered::LockRequest;
+use self::{managed::Managed, unanswered::Unanswered};
 use super::handles::HandleId;
 
 /// An owner of locks on a file.
@@ -68,6 +70,9 @@ struct LocksRecord {
     handles: Vec<HandleId>,
     held: Held,
     is_stored: bool,
+    /// Older builds neither write nor read it, so it has to be the last field.
+    #[serde(deserialize_with = "unanswered::or_none")]
+    unanswered: Vec<FileLock>,
 }
 
 impl LocksRecord {
@@ -83,35 +88,30 @@ struct HeldLocks {
     handles: BTreeSet<HandleId>,
     last_request: u64,
     held: Held,
+    unanswered: Unanswered,
     /// The server may know some of the locks.
     is_stored: bool,
 }
 
-/// What a holder may have locked.
+/// What a holder has locked.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Held {
     locks: OwnedLocks,
-    /// What `SessionClock::losses` returned when the oldest of them was requested.
+    /// What `SessionClock::losses` returned when the oldest of them, or of the unanswered ones, was requested.
     losses: u64,
 }
 
-/// What a holder had locked before a request.
-#[derive(Debug)]
-pub(crate) struct Before {
-    request: u64,
-    held: Held,
-}
-
-impl Held {
-    fn add(&mut self, lock: FileLock, losses: u64) {
-        if self.locks.ranges().is_empty() {
-            self.losses = losses;
-        }
-        self.locks.lock(lock);
-    }
-}
-
 impl HeldLocks {
+    /// The locks that the holder has, or may have at the server.
+    fn possible(&self) -> impl Iterator<Item = FileLock> {
+        let held = self.held.locks.ranges().iter().copied();
+        held.chain(self.unanswered.locks())
+    }
+
+    fn is_empty(&self) -> bool {
+        self.possible().next().is_none()
+    }
+
     /// Keeps the locks for the next process.
     fn keep(&mut self, handover: &Handover, holder: Holder) {
         if handover.is_kept() {
@@ -120,6 +120,7 @@ impl HeldLocks {
                 handles: self.handles.iter().copied().collect(),
                 held: self.held.clone(),
                 is_stored: self.is_stored,
+                unanswered: self.unanswered.locks().collect(),
             };
             self.kept = handover.keep_instead(Kind::Locks, &locks, &self.kept);
         }
@@ -145,6 +146,7 @@ impl LockTable {
                 handles: content.handles.into_iter().collect(),
                 last_request: 0,
                 held: content.held,
+                unanswered: Unanswered::of(content.unanswered),
                 is_stored: content.is_stored,
             };
             table.holders.insert(content.holder, held);
@@ -204,39 +206,51 @@ impl LockTable {
             handles: Vec::new(),
             held: Held::default(),
             is_stored: true,
+            unanswered: Vec::new(),
         };
         self.table.lock().handover.keep(Kind::Locks, &locks)
     }
 
     /// Notes that a holder requests a lock from the server. `losses` is what `SessionClock::losses` returns now. Returns `None` if this
-    /// client manages the locks of the file.
-    pub(crate) fn add(
+    /// client decides about the lock.
+    pub(crate) fn request(
         &self,
         holder: Holder,
         handle: HandleId,
         lock: FileLock,
         losses: u64,
-    ) -> Option<Before> {
+    ) -> Option<LockRequest> {
         let table = &mut *self.table.lock();
-        if table.is_managed(holder.0) {
+        if table.is_managed(holder.0) && !table.must_ask(holder, &lock) {
             return None;
         }
-        let before = table.add(holder, handle, lock, losses, true);
-        Some(before)
+        Some(table.change(holder, handle, losses, |held| {
+            held.is_stored = true;
+            held.unanswered.begin(lock)
+        }))
     }
 
-    /// Notes that the server has given a lock to a holder.
-    pub(crate) fn taken(&self, holder: Holder, handle: HandleId, lock: FileLock, losses: u64) {
-        let table = &mut *self.table.lock();
-        let _before = table.add(holder, handle, lock, losses, true);
+    /// Notes that the server has given a lock to a holder, which may have closed another handle of the file since its request.
+    pub(crate) fn taken(
+        &self,
+        holder: Holder,
+        handle: HandleId,
+        request: LockRequest,
+        losses: u64,
+    ) {
+        self.table.lock().change(holder, handle, losses, |held| {
+            held.is_stored = true;
+            held.held.locks.lock(held.unanswered.end(request));
+        });
+        // A shared lock may have replaced an exclusive one.
+        self.released.notify_waiters();
     }
 
-    /// Notes that a request was refused. If the holder has made another one since, it may have more locks.
-    pub(crate) fn refused(&self, holder: Holder, before: Before) {
+    /// Notes that the server has refused a lock.
+    pub(crate) fn refused(&self, holder: Holder, request: LockRequest) {
         let table = &mut *self.table.lock();
-        let held = table.holders.get_mut(&holder);
-        if let Some(held) = held.filter(|held| held.last_request == before.request) {
-            held.held = before.held;
+        if let Some(held) = table.holders.get_mut(&holder) {
+            held.unanswered.end(request);
             held.keep(&table.handover, holder);
         }
         self.released.notify_waiters();
@@ -247,8 +261,9 @@ impl LockTable {
         let table = &mut *self.table.lock();
         if let Some(held) = table.holders.get_mut(&holder) {
             held.held.locks.unlock(first, last);
+            held.unanswered.unlock(first, last);
             // From now on the server knows nothing of this holder.
-            held.is_stored &= !held.held.locks.ranges().is_empty();
+            held.is_stored &= !held.is_empty();
             held.keep(&table.handover, holder);
         }
         self.released.notify_waiters();
@@ -383,10 +398,10 @@ impl Table {
         before.is_none()
     }
 
-    /// What each holder has locked of a file.
+    /// An item for each holder that may have locks of a file.
     fn locks(&self, inode: InodeId) -> impl Iterator<Item = &Held> {
-        let held = self.holders_of(inode).map(|(_, held)| &held.held);
-        held.filter(|held| !held.locks.ranges().is_empty())
+        let holders = self.holders_of(inode).filter(|(_, held)| !held.is_empty());
+        holders.map(|(_, held)| &held.held)
     }
 
     fn holders_of(&self, inode: InodeId) -> impl Iterator<Item = (&Holder, &HeldLocks)> {
@@ -394,27 +409,24 @@ impl Table {
         self.holders.range(all)
     }
 
-    /// Notes a lock of a holder.
-    fn add(
+    /// Lets `add` add a lock or a request to a holder.
+    fn change<T>(
         &mut self,
         holder: Holder,
         handle: HandleId,
-        lock: FileLock,
         losses: u64,
-        is_stored: bool,
-    ) -> Before {
+        add: impl FnOnce(&mut HeldLocks) -> T,
+    ) -> T {
         self.requests += 1;
         let held = self.holders.entry(holder).or_default();
         held.handles.insert(handle);
         held.last_request = self.requests;
-        let before = Before {
-            request: self.requests,
-            held: held.held.clone(),
-        };
-        held.held.add(lock, losses);
-        held.is_stored |= is_stored;
+        if held.is_empty() {
+            held.held.losses = losses;
+        }
+        let result = add(held);
         held.keep(&self.handover, holder);
-        before
+        result
     }
 }
 
@@ -438,7 +450,7 @@ mod tests {
         let locks = LockTable::default();
         let holder = |owner| (InodeId(5), LockOwner(owner));
         for (owner, handle) in [(1, 10), (1, 11), (2, 11), (3, 12), (4, 13)] {
-            locks.add(holder(owner), HandleId(handle), lock(0, 9), 0);
+            locks.request(holder(owner), HandleId(handle), lock(0, 9), 0);
         }
         assert_eq!(locks.last_request(holder(1)), Some(2));
         assert_eq!(locks.last_request(holder(5)), None);
@@ -459,17 +471,17 @@ mod tests {
         let holder = (file, LockOwner(1));
         let has_lost = |losses| locks.has_lost(file, || losses);
         assert!(!locks.has(file) && !has_lost(9));
-        locks.add(holder, handle, lock(0, 9), 0);
+        locks.request(holder, handle, lock(0, 9), 0);
         assert!(locks.has(file) && !locks.has(other) && !has_lost(0));
         // Another lock does not bring the first one back.
-        locks.add(holder, handle, lock(5, 20), 1);
+        locks.request(holder, handle, lock(5, 20), 1);
         assert!(has_lost(1) && !locks.has_lost(other, || 1));
         locks.released(holder, 0, 7);
         locks.released(holder, 9, u64::MAX);
         assert!(has_lost(1));
         locks.released(holder, 8, 8);
         assert!(!locks.has(file) && !has_lost(1));
-        locks.add(holder, handle, lock(0, u64::MAX), 1);
+        locks.request(holder, handle, lock(0, u64::MAX), 1);
         assert!(!has_lost(1) && has_lost(2));
         assert!(locks.end(holder) && !has_lost(2));
     }
@@ -479,13 +491,64 @@ mod tests {
         let locks = LockTable::default();
         let (file, handle) = (InodeId(5), HandleId(1));
         let holder = (file, LockOwner(1));
-        let before = locks.add(holder, handle, lock(0, 9), 0).unwrap();
-        locks.refused(holder, before);
+        let request = locks.request(holder, handle, lock(0, 9), 0).unwrap();
+        locks.refused(holder, request);
         assert!(!locks.has(file) && locks.last_request(holder).is_some());
-        let before = locks.add(holder, handle, lock(0, 9), 1).unwrap();
-        locks.add(holder, handle, lock(20, 29), 1);
+        let request = locks.request(holder, handle, lock(0, 9), 1).unwrap();
+        locks.request(holder, handle, lock(20, 29), 1);
         // Another thread has taken a lock meanwhile.
-        locks.refused(holder, before);
+        locks.refused(holder, request);
         assert!(locks.has(file) && !locks.has_lost(file, || 1));
+        locks.released(holder, 20, 29);
+        assert!(!locks.has(file));
+    }
+
+    /// The table of the next process, after the present one was killed.
+    fn after_a_kill(handover: &Handover) -> LockTable {
+        let memory = handover.descriptor().unwrap().try_clone_to_owned().unwrap();
+        LockTable::new(&Handover::take_over(memory, Vec::new()).unwrap())
+    }
+
+    /// Protocol HD3. Two programs have asked for the same lock, and the server has given it to the second one.
+    #[test]
+    fn only_the_server_answers_the_requests_of_the_previous_process() {
+        let (file, handle, wanted) = (InodeId(5), HandleId(1), lock(0, 9));
+        let [first, second, third] = [1, 2, 3].map(|owner| (file, LockOwner(owner)));
+        let handover = Handover::create().unwrap();
+        let killed = LockTable::new(&handover);
+        let _requests = [first, second].map(|holder| killed.request(holder, handle, wanted, 0));
+        let locks = after_a_kill(&handover);
+        let right = Right {
+            losses: 0,
+            term: Some(1),
+        };
+        assert!(locks.ask_to_manage(file, 0, common::env::Env::seeded(1).now()));
+        locks.manages(file, right.term);
+        let take = |holder| locks.lock_locally(holder, handle, wanted, right);
+        assert_eq!(
+            [first, second, third].map(take),
+            [LocalLock::Asks, LocalLock::Asks, LocalLock::InTheWay]
+        );
+        assert_eq!(locks.all(file), []);
+        let repeat = |holder| locks.request(holder, handle, wanted, 0).unwrap();
+        locks.refused(first, repeat(first));
+        locks.taken(second, handle, repeat(second), 0);
+        assert_eq!(take(first), LocalLock::InTheWay);
+        assert_eq!(locks.all(file), [(second, wanted)]);
+        locks.released(second, 0, 9);
+        assert_eq!(take(third), LocalLock::Done);
+    }
+
+    /// Protocol HD4.
+    #[test]
+    fn the_locks_of_an_older_build_are_taken_over() {
+        let (holder, mut held) = ((InodeId(5), LockOwner(1)), Held::default());
+        held.locks.lock(lock(0, 9));
+        let handover = Handover::create().unwrap();
+        let _kept = handover.keep(Kind::Locks, &(holder, vec![HandleId(1)], held, true));
+        assert_eq!(
+            after_a_kill(&handover).all(holder.0),
+            [(holder, lock(0, 9))]
+        );
     }
 }

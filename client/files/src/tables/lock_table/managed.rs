@@ -119,7 +119,7 @@ pub(crate) enum LocalLock {
 pub(crate) enum Return {
     /// Until the end, they do not change.
     Begun,
-    /// A program is releasing one of them. Try again after the next notification.
+    /// A program is changing one of them at the server. Try again after the next notification.
     Busy,
     /// This client does not manage them.
     Nothing,
@@ -154,6 +154,12 @@ impl Table {
         managed.is_some_and(|managed| managed.state == State::Returning)
     }
 
+    /// Whether the server decides about a lock even if this client manages the file, because it may have granted it already.
+    pub(super) fn must_ask(&self, holder: Holder, lock: &FileLock) -> bool {
+        let held = self.holders.get(&holder);
+        held.is_some_and(|held| held.unanswered.has(lock)) && !self.is_returning(holder.0)
+    }
+
     /// The state of a file for a change of its locks.
     fn state(&self, inode: InodeId, losses: u64, term: Option<u64>) -> Result<(), LocalLock> {
         match self.managed.get(&inode) {
@@ -175,8 +181,8 @@ impl Table {
         let others = self
             .holders_of(holder.0)
             .filter(|(other, _)| **other != holder);
-        let mut locks = others.flat_map(|(_, held)| held.held.locks.ranges());
-        locks.find(|held| held.conflicts(lock)).copied()
+        let mut locks = others.flat_map(|(_, held)| held.possible());
+        locks.find(|held| held.conflicts(lock))
     }
 
     fn manages_not(&mut self, inode: InodeId, now: Instant) {
@@ -217,6 +223,7 @@ impl LockTable {
                 ..Held::default()
             },
             is_stored: true,
+            unanswered: Vec::new(),
         };
         let managed = Managed {
             kept: table.handover.keep(Kind::Locks, &locks),
@@ -313,6 +320,9 @@ impl LockTable {
         if let Err(result) = table.state(holder.0, losses, term) {
             return result;
         }
+        if table.must_ask(holder, &lock) {
+            return LocalLock::Asks;
+        }
         if table.in_the_way(holder, &lock).is_some() {
             return LocalLock::InTheWay;
         }
@@ -320,7 +330,7 @@ impl LockTable {
         if held.is_some_and(|held| held.held.locks.ranges().len() >= RANGES_MAX - 1) {
             return LocalLock::TooMany;
         }
-        let _before = table.add(holder, handle, lock, losses, false);
+        table.change(holder, handle, losses, |held| held.held.locks.lock(lock));
         // A shared lock may have replaced an exclusive one.
         self.released.notify_waiters();
         LocalLock::Done
@@ -367,7 +377,10 @@ impl LockTable {
     /// Begins to store the locks of a file at the server.
     pub(crate) fn begin_return(&self, inode: InodeId) -> Return {
         let table = &mut *self.table.lock();
-        let is_busy = table.unlocking.contains_key(&inode);
+        let is_busy = table.unlocking.contains_key(&inode)
+            || table
+                .holders_of(inode)
+                .any(|(_, held)| held.unanswered.is_any_under_way());
         match table.managed.get_mut(&inode) {
             Some(managed) if managed.is_granted() && is_busy => Return::Busy,
             Some(managed) if managed.is_granted() => {
@@ -480,15 +493,11 @@ mod tests {
         assert_eq!(take(1, lock(0, 9, shared)), LocalLock::Asks);
         assert!(locks.ask_to_manage(FILE, 0, now) && !locks.ask_to_manage(FILE, 0, now));
         // Meanwhile, another program has asked the server.
-        assert!(
-            locks
-                .add(holder(3), HandleId(3), lock(50, 59, exclusive), 0)
-                .is_some()
-        );
+        let request = locks.request(holder(3), HandleId(3), lock(50, 59, exclusive), 0);
         locks.manages(FILE, TERM);
         assert!(
             locks
-                .add(holder(4), HandleId(4), lock(60, 69, exclusive), 0)
+                .request(holder(4), HandleId(4), lock(60, 69, exclusive), 0)
                 .is_none()
         );
         assert_eq!(take(1, lock(0, 9, shared)), LocalLock::Done);
@@ -530,6 +539,8 @@ mod tests {
             assert_eq!(found, Ok(Some(lock(5, 9, shared))));
         }
 
+        assert_eq!(locks.begin_return(FILE), Return::Busy);
+        locks.taken(holder(3), HandleId(3), request.unwrap(), 0);
         let unlocking = locks.begin_unlock(FILE).unwrap();
         assert_eq!(locks.begin_return(FILE), Return::Busy);
         drop(unlocking);
