@@ -11,6 +11,7 @@ use types::{
     checksum::Checksum,
     chunk::{ChunkId, ChunkMeta},
     code::{Group, SHARD_SIZE_MAX},
+    extension::Tag,
     id::{ChainId, TargetId},
     rpc::{
         BulkIndex,
@@ -58,7 +59,12 @@ pub(super) async fn read(
         destinations: vec![node.endpoint.buffers().allocate(length as usize)],
         ..Bulk::default()
     };
-    let (caller, deadline) = (node.caller(), node.env.now() + LIMIT);
+    let (mut caller, deadline) = (node.caller(), node.env.now() + LIMIT);
+    // Replicas of sealed layers have to be repaired too (protocol LY9). For a shard, `Sealed` says that it is being removed.
+    if chain.group().is_none() {
+        let marked = caller.extensions.set(Tag::FROZEN, &[1_u64, 0, 0, 0]);
+        marked.expect("a node has few other extensions");
+    }
     let mut reply = node
         .endpoint
         .call::<ReadChunks>(&address, &caller, &request, bulk, deadline)

@@ -72,6 +72,25 @@ async fn a_damaged_chunk_is_found_by_the_scrub_and_repaired() {
 }
 
 #[tokio::test]
+async fn a_damaged_chunk_of_a_sealed_layer_is_repaired() {
+    let cluster = Cluster::start(2).await;
+    cluster
+        .write(1, chunk(0), 0, b"healthy bytes")
+        .await
+        .unwrap();
+    super::sealing::seal(&cluster, 1, types::rpc::storage::Marker::Sealed)
+        .await
+        .unwrap();
+    for id in [1, 2] {
+        rot(&cluster, id, chunk(0)).await;
+        let mut scrubber = scrubber(&cluster, id);
+        rounds(&cluster, &mut scrubber, 1).await;
+        let total = scrubber.total();
+        assert_eq!((total.damaged, total.repaired), (1, 1), "target {id}");
+    }
+}
+
+#[tokio::test]
 async fn damage_that_nobody_can_repair_is_counted_and_left() {
     let cluster = Cluster::start(2).await;
     cluster

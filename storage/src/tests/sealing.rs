@@ -16,7 +16,11 @@ use super::{
 const LONG: Duration = Duration::from_secs(10);
 
 /// Returns the length of the last chunk.
-async fn seal(cluster: &Cluster, head: u64, marker: Marker) -> Result<Option<u32>, Status> {
+pub(super) async fn seal(
+    cluster: &Cluster,
+    head: u64,
+    marker: Marker,
+) -> Result<Option<u32>, Status> {
     let request = SealRequest {
         chain: CHAIN,
         chain_version: cluster.version(),
