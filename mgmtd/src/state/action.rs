@@ -26,7 +26,7 @@ use types::{
         operator::{AddTargetReply, Loss, LossPolicy, ReplicasPolicy, RotateChainReply},
     },
     status::StatusCode,
-    target::{PublicState, Target},
+    target::PublicState,
 };
 
 use super::{
@@ -243,13 +243,7 @@ fn add_target(
             chain.targets.len()
         )));
     }
-    let target = Target {
-        id: TargetId(cluster.next_target),
-        node: location.node,
-        disk: location.disk,
-        chain: id,
-        opened_on: None,
-    };
+    let target = location.target(TargetId(cluster.next_target), id);
     chain.version = chain.version.next();
     chain.preferred.push(target.id);
     chain.targets.push(ChainTarget {

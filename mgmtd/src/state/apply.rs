@@ -349,13 +349,7 @@ fn add_chain(cluster: &mut Cluster, locations: &[Location], group: Option<Group>
     let id = ChainId(cluster.next_chain);
     cluster.next_chain += 1;
     let targets = locations.iter().map(|location| {
-        let target = Target {
-            id: TargetId(cluster.next_target),
-            node: location.node,
-            disk: location.disk,
-            chain: id,
-            opened_on: None,
-        };
+        let target = location.target(TargetId(cluster.next_target), id);
         cluster.next_target += 1;
         target
     });

@@ -297,6 +297,17 @@ impl Location {
         let (node, disk) = (target.node, target.disk);
         Self { node, disk }
     }
+
+    /// A new target on this disk.
+    pub(crate) fn target(self, id: TargetId, chain: ChainId) -> Target {
+        Target {
+            id,
+            node: self.node,
+            disk: self.disk,
+            chain,
+            opened_on: None,
+        }
+    }
 }
 
 /// The result of applying a command.
