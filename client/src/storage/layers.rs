@@ -8,7 +8,7 @@ use std::{
 };
 
 use common::{
-    buf::{RegisteredBuf, SharedBuf},
+    buf::{ProgramBuf, RegisteredBuf, SharedBuf},
     sync::Mutex,
 };
 use futures::{StreamExt as _, TryStreamExt as _, future::join_all, stream};
@@ -127,6 +127,15 @@ impl Layers {
             .map_or(0, |layer| layer.bytes_of(index))
     }
 
+    /// The frozen layers that may have a chunk, with their positions and their layouts for reads.
+    fn frozen_with(&self, index: u32) -> impl Iterator<Item = (usize, (&Layer, &Layout))> {
+        let lacking = self.lacking.lock().get(&index).copied().unwrap_or(0);
+        let frozen = self.stack.frozen.iter().zip(&self.frozen).enumerate();
+        frozen
+            .skip(lacking)
+            .filter(move |(_, (layer, _))| layer.bytes_of(index) > 0)
+    }
+
     fn note_in_top(&self, indices: impl IntoIterator<Item = u32>) {
         let mut known = self.in_top.lock();
         if known.len() >= KNOWN_MAX {
@@ -212,12 +221,7 @@ impl StorageClient {
                 read => return read,
             }
         }
-        let lacking = layers.lacking.lock().get(&index).copied().unwrap_or(0);
-        let frozen = layers.stack.frozen.iter().zip(&layers.frozen).enumerate();
-        for (position, (layer, layout)) in frozen
-            .skip(lacking)
-            .filter(|(_, (layer, _))| layer.bytes_of(index) > 0)
-        {
+        for (position, (layer, layout)) in layers.frozen_with(index) {
             let found;
             let kept = layer.bytes_of(index).saturating_sub(part.offset) as usize;
             if layout.is_coded() && kept < buf.len() {
@@ -244,6 +248,37 @@ impl StorageClient {
         }
         buf.fill(0);
         (Ok(Found::NotAll), buf)
+    }
+
+    /// Reads a range of one chunk into the memory of a program (protocol ZC2). Only `Found::All` means that it is filled.
+    ///
+    /// # Errors
+    /// As [`read_into`](Self::read_into).
+    pub async fn read_layers_into(
+        &self,
+        layers: &Layers,
+        offset: u64,
+        into: &ProgramBuf,
+    ) -> Result<Found, Status> {
+        self.use_layers(layers)?;
+        let part = stripe::one_chunk(layers.file, &layers.layout, offset, into.len())?;
+        if let Some(top) = layers.stack.top {
+            match self.land(top, &layers.layout, offset, into).await? {
+                Found::NotAll => {}
+                found => return Ok(found),
+            }
+        }
+        let index = part.chunk.index;
+        for (position, (layer, layout)) in layers.frozen_with(index) {
+            if layer.bytes_of(index) < part.offset + part.length {
+                return Ok(Found::Short);
+            }
+            match self.land(layer.id, layout, offset, into).await? {
+                Found::NotAll => layers.note_lacking(index, position + 1),
+                found => return Ok(found),
+            }
+        }
+        Ok(Found::NotAll)
     }
 
     /// Copies the chunks to the top that an update of this range changes only in part (protocol LY3). An empty range stands for an

@@ -9,6 +9,7 @@
 mod decode;
 mod machine;
 mod requests;
+mod wanted;
 
 use std::{collections::VecDeque, future::poll_fn, sync::Arc, task::Poll};
 
@@ -22,8 +23,11 @@ use smallvec::SmallVec;
 use types::{id::InodeId, layout::Layout, status::Status};
 
 pub use self::machine::Found;
-use self::machine::{CallId, Ended, WaitsFor, Wanted};
 pub(super) use self::requests::Reader;
+use self::{
+    machine::{CallId, Ended, WaitsFor},
+    wanted::Wanted,
+};
 use crate::{
     metrics,
     storage::{Shared, StorageClient},
@@ -128,6 +132,43 @@ impl StorageClient {
         let found = ended.result?;
         metrics::bytes_read(ended.length);
         Ok((found, buffer_of(ended.into)))
+    }
+
+    /// Does the same for a range that may have several shards. Only `Found::All` means that it is filled. Nothing writes to it afterwards,
+    /// so it can be used for another layer.
+    pub(super) async fn land(
+        &self,
+        layer: InodeId,
+        layout: &Layout,
+        offset: u64,
+        into: &ProgramBuf,
+    ) -> Result<Found, Status> {
+        let (mut parts, mut loans, mut start) = (Parts::new(), SmallVec::<[_; 4]>::new(), 0);
+        for chunk in layout.split(layer, offset, into.len() as u64) {
+            let end = start + chunk.length as usize;
+            let Some(loan) = into.lend_part(start..end) else {
+                return Ok(Found::Short);
+            };
+            parts.push((
+                Wanted::new(layout, chunk, (loans.len(), None)),
+                Destination::Program(loan.buf()),
+            ));
+            loans.push((loan, None));
+            start = end;
+        }
+        let mut call = self.begin(parts);
+        while let Some(ended) = call.next().await {
+            match ended.result? {
+                Found::All => loans[ended.position.0].1 = buffer_of(ended.into),
+                found => return Ok(found),
+            }
+        }
+        metrics::bytes_read(into.len());
+        Ok(if into.join_parts(loans) {
+            Found::All
+        } else {
+            Found::Short
+        })
     }
 
     /// Reads many ranges of many files, each as `read` does. They begin at once, and end in any order, each as soon as possible.

@@ -127,6 +127,10 @@ pub trait Entry {
     fn is_alone(&self) -> bool {
         false
     }
+    /// Whether it may share a request with an entry that is not alone either.
+    fn goes_with(&self, _first: &Self) -> bool {
+        true
+    }
     /// The request that it is part of.
     fn trace(&self) -> Option<TraceId>;
 }
@@ -252,6 +256,7 @@ impl<P: Entry> Lane<P> {
                     taken.len() < ENTRIES_MAX
                         && !first.is_alone()
                         && !next.is_alone()
+                        && next.goes_with(first)
                         && bytes + next.bytes() <= P::TOGETHER_MAX
                         && apart <= DEADLINE_SLACK
                 });

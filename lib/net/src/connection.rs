@@ -193,8 +193,8 @@ pub(crate) struct Outgoing {
     /// The caller, then the request.
     pub(crate) body: Vec<u8>,
     pub(crate) bulk: Bulk,
-    /// The only buffer, if it is in the memory of a program. `bulk` has none then.
-    pub(crate) program: Option<OfProgram>,
+    /// The only source or all destinations, if they are in the memory of a program. `bulk` has no buffer then.
+    pub(crate) program: Vec<OfProgram>,
     /// Takes the results that come before the reply. Its capacity is the number of parts of the request.
     pub(crate) results: Option<mpsc::Sender<RawResults>>,
 }

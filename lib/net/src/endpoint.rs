@@ -235,14 +235,14 @@ impl Endpoint {
             .await
     }
 
-    /// Like `call`, with one destination in the memory of a program (protocol ZC2). If the transport cannot put the bytes there, the reply has a
-    /// buffer with them instead.
+    /// Like `call`, with destinations in the memory of a program (protocol ZC2). If the transport cannot put the bytes there, the reply has a
+    /// buffer for each one instead. **The server may write to a range until its loan has ended,** also after this call.
     pub async fn call_into<M: Rpc>(
         &self,
         address: &str,
         caller: &Caller,
         request: &M::Request,
-        into: ProgramBuf,
+        into: impl IntoIterator<Item = ProgramBuf>,
         deadline: Instant,
     ) -> Reply<M::Response> {
         let outgoing = outgoing_of::<M>(caller, request, Bulk::default(), deadline);
@@ -261,7 +261,7 @@ impl Endpoint {
         deadline: Instant,
     ) -> Reply<M::Response> {
         let outgoing = outgoing_of::<M>(caller, request, Bulk::default(), deadline);
-        self.call_with::<M>(address, with_program(outgoing, from, true))
+        self.call_with::<M>(address, with_program(outgoing, [from], true))
             .await
     }
 
@@ -394,8 +394,11 @@ impl Endpoint {
         outgoing.trace = trace::current_id();
         let peer = self.0.pool.peer(address);
         let _step = trace::step(outgoing.name, Subject::Peer(peer.name.clone()));
-        let program = outgoing.program.as_ref();
-        let longest = program.map_or(outgoing.bulk.longest(), |it| it.buf.len());
+        // The connection for small calls reads ahead, which would be a copy.
+        let longest = match outgoing.program.is_empty() {
+            true => outgoing.bulk.longest(),
+            false => usize::MAX,
+        };
         let connection = self.0.pool.get(&peer, longest, outgoing.deadline).await;
         let reply = match connection {
             Ok(connection) => match self.route(&*connection, &mut outgoing).await {
@@ -414,33 +417,37 @@ impl Endpoint {
         reply
     }
 
-    /// Replaces the memory of a program by a buffer, if the connection cannot use it.
+    /// Replaces the memory of a program by buffers, unless the connection can use all of it.
     async fn route(
         &self,
         connection: &dyn Connection,
         outgoing: &mut Outgoing,
     ) -> Result<(), Status> {
-        let Some(program) = outgoing.program.take() else {
+        if outgoing.program.is_empty() {
             return Ok(());
+        }
+        let routing = async {
+            for program in &mut outgoing.program {
+                program.route = connection.route(program).await?;
+            }
+            Some(())
         };
         // The first registration with a card can take long.
-        let route = self
-            .0
-            .env
-            .timeout_at(outgoing.deadline, connection.route(&program));
+        if let Ok(Some(())) = self.0.env.timeout_at(outgoing.deadline, routing).await {
+            return Ok(());
+        }
         let refused = || {
             Status::new(
                 StatusCode::Cancelled,
                 "the memory of the program cannot be read now",
             )
         };
-        match route.await.ok().flatten() {
-            Some(route) => outgoing.program = Some(OfProgram { route, ..program }),
-            None if program.is_source => {
-                outgoing.bulk =
-                    Bulk::source(program.buf.copy(&self.0.buffers).ok_or_else(refused)?);
+        let (bulk, pool) = (&mut outgoing.bulk, &self.0.buffers);
+        for OfProgram { buf, is_source, .. } in outgoing.program.drain(..) {
+            match is_source {
+                true => bulk.sources.push(buf.copy(pool).ok_or_else(refused)?),
+                false => bulk.destinations.push(pool.allocate(buf.len())),
             }
-            None => outgoing.bulk = Bulk::destination(self.0.buffers.allocate(program.buf.len())),
         }
         Ok(())
     }
@@ -527,13 +534,16 @@ fn outgoing_of<M: Rpc>(
     Outgoing::new(M::NAME, M::SERVICE as u16, M::METHOD, body, bulk, deadline)
 }
 
-fn with_program(outgoing: Outgoing, buf: ProgramBuf, is_source: bool) -> Outgoing {
-    let route = Route::Frames;
-    let program = Some(OfProgram {
+fn with_program(
+    outgoing: Outgoing,
+    bufs: impl IntoIterator<Item = ProgramBuf>,
+    is_source: bool,
+) -> Outgoing {
+    let program = Vec::from_iter(bufs.into_iter().map(|buf| OfProgram {
         buf,
         is_source,
-        route,
-    });
+        route: Route::Frames,
+    }));
     Outgoing {
         program,
         ..outgoing
@@ -571,7 +581,7 @@ impl Outgoing {
             trace: None,
             body,
             bulk,
-            program: None,
+            program: Vec::new(),
             results: None,
         }
     }

@@ -13,6 +13,7 @@ use common::{
     buf::{Payload, RegisteredBuf},
     env::Instant,
 };
+use futures::future::try_join;
 use types::{
     id::InodeId,
     rpc::meta::{Thaw, ThawRequest},
@@ -50,7 +51,14 @@ impl Context {
     }
 
     /// Makes sure that the stack was asked for after `since`.
-    async fn refresh_layers(&self, file: &OpenFile, since: Instant) -> Result<(), Status> {
+    ///
+    /// # Errors
+    /// `Stale` if the file was removed. Clones may still have its known layers, but it may have been overwritten since.
+    pub(crate) async fn refresh_layers(
+        &self,
+        file: &OpenFile,
+        since: Instant,
+    ) -> Result<(), Status> {
         let _asking = operation::wait(self.env(), file.layer_state.asking.lock()).await?;
         if file
             .layer_state
@@ -62,14 +70,9 @@ impl Context {
         }
         let (before, asked) = (file.layers(), self.env().now());
         let doubts = file.layer_state.doubts.load(Ordering::SeqCst);
-        match self.fetch(&Identity::of_client(), file).await {
-            Ok(inode) => file
-                .state
-                .apply(|it| it.correct_layers(before.as_ref(), &inode)),
-            // The file was removed, and its stack does not change any more.
-            Err(status) if status.code == StatusCode::Stale => {}
-            Err(status) => return Err(status),
-        }
+        let inode = self.fetch(&Identity::of_client(), file).await?;
+        file.state
+            .apply(|it| it.correct_layers(before.as_ref(), &inode));
         *file.layer_state.asked.lock() = Some(asked);
         // The answer may be older than those that were added meanwhile.
         file.layer_state.doubts.fetch_sub(doubts, Ordering::SeqCst);
@@ -93,8 +96,41 @@ impl Context {
             if !read.as_ref().is_err_and(is_outdated) {
                 return read.map(|found| (buf, found));
             }
+        } else if let Some(layers) = file.layers().filter(|_| !self.leases().are_granted()) {
+            return Box::pin(self.read_while_asking(file, &layers, began, offset, buf)).await;
         }
         Box::pin(self.read_fresh(file, began, offset, buf)).await
+    }
+
+    /// Without leases, a stack that is too old is mostly still right. So the read does not wait for the answer, but counts only with it.
+    async fn read_while_asking(
+        &self,
+        file: &OpenFile,
+        layers: &Layers,
+        began: Instant,
+        offset: u64,
+        buf: RegisteredBuf,
+    ) -> Result<(RegisteredBuf, Found), Status> {
+        let (storage, length) = (self.storage()?, buf.len());
+        let reading = async { Ok(storage.read_layers(layers, false, offset, buf).await) };
+        // Another stack ends the read at once, because the chains of the old one may be away.
+        let confirming = async {
+            self.refresh_layers(file, began).await.map_err(Some)?;
+            let is_same = file
+                .layers()
+                .is_some_and(|now| now.stack() == layers.stack());
+            is_same.then_some(()).ok_or(None)
+        };
+        match try_join(reading, confirming).await {
+            Ok(((read, buf), ())) if !read.as_ref().is_err_and(is_outdated) => {
+                read.map(|found| (buf, found))
+            }
+            Err(Some(status)) => Err(status),
+            Ok(_) | Err(None) => {
+                self.read_fresh(file, began, offset, self.buffers().allocate(length))
+                    .await
+            }
+        }
     }
 
     async fn read_fresh(

@@ -261,18 +261,9 @@ impl SingleIo {
         Ok(whole)
     }
 
-    /// The bytes of the file that one request can carry.
-    fn unit(&self) -> u64 {
-        let open = &self.io.file.open;
-        u64::from(match self.kind.direction {
-            Direction::Read => self.shared.files.read_unit(open.handle),
-            Direction::Write => open.chunk_size,
-        })
-    }
-
     /// Where the piece ends that begins at `start`. Pieces end at multiples of their size in the file.
     fn end_of_piece(&self, start: u64) -> u64 {
-        let size = match self.unit() {
+        let size = match u64::from(self.io.file.open.chunk_size) {
             // A transport uses the memory of the program only for a part of one chunk.
             chunk if chunk > SMALL_BYTES => chunk.min(PIECE_MAX),
             _ => PIECE_MIN,
@@ -341,11 +332,11 @@ impl SingleIo {
 
     /// Lends a piece to the transport, or says why it has to be copied.
     fn lend(&self, start: u64, length: usize) -> Result<Result<Loan, Copied>, Errno> {
-        let (Io { memory, .. }, kind) = (&self.io, &self.kind);
+        let (Io { file, memory, .. }, kind) = (&self.io, &self.kind);
         let is_read = kind.direction == Direction::Read;
         Ok(if length as u64 <= SMALL_BYTES {
             Err(Copied::Small)
-        } else if self.unit() <= SMALL_BYTES {
+        } else if u64::from(file.open.chunk_size) <= SMALL_BYTES {
             Err(Copied::File)
         } else if kind.stalls.is_copied() || is_read && !kind.is_introduced.load(Ordering::Relaxed)
         {
@@ -377,6 +368,7 @@ impl SingleIo {
         if loan.was_damaged() {
             stalls.note_damaged();
         }
+        metrics::copied(Copied::Transport, loan.copied_bytes());
         let unverified = loan.unverified();
         drop(loan);
         if !matches!(landed, Ok(Landed::InBuffer(_))) {

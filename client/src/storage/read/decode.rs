@@ -11,7 +11,8 @@ use types::{
 
 use super::{
     Call, buffer_of,
-    machine::{Decode, Stored, Wanted},
+    machine::Decode,
+    wanted::{Stored, Wanted},
 };
 use crate::{metrics, storage::Shared, stripe};
 

@@ -15,6 +15,8 @@
 //! A buffer has one owner: the part, or one attempt. So a late answer never reaches the bytes that a caller has got. The memory of a program is
 //! only given to the first attempt.
 
+mod shards;
+
 use std::{collections::VecDeque, task::Waker, time::Duration};
 
 use common::{env::Instant, trace::TraceId};
@@ -27,17 +29,17 @@ use slab::Slab;
 use smallvec::SmallVec;
 use types::{
     capability::Capability,
-    chain::Chain,
     chunk::ChunkId,
     extension::Tag,
     id::{InodeId, NodeId, TargetId},
-    layout::{ChunkRange, Layout},
     routing::RoutingInfo,
     rpc::{BulkIndex, storage::ReadItem},
     status::{Status, StatusCode},
     version::RoutingVersion,
 };
 
+pub(super) use self::shards::Decode;
+use super::wanted::{Position, Stored, Wanted};
 use crate::{
     storage::{
         batch_limit::{LOAD_MAX, load_of},
@@ -62,6 +64,8 @@ pub enum Found {
 pub(super) trait Memory {
     /// Whether it belongs to a program.
     fn is_of_program(&self) -> bool;
+    /// Whether one request can have both.
+    fn goes_with(&self, other: &Self) -> bool;
 }
 
 /// The parts that one caller waits for.
@@ -71,74 +75,6 @@ pub(super) struct CallId(usize);
 /// A part that is not forgotten before its attempts and its pause have ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct PartId(usize);
-
-/// For the caller: the index of a range, and the number of the part if the range has several.
-pub(super) type Position = (usize, Option<usize>);
-
-/// A part that a caller wants.
-#[derive(Debug)]
-pub(super) struct Wanted {
-    pub(super) layout: Layout,
-    pub(super) chunk: ChunkRange,
-    pub(super) position: Position,
-    pub(super) stored: Stored,
-}
-
-/// How the bytes of a part are stored.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Stored {
-    Replicas,
-    /// In the data shard with this number. The chunk is its stripe.
-    Shard(u8),
-    /// In a shard from which another one is decoded. It is asked only once.
-    Source(u8),
-}
-
-impl Wanted {
-    /// `chunk` is a part of `Layout::split`.
-    pub(super) fn new(layout: &Layout, mut chunk: ChunkRange, position: Position) -> Self {
-        let stored = layout.coding().map_or(Stored::Replicas, |coding| {
-            let (number, data) = (chunk.chunk.index, u32::from(coding.code.data));
-            chunk.chunk.index = number / data;
-            Stored::Shard(u8::try_from(number % data).unwrap_or(0))
-        });
-        Self {
-            layout: layout.clone(),
-            chunk,
-            position,
-            stored,
-        }
-    }
-
-    fn chain<'a>(&self, map: &'a RoutingInfo) -> Result<&'a Chain, Status> {
-        let chunk = self.chunk.chunk;
-        match self.stored {
-            Stored::Replicas => stripe::chain_of(map, &self.layout, chunk.index),
-            Stored::Shard(shard) | Stored::Source(shard) => {
-                let group = stripe::group_of(map, &self.layout, chunk.index)?;
-                stripe::chain(map, group.chain_of(chunk, shard.into()))
-            }
-        }
-    }
-
-    /// How many ranges another attempt reads.
-    fn cost(&self) -> usize {
-        self.layout.coding().map_or(1, |it| it.code.data.into())
-    }
-}
-
-/// A range of a data shard has to be computed from other shards. The machine has to get this back with `decoded`.
-#[derive(Debug)]
-pub(super) struct Decode {
-    pub(super) part: PartId,
-    pub(super) layout: Layout,
-    pub(super) range: ChunkRange,
-    pub(super) shard: u8,
-    /// Why the shard cannot be read. `None` if it is only late.
-    pub(super) cause: Option<Status>,
-    pub(super) deadline: Instant,
-    used: RoutingVersion,
-}
 
 /// The result of a part.
 #[derive(Debug)]
@@ -178,6 +114,8 @@ pub(super) struct Attempt<M> {
     pub(super) purpose: Purpose,
     /// See `Layout::for_frozen`.
     pub(super) is_frozen: bool,
+    /// The zeros at the end of a shard are not stored, so it is never short (protocol EC2).
+    pub(super) is_shard: bool,
     /// `None` if it needs a new buffer.
     pub(super) into: Option<M>,
     pub(super) ticket: ReadTicket,
@@ -197,7 +135,17 @@ impl<M: Memory> Entry for Attempt<M> {
     }
 
     fn is_alone(&self) -> bool {
-        self.purpose == Purpose::Verify || self.into.as_ref().is_some_and(M::is_of_program)
+        // Shards can be so small that a request for each one would cost more than a copy.
+        self.purpose == Purpose::Verify
+            || !self.is_shard && self.into.as_ref().is_some_and(M::is_of_program)
+    }
+
+    fn goes_with(&self, first: &Self) -> bool {
+        match (&self.into, &first.into) {
+            (Some(own), Some(other)) => own.goes_with(other),
+            (Some(only), None) | (None, Some(only)) => !only.is_of_program(),
+            (None, None) => true,
+        }
     }
 
     fn trace(&self) -> Option<TraceId> {
@@ -378,79 +326,6 @@ impl<M: Memory> Machine<M> {
         }
     }
 
-    /// Goes on with a part that no replica can answer now.
-    fn give_up(&mut self, world: &World<'_>, id: PartId, status: Status, used: RoutingVersion) {
-        let part = &mut self.parts[id.0];
-        let is_of_member =
-            is_for_another_replica(status.code) || status.code == StatusCode::ChunkNotFound;
-        match part.wanted.stored {
-            Stored::Shard(_) if is_of_member && !part.is_decoded => {
-                let cost = part.wanted.cost();
-                self.load(id, cost);
-                self.decode(world, id, Some(status));
-            }
-            Stored::Source(_) => {
-                part.holders += 1;
-                self.end(world, id, Err(status), None);
-            }
-            // Decoding has just failed as a hedge, so it has to be tried again with this knowledge.
-            Stored::Shard(_) if status.code == StatusCode::ChunkNotFound => {
-                part.is_decoded = false;
-                self.give_up(world, id, status, used);
-            }
-            Stored::Shard(_) | Stored::Replicas => self.wait(id, Some((status, used))),
-        }
-    }
-
-    fn decode(&mut self, world: &World<'_>, id: PartId, cause: Option<Status>) {
-        let part = &mut self.parts[id.0];
-        let Stored::Shard(shard) = part.wanted.stored else {
-            return;
-        };
-        (part.holders, part.is_decoded) = (part.holders + 1, true);
-        self.outputs.push(Output::Decode(Box::new(Decode {
-            part: id,
-            layout: part.wanted.layout.clone(),
-            range: part.wanted.chunk,
-            shard,
-            cause,
-            deadline: self.calls[part.call.0].deadline,
-            used: world.map.version,
-        })));
-    }
-
-    /// Takes the bytes that a `Decode` has computed.
-    pub(super) fn decoded(
-        &mut self,
-        world: &World<'_>,
-        decode: &Decode,
-        result: Result<M, Status>,
-    ) {
-        let id = decode.part;
-        if !self.is_wanted(id) {
-            return self.release(id);
-        }
-        let part = &mut self.parts[id.0];
-        match result {
-            Ok(bytes) => {
-                self.outputs
-                    .extend((part.holders > 1).then_some(Output::HedgeWon));
-                self.end(world, id, Ok(Found::All), Some(bytes));
-            }
-            Err(_) if part.holders > 1 => part.holders -= 1,
-            Err(status) => {
-                let (call, first) = (part.call, part.failure.take());
-                part.holders = 0;
-                self.unload(id);
-                match first {
-                    Some(first) => self.give_up(world, id, first.0, first.1),
-                    None => self.wait(id, Some((status, decode.used))),
-                }
-                self.go_on(world, call);
-            }
-        }
-    }
-
     /// Chooses a replica for a part. From now on it counts as tried.
     fn choose(
         &mut self,
@@ -485,6 +360,7 @@ impl<M: Memory> Machine<M> {
             item,
             purpose,
             is_frozen: part.wanted.layout.extensions.has(Tag::FROZEN),
+            is_shard: part.wanted.stored != Stored::Replicas,
             into: None,
             ticket,
             used: world.map.version,
@@ -580,17 +456,9 @@ impl<M: Memory> Machine<M> {
         }
         let part = &mut self.parts[id.0];
         let result = match result {
-            _ if part.wanted.stored == Stored::Replicas || world.takes_shards_for_holes => result,
-            // A missing shard is never a hole (protocol EC5).
-            Ok(Found::NotAll) => Err(Status::new(
-                StatusCode::ChunkNotFound,
-                format!(
-                    "chain {} lacks its shard of stripe {}",
-                    attempt.item.chain, attempt.item.chunk
-                ),
-            )),
-            // The zeros at the end of a shard are not stored. Only a buffer has got them.
-            Ok(Found::Short) if !into.as_ref().is_some_and(M::is_of_program) => Ok(Found::All),
+            Ok(Found::NotAll) if attempt.is_shard && !world.takes_shards_for_holes => {
+                Err(shards::missing(&attempt.item))
+            }
             result => result,
         };
         let status = match result {

@@ -48,6 +48,13 @@ impl Memory for Destination {
     fn is_of_program(&self) -> bool {
         matches!(self, Self::Program(_))
     }
+
+    fn goes_with(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Program(own), Self::Program(other)) => own.is_registered_like(other),
+            _ => self.is_of_program() == other.is_of_program(),
+        }
+    }
 }
 
 /// The reads of a client.
@@ -91,8 +98,8 @@ struct Request<'a> {
 struct Content {
     reads: Vec<ReadItem>,
     destinations: Vec<RegisteredBuf>,
-    /// The destination of its only read, instead of a buffer.
-    program: Option<ProgramBuf>,
+    /// The destinations of all its reads, instead of buffers.
+    program: SmallVec<[ProgramBuf; 4]>,
     until: Instant,
     /// Whether the node has to verify the bytes.
     is_verified: bool,
@@ -259,11 +266,11 @@ impl Request<'_> {
             Err(status) => return (Some(status), (0..).zip(destinations).collect()),
         };
         let hand_on = |reply, bufs| self.hand_on(reply, bufs);
-        let called = match program {
-            Some(into) => {
+        let called = match program.is_empty() {
+            false => {
                 let reply = shared
                     .endpoint
-                    .call_into::<ReadChunks>(address, &caller, &request, into, until)
+                    .call_into::<ReadChunks>(address, &caller, &request, program, until)
                     .await;
                 let bufs = (0..).zip(reply.destinations).collect();
                 match reply.result {
@@ -274,7 +281,7 @@ impl Request<'_> {
                     Err(status) => Err((status, bufs)),
                 }
             }
-            None => {
+            true => {
                 let parts = Parts {
                     request: &request,
                     count,
@@ -300,7 +307,7 @@ impl Request<'_> {
         let mut content = Content {
             reads: Vec::with_capacity(attempts.len()),
             destinations: Vec::with_capacity(attempts.len()),
-            program: None,
+            program: SmallVec::new(),
             until: self.sent + self.shared.options.read_attempt,
             is_verified: false,
             frozen: [0; 4],
@@ -318,7 +325,7 @@ impl Request<'_> {
             content.destinations.push(match attempt.into.take() {
                 Some(Destination::Buffer(buf)) => buf,
                 Some(Destination::Program(into)) => {
-                    content.program = Some(into.clone());
+                    content.program.push(into.clone());
                     attempt.into = Some(Destination::Program(into));
                     continue;
                 }
@@ -487,7 +494,7 @@ impl Request<'_> {
 }
 
 /// Compares the bytes with the checksum that came with them, and their number with the length of the chunk, because missing bytes read as
-/// zeros. Fills a buffer with these.
+/// zeros. Fills a buffer with these, and for a shard also the memory of a program.
 fn check(
     attempt: &mut Attempt,
     result: Result<ReadDone, Status>,
@@ -530,11 +537,13 @@ fn check(
             is_right
         }
         // The program may have changed them, so wrong bytes count against no replica.
-        Some(Destination::Program(into)) => into.verify(length, done.checksum),
+        Some(Destination::Program(into)) => {
+            into.verify(length, done.checksum) && (!attempt.is_shard || into.pad(length))
+        }
         None => return Err(malformed("a result without its bytes")),
     };
     if is_right {
-        return Ok(if done.length == item.length {
+        return Ok(if done.length == item.length || attempt.is_shard {
             Found::All
         } else {
             Found::Short

@@ -234,6 +234,8 @@ struct LentState {
     unverified: Option<Checksum>,
     /// Set while a device may write to the range.
     device: Option<ShutOut>,
+    /// See `ProgramBuf::lend_part`.
+    parts: Vec<Loan>,
 }
 
 /// The owner of a lent range. Dropping it takes the range back.
@@ -256,7 +258,7 @@ impl Loan {
         self.0.was_damaged()
     }
 
-    /// How many bytes transports had to copy for a write.
+    /// How many bytes had to be copied from or to a buffer.
     pub fn copied_bytes(&self) -> usize {
         self.0.0.state.lock().copied_bytes
     }
@@ -269,10 +271,10 @@ impl Loan {
 
 impl Drop for Loan {
     fn drop(&mut self) {
-        let device = {
+        let (device, _parts) = {
             let mut state = self.0.0.state.lock();
             state.has_ended = true;
-            state.device.take()
+            (state.device.take(), std::mem::take(&mut state.parts))
         };
         if let Some(shut_out) = device {
             shut_out();
@@ -322,6 +324,62 @@ impl ProgramBuf {
         let part = offset..offset.saturating_add(bytes.len());
         self.access(&part, |memory, start| memory.write(start, bytes).ok())
             .is_some()
+    }
+
+    /// Fills the range with zeros behind the `length` bytes that `verify` has accepted. Returns false if that is refused or fails.
+    pub fn pad(&self, length: usize) -> bool {
+        static ZEROS: [u8; 16 << 10] = [0; _];
+        (length..self.len()).step_by(ZEROS.len()).all(|start| {
+            let zeros = &ZEROS[..ZEROS.len().min(self.len() - start)];
+            if let Some(checksum) = &mut self.0.state.lock().unverified {
+                *checksum = checksum.append(zeros);
+            }
+            self.fill(start, zeros)
+        })
+    }
+
+    /// Lends a part of the range for a read of its own. That loan ends with this one at the latest. `None` if this one has ended, or the
+    /// part is not inside of it.
+    pub fn lend_part(&self, part: Range<usize>) -> Option<Loan> {
+        let (lent, mut state) = (&*self.0, self.0.state.lock());
+        (!state.has_ended && part.start.max(part.end) <= self.len()).then_some(())?;
+        let range = lent.range.start + part.start..lent.range.start + part.end;
+        let loan = lent
+            .memory
+            .lend(range, lent.may_be_pinned, lent.watch.clone())?;
+        state.parts.push(Loan(loan.buf()));
+        Some(loan)
+    }
+
+    /// Ends the loans of parts that cover the range in this order, after their reads have succeeded. Each has a buffer if its bytes are
+    /// there instead. Returns false if these cannot be copied.
+    pub fn join_parts(
+        &self,
+        parts: impl IntoIterator<Item = (Loan, Option<RegisteredBuf>)>,
+    ) -> bool {
+        let (mut start, mut whole) = (
+            0,
+            Some(Checksum::default()).filter(|_| !self.0.memory.is_sealed),
+        );
+        for (loan, buf) in parts {
+            let (length, mut checksum) = (loan.0.len(), loan.unverified());
+            if loan.was_damaged() {
+                self.note_damaged();
+            }
+            // Before the copy, because a late server may still write there.
+            drop(loan);
+            if let Some(buf) = buf {
+                if !self.fill(start, &buf) {
+                    return false;
+                }
+                self.0.state.lock().copied_bytes += length;
+                checksum = whole.map(|_| Checksum::of(&buf));
+            }
+            whole = whole.map(|whole| whole.combine(checksum.unwrap_or_default(), length));
+            start += length;
+        }
+        self.0.state.lock().unverified = whole;
+        start == self.len()
     }
 
     /// Receives what a socket has into a part of the range, without waiting. `None` if that is refused or the memory has failed. The bytes are
@@ -418,6 +476,12 @@ impl ProgramBuf {
         self.0.may_be_pinned.then_some((handle, range.start))
     }
 
+    /// Whether both ranges need the same registration with a device, or none. Otherwise one program could delay the reads of another.
+    pub fn is_registered_like(&self, other: &Self) -> bool {
+        let memory = |it: &Self| it.0.may_be_pinned.then_some(Arc::as_ptr(&it.0.memory));
+        memory(self) == memory(other)
+    }
+
     /// Notes that a device may write to the range from now on. Returns false if the loan has ended: then it must not get the range.
     pub fn give_to_device(&self, shut_out: ShutOut) -> bool {
         let mut state = self.0.state.lock();
@@ -479,6 +543,33 @@ mod tests {
                 assert_eq!(memory.read(offset, &mut [0; 2]), Err(Errno::FAULT));
             }
             assert!(ProgramMemory::new(file.as_fd(), 0).is_err());
+        }
+    }
+
+    /// ZC4, ZC5. The first part is short, and the second one is late.
+    #[test]
+    fn parts_give_the_bytes_and_the_checksum_of_the_whole_and_end_with_it() {
+        for (memory, _file) in [unsealed(PAGE), sealed_memory(PAGE)] {
+            memory.write(0, b"........").unwrap();
+            let loan = memory.lend(1..7, true, Arc::new(Unwatched)).unwrap();
+            let whole = loan.buf();
+            let [first, second, left] =
+                [0..4, 4..6, 0..6].map(|part| whole.lend_part(part).unwrap());
+            let (short, late) = (first.buf(), second.buf());
+            assert!(short.fill(0, b"ab") && short.verify(2, Checksum::of(b"ab")) && short.pad(2));
+            assert!(!first.was_damaged() && whole.lend_part(5..7).is_none());
+            assert!(whole.join_parts([
+                (first, None),
+                (second, Some(BufPool::new(0).copy_from(b"cd")))
+            ]));
+            let expected = (!memory.is_sealed()).then(|| Checksum::of(b"ab\0\0cd"));
+            assert_eq!((loan.unverified(), loan.copied_bytes()), (expected, 2));
+            assert!(!late.fill(0, b"x"));
+            drop(loan);
+            assert!(!left.buf().fill(0, b"x") && whole.lend_part(0..1).is_none());
+            let mut found = [0; 8];
+            memory.read(0, &mut found).unwrap();
+            assert_eq!(&found, b".ab\0\0cd.");
         }
     }
 

@@ -321,7 +321,7 @@ impl Connection for MemConnection {
     async fn call(&self, request: Outgoing) -> RawReply {
         let deadline = request.deadline;
         let lengths = request.bulk.destinations.iter().map(|buf| buf.len());
-        let program = request.program.map(|program| program.buf);
+        let program = Vec::from_iter(request.program.into_iter().map(|program| program.buf));
         let lengths: Vec<usize> = lengths.chain(program.iter().map(ProgramBuf::len)).collect();
         let destinations = request.bulk.destinations.into_iter().map(Some);
         let slot: Slot = Arc::new(Mutex::new(Some(destinations.collect())));
@@ -414,7 +414,7 @@ struct Message {
     body: Bytes,
     sources: Vec<SharedBuf>,
     lengths: Vec<usize>,
-    program: Option<ProgramBuf>,
+    program: Vec<ProgramBuf>,
     in_parts: bool,
 }
 
@@ -585,7 +585,7 @@ struct MemBulk {
     server: (MemNetwork, String),
     sources: Vec<SharedBuf>,
     lengths: Vec<usize>,
-    program: Option<ProgramBuf>,
+    program: Vec<ProgramBuf>,
     slot: Slot,
     results: mpsc::UnboundedSender<RawResults>,
 }
@@ -619,7 +619,7 @@ impl BulkAccess for MemBulk {
         } in pushes
         {
             self.server.0.count_sent(&self.server.1, data.len());
-            if let Some(program) = &self.program {
+            if let Some(program) = self.program.get(usize::from(destination.0)) {
                 program.fill(offset, &data);
                 continue;
             }

@@ -264,7 +264,8 @@ pub(crate) async fn bytes_land_in_the_memory_of_a_program_only_during_its_loan(s
             .all(|(at, found)| found == if part.contains(&at) { byte } else { 0 })
     };
     let (loan, ranges) = (lend(), vec![range(0, 0, 7, 5), range(0, 7, LENGTH - 7, 5)]);
-    let call = client.call_into::<Fill>(&address, &caller, &ranges, loan.buf(), fixture.deadline());
+    let call =
+        client.call_into::<Fill>(&address, &caller, &ranges, [loan.buf()], fixture.deadline());
     let reply = call.await;
     drop(loan);
     assert_eq!(reply.result, Ok(vec![Ok(()), Ok(())]));
@@ -282,7 +283,7 @@ pub(crate) async fn bytes_land_in_the_memory_of_a_program_only_during_its_loan(s
 
     let (loan, late) = (lend(), range(0, 0, LENGTH, 9));
     let call =
-        client.call_into::<FillLate>(&address, &caller, &late, loan.buf(), fixture.deadline());
+        client.call_into::<FillLate>(&address, &caller, &late, [loan.buf()], fixture.deadline());
     let end_the_loan = async {
         fixture
             .begun
@@ -301,8 +302,40 @@ pub(crate) async fn bytes_land_in_the_memory_of_a_program_only_during_its_loan(s
     for _ in 0..3 {
         let loan = lend();
         let call =
-            client.call_into::<Fill>(&address, &caller, &ranges, loan.buf(), fixture.deadline());
+            client.call_into::<Fill>(&address, &caller, &ranges, [loan.buf()], fixture.deadline());
         assert!(call.await.result.is_ok() && has(landed));
+    }
+    several_destinations_land(&fixture, &client, &address, lands).await;
+}
+
+async fn several_destinations_land(
+    fixture: &Fixture,
+    client: &net::Endpoint,
+    address: &str,
+    lands: bool,
+) {
+    let ((memory, _file), caller) = (sealed_memory(4096), caller());
+    let loans = [4..7, 1..3].map(|part| {
+        memory
+            .lend(part, true, Arc::new(common::buf::Unwatched))
+            .expect("it is inside")
+    });
+    let (ranges, into) = (
+        vec![range(0, 0, 3, 5), range(1, 0, 2, 6)],
+        loans.each_ref().map(|it| it.buf()),
+    );
+    let reply = client
+        .call_into::<Fill>(address, &caller, &ranges, into, fixture.deadline())
+        .await;
+    assert_eq!(reply.result, Ok(vec![Ok(()), Ok(())]));
+    let (mut bytes, buffers) = (
+        [9; 8],
+        Vec::from_iter(reply.destinations.iter().map(|it| it.to_vec())),
+    );
+    memory.read(0, &mut bytes).expect("it is inside");
+    match lands {
+        true => assert_eq!((bytes, buffers), ([0, 6, 6, 0, 5, 5, 5, 0], vec![])),
+        false => assert_eq!((bytes, buffers), ([0; 8], vec![vec![5; 3], vec![6; 2]])),
     }
 }
 

@@ -166,36 +166,64 @@ fn expect_no_copy(cluster: &Cluster, memories: &Memories) {
     }
 }
 
-/// Protocol EC6. The shards of the second file are smaller than its chunks.
-#[test]
-fn coded_reads_are_not_copied_and_a_damaged_shard_is_decoded() {
-    let cluster = Cluster::up(&["--storage", "3", "--replicas", "2", "--transport", "tcp"]);
-    create_groups(&cluster, "2+1");
-    let (memories, top) = (
-        Memories::new(&cluster.mount()),
-        cluster.mount().join("cold"),
-    );
+/// Codes files in `cold` whose shards are as large as a chunk, smaller, as small as possible, and cut off before their zeros. The
+/// first one is changed afterwards. Reads them in ranges that a replicated file would not copy.
+fn expect_no_copy_of_shards(cluster: &Cluster, memories: &Memories) {
+    create_groups(cluster, "2+1");
+    let top = cluster.mount().join("cold");
     fs::create_dir(&top).expect("it can be made");
-    let files = [8 * MIB, 3 * MIB].map(|length| (top.join(length.to_string()), content(length)));
-    files
-        .iter()
-        .for_each(|(path, bytes)| fs::write(path, bytes).expect("it can be written"));
-    convert(&cluster, "cold", 2);
-    let before = of_mount(&cluster, "ring_copied_bytes_total");
+    let mut files = [4 * MIB, 8 * MIB, 3 * MIB, 3 * MIB / 8, 2 * MIB]
+        .map(|length| (top.join(length.to_string()), content(length)));
+    files[4].1[MIB / 3..].fill(0);
+    for (path, bytes) in &files {
+        fs::write(path, bytes).expect("it can be written");
+    }
+    convert(cluster, "cold", 2);
+    let changed = File::options()
+        .write(true)
+        .open(&files[0].0)
+        .expect("it exists");
+    changed
+        .write_all_at(b"new", 9)
+        .and_then(|()| changed.sync_all())
+        .expect("it can be written");
+    files[0].1[9..12].copy_from_slice(b"new");
     for (path, bytes) in &files {
         let file = memories
             .program
             .register(&File::open(path).expect("it exists"));
-        assert!(
-            memories
-                .read(&memories.program.memory, &file, 0, bytes.len())
-                .as_ref()
-                == Ok(bytes)
-        );
+        for (memory, start) in memories
+            .both()
+            .into_iter()
+            .flat_map(|it| [(it, 0), (it, bytes.len().min(MIB) / 2 - 7)])
+        {
+            // What is hedged arrives in a buffer. How often that happens depends on the load of the machine.
+            wait::until("a read without a copy", Duration::from_secs(30), || {
+                let before = of_mount(cluster, "ring_copied_bytes_total");
+                assert!(
+                    memories
+                        .read(memory, &file, start, bytes.len() - start)
+                        .as_deref()
+                        == Ok(&bytes[start..])
+                );
+                let copied = of_mount(cluster, "ring_copied_bytes_total") - before;
+                (copied == 0.0)
+                    .then_some(())
+                    .ok_or(format!("{copied} bytes of {path:?} from {start}"))
+            });
+        }
     }
-    // What is decoded because its shard is late arrives in a buffer.
-    let decoded = of_mount(&cluster, "client_decoded_bytes_total");
-    assert!(of_mount(&cluster, "ring_copied_bytes_total") - before <= decoded && decoded < 8e6);
+}
+
+/// Protocol EC6.
+#[test]
+fn coded_reads_are_not_copied_and_a_damaged_shard_is_decoded() {
+    let cluster = Cluster::up(&["--storage", "3", "--replicas", "2", "--transport", "tcp"]);
+    let (memories, top) = (
+        Memories::new(&cluster.mount()),
+        cluster.mount().join("cold"),
+    );
+    expect_no_copy_of_shards(&cluster, &memories);
     let mark = b"the data of a coded file, marked";
     let (path, bytes) = (top.join("marked"), mark.repeat(2 * MIB / mark.len()));
     fs::write(&path, &bytes).expect("it can be written");

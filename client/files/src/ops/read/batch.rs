@@ -168,17 +168,6 @@ impl FileSystem {
         batch
     }
 
-    /// The bytes of an open file that one request can read: its chunk size, or the size of its shards. 0 if it is not open.
-    pub fn read_unit(&self, handle: HandleId) -> u32 {
-        self.ctx.handles.file(handle).map_or(0, |open| {
-            let layers = open.file.layers();
-            let first = layers.as_deref().and_then(Layers::first);
-            first
-                .map_or(&open.file.layout, |(_, layout, _)| layout)
-                .chunk_size
-        })
-    }
-
     /// Reads a range of one chunk of an open file into the memory of a program. **A late replica may write to it until the caller has ended the
     /// loan.** Unless the bytes are `There`, its content is undefined.
     ///
@@ -191,22 +180,34 @@ impl FileSystem {
         into: ProgramBuf,
     ) -> Result<Landed, Status> {
         let (open, began) = (self.ctx.handles.file(handle)?, self.env().now());
+        if open
+            .file
+            .layers()
+            .is_some_and(|layers| !self.ctx.is_current(&open.file, &layers))
+        {
+            Box::pin(self.ctx.refresh_layers(&open.file, began)).await?;
+        }
         let (readable, end) = (
             self.first_layer(open),
             offset.saturating_add(into.len() as u64),
         );
-        let (file, (layer, layout)) = (&readable.open.file, readable.layer());
-        // The file may have been coded since the caller has asked for `read_unit`.
-        let is_split = layout.is_coded()
-            && layout
-                .split(layer, offset, into.len() as u64)
-                .nth(1)
-                .is_some();
-        if end > readable.end || is_split {
+        let file = &readable.open.file;
+        if end > readable.end {
             return Ok(Landed::Nowhere);
         }
         let storage = self.ctx.storage()?;
-        let (found, buf) = match storage.read_into(layer, layout, offset, into).await {
+        let read = match &readable.layers {
+            Some(layers) => storage
+                .read_layers_into(layers, offset, &into)
+                .await
+                .map(|found| (found, None)),
+            None => {
+                storage
+                    .read_into(file.inode, &file.layout, offset, into)
+                    .await
+            }
+        };
+        let (found, buf) = match read {
             Err(status) if is_outdated(&status) => return Ok(Landed::Nowhere),
             read => read?,
         };

@@ -100,7 +100,11 @@ impl FileSystem {
             let mut segments = Vec::new();
             for (index, range) in ranges.into_iter().enumerate() {
                 // Only a part of one chunk can land.
-                let chunk = self.read_unit(range.handle) as usize;
+                let chunk = self
+                    .ctx
+                    .handles
+                    .file(range.handle)
+                    .map_or(0, |open| open.file.layout.chunk_size as usize);
                 let lending = lending.filter(|_| chunk >= LANDED_MIN);
                 let step = lending.map_or(SEGMENT_BYTES, |_| chunk.min(SEGMENT_BYTES));
                 cut(index, range, step, lending, &mut segments);

@@ -1,7 +1,12 @@
 //! All orders of all inputs for one part, and the limit of a call.
 
 use common::env::Env;
-use types::target::PublicState;
+use types::{
+    code::{Code, Group},
+    id::ChainId,
+    layout::ChunkRange,
+    target::PublicState,
+};
 
 use super::*;
 use crate::storage::tests::{INODE, layout, map};
@@ -11,12 +16,19 @@ impl Memory for u32 {
     fn is_of_program(&self) -> bool {
         *self == 0
     }
+
+    fn goes_with(&self, other: &Self) -> bool {
+        self.is_of_program() == other.is_of_program()
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Input {
     /// For the first or the second attempt under way.
     Answer(usize, Option<StatusCode>),
+    /// The member lacks its shard.
+    Missing,
+    Decoded(bool),
     Late(usize),
     Resume(bool),
     /// The first replica leaves its chain.
@@ -31,6 +43,7 @@ struct Run {
     now: Instant,
     attempts: Vec<Attempt<u32>>,
     wait: Option<Wait>,
+    decode: Option<Decode>,
     /// The last buffer that was given out, and the first one with right bytes.
     last: u32,
     right: Option<u32>,
@@ -52,10 +65,52 @@ fn wanted(index: u32, length: u32) -> Wanted {
     Wanted::new(&layout(), chunk, (index as usize, None))
 }
 
+const CODE: Code = Code { data: 2, parity: 1 };
+
+fn shard() -> Wanted {
+    let Wanted {
+        mut layout,
+        chunk,
+        position,
+        ..
+    } = wanted(0, 4096);
+    layout.stripe_size = 1;
+    layout
+        .extensions
+        .set(Tag::CODING, &CODE.coding(4096, layout.chunk_size))
+        .unwrap();
+    Wanted::new(&layout, chunk, position)
+}
+
+/// The table has one group.
+fn map_with_group() -> RoutingInfo {
+    let (mut map, group) = (
+        map(1, 1),
+        Group {
+            first: ChainId(1),
+            code: CODE,
+        },
+    );
+    let mut member = map.chains[&group.first].clone();
+    member.extensions.set(Tag::GROUP, &group).unwrap();
+    for (id, target) in group.chains().zip(member.targets.clone()) {
+        (member.id, member.targets) = (id, vec![target]);
+        map.chains.insert(id, member.clone());
+    }
+    map.tables
+        .values_mut()
+        .for_each(|table| table.chains = group.chains().collect());
+    map
+}
+
 impl Run {
     fn new(now: Instant, parts: Vec<(Wanted, u32)>) -> Self {
         let (map, mut machine) = (
-            map(1, 1),
+            if parts[0].0.layout.is_coded() {
+                map_with_group()
+            } else {
+                map(1, 1)
+            },
             Machine::new(TargetChoice::default(), Duration::from_secs(3)),
         );
         let world = World {
@@ -73,6 +128,7 @@ impl Run {
             now,
             attempts,
             wait: None,
+            decode: None,
             last: 1,
             right: None,
             asked,
@@ -106,7 +162,9 @@ impl Run {
                     assert!(self.wait.replace(*wait).is_none());
                     self.asked.clear();
                 }
-                Output::Decode(_) => panic!("replicas are not decoded"),
+                Output::Decode(decode) => {
+                    assert!(decode.layout.is_coded() && self.decode.replace(*decode).is_none())
+                }
                 Output::Wake(_) | Output::Retried(_) | Output::HedgeWon => {}
             }
         }
@@ -128,6 +186,19 @@ impl Run {
                     code.map_or(Ok(Found::All), |code| Err(Status::new(code, "on purpose")));
                 self.machine.answered(&world, attempt, result);
             }
+            Input::Missing if self.attempts.first().is_some_and(|it| it.is_shard) => {
+                self.machine
+                    .answered(&world, self.attempts.remove(0), Ok(Found::NotAll));
+            }
+            Input::Decoded(is_right) if self.decode.is_some() => {
+                self.last += 1;
+                let bytes = is_right.then_some(self.last);
+                self.right = self.right.or(bytes);
+                let result =
+                    bytes.ok_or_else(|| Status::new(StatusCode::Unreachable, "on purpose"));
+                self.machine
+                    .decoded(&world, &self.decode.take().unwrap(), result);
+            }
             Input::Late(index)
                 if self
                     .attempts
@@ -144,7 +215,7 @@ impl Run {
                 self.machine.resume(&world, wait, result);
             }
             Input::NewMap if self.map.version.0 == 1 => {
-                self.map = map(2, 1);
+                self.map.version = RoutingVersion(2);
                 self.map
                     .chains
                     .values_mut()
@@ -172,7 +243,9 @@ impl Run {
             assert_eq!(into.filter(|_| result.is_ok()), self.right);
             assert!(self.attempts.iter().all(|attempt| attempt.into != into));
         }
-        let holders = self.attempts.len() + usize::from(self.wait.is_some());
+        let holders = self.attempts.len()
+            + usize::from(self.wait.is_some())
+            + usize::from(self.decode.is_some());
         assert!(
             self.results <= 1 && self.attempts.len() <= 2 && (self.wait.is_none() || holders == 1)
         );
@@ -193,7 +266,7 @@ impl Run {
     }
 }
 
-/// BA2.
+/// BA2, EC5 and EC6.
 #[tokio::test(start_paused = true)]
 async fn a_part_ends_once_with_the_first_good_answer_in_all_orders_of_seven_inputs() {
     use StatusCode::{ChainVersionMismatch, ChecksumMismatch, Unreachable};
@@ -205,6 +278,9 @@ async fn a_part_ends_once_with_the_first_good_answer_in_all_orders_of_seven_inpu
     ];
     let answers = (0..2).flat_map(|index| codes.map(|code| Input::Answer(index, code)));
     let others = [
+        Input::Missing,
+        Input::Decoded(true),
+        Input::Decoded(false),
         Input::Late(0),
         Input::Resume(true),
         Input::Resume(false),
@@ -212,10 +288,11 @@ async fn a_part_ends_once_with_the_first_good_answer_in_all_orders_of_seven_inpu
         Input::Abandon,
     ];
     let (inputs, now): (Vec<_>, _) = (answers.chain(others).collect(), Env::seeded(1).now());
-    for memory in [0, 1] {
+    for (memory, is_coded) in [(0, false), (1, false), (0, true), (1, true)] {
         let (mut open, mut count) = (vec![Vec::new()], 0);
         while let Some(sequence) = open.pop() {
-            let mut run = Run::new(now, vec![(wanted(0, 4096), memory)]);
+            let part = if is_coded { shard() } else { wanted(0, 4096) };
+            let mut run = Run::new(now, vec![(part, memory)]);
             let is_possible = sequence.iter().all(|input| {
                 let is_possible = run.apply(*input);
                 run.check();
@@ -226,7 +303,7 @@ async fn a_part_ends_once_with_the_first_good_answer_in_all_orders_of_seven_inpu
                 open.extend(inputs.iter().map(|next| [&sequence[..], &[*next]].concat()));
             }
         }
-        assert!(count > 10_000, "{count}");
+        assert!(count > if is_coded { 2000 } else { 10_000 }, "{count}");
     }
 }
 
@@ -243,4 +320,17 @@ async fn a_part_that_waits_for_a_retry_makes_room_for_the_next_one() {
     run.apply(Input::Abandon);
     while run.apply(Input::Answer(0, None)) {}
     assert!(run.machine.parts.is_empty() && run.machine.calls.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn shards_for_the_memory_of_a_program_share_requests_only_with_each_other() {
+    let mut run = Run::new(
+        Env::seeded(1).now(),
+        [0, 0, 1, 2, 0].map(|into| (shard(), into)).into(),
+    );
+    let (node, mut lanes) = (run.attempts[0].ticket.node, Gather::default());
+    for attempt in run.attempts.drain(..) {
+        lanes.add(node, attempt);
+    }
+    assert_eq!([(); 3].map(|()| lanes.take(node).0.len()), [2, 2, 1]);
 }

@@ -47,8 +47,8 @@ const ABANDONED_BYTES_MAX: usize = 64 << 20;
 /// A call that waits for its reply.
 pub(super) struct Call {
     destinations: Vec<Slot>,
-    /// The only destination, if it is in the memory of a program. Its loan decides until when it is written.
-    program: Option<ProgramBuf>,
+    /// The destinations, if they are in the memory of a program. Their loans decide until when they are written.
+    program: Vec<ProgramBuf>,
     /// Whether the server writes to the destinations directly.
     is_filled_directly: bool,
     /// The sources that the server reads directly. They must not change before the reply.
@@ -70,7 +70,7 @@ impl Call {
     /// A call whose buffers travel in frames, and the receiver of its reply.
     pub(super) fn new(
         destinations: Vec<RegisteredBuf>,
-        program: Option<ProgramBuf>,
+        program: Vec<ProgramBuf>,
         results: Option<mpsc::Sender<RawResults>>,
     ) -> (Self, oneshot::Receiver<RawReply>) {
         let (done, receiver) = oneshot::channel();
@@ -266,7 +266,7 @@ impl CallTable {
             return Err(FrameError::Inconsistent { what });
         }
         let slot = call.destinations.get_mut(usize::from(header.bulk_index));
-        let program = call.program.as_ref().filter(|_| header.bulk_index == 0);
+        let program = call.program.get(usize::from(header.bulk_index));
         let Some(length) = slot
             .as_ref()
             .map(|it| it.length)
@@ -344,7 +344,7 @@ impl CallTable {
         let Some(call) = call else {
             return;
         };
-        if let Some(program) = &call.program {
+        for program in &call.program {
             program.device_has_ended();
         }
         call.reply(if header.flags & FLAG_FAILED == 0 {

@@ -317,12 +317,11 @@ impl Connection for FramedConnection {
                 return RawReply::unsent(status, destinations);
             }
         };
-        let Some([destination, source]) = request.program.map_or(Some([None, None]), hand_over)
-        else {
-            let status = Status::new(StatusCode::Cancelled, "the read has ended");
+        let Some((landing, source)) = hand_over(request.program) else {
+            let status = Status::new(StatusCode::Cancelled, "a read of the request has ended");
             return RawReply::unsent(status, destinations);
         };
-        let (call, receiver) = Call::new(destinations, destination, results);
+        let (call, receiver) = Call::new(destinations, landing, results);
         let call = call.accessed(sources, source, is_filled_directly);
         let under_way = match self.register(id, call, now) {
             Ok(under_way) => under_way,
@@ -435,23 +434,30 @@ impl FramedConnection {
     }
 }
 
-/// What a call keeps of the memory of a program: its destination, or a source that the server reads directly. `None` if the loan has ended.
-fn hand_over(
-    OfProgram {
+/// What a call keeps of the memory of a program: its destinations, or a source that the server reads directly. `None` if a loan has ended.
+fn hand_over(program: Vec<OfProgram>) -> Option<(Vec<ProgramBuf>, Option<ProgramBuf>)> {
+    let (mut destinations, mut source) = (Vec::new(), None);
+    for OfProgram {
         buf,
         is_source,
         route,
-    }: OfProgram,
-) -> Option<[Option<ProgramBuf>; 2]> {
-    match (is_source, route) {
-        (true, Route::Frames) => Some([None, None]),
-        // A late server need not be shut out: it changes nothing here, and other bytes do not match the checksum.
-        (true, Route::Direct(..)) => Some([None, Some(buf)]),
-        (false, Route::Frames) => Some([Some(buf), None]),
-        (false, Route::Direct(_, shut_out)) => {
-            buf.give_to_device(shut_out).then_some([Some(buf), None])
+    } in program
+    {
+        match (is_source, route) {
+            (true, Route::Frames) => {}
+            // A late server need not be shut out: it changes nothing here, and other bytes do not match the checksum.
+            (true, Route::Direct(..)) => source = Some(buf),
+            (false, Route::Frames) => destinations.push(buf),
+            (false, Route::Direct(_, shut_out)) => {
+                if !buf.give_to_device(shut_out) {
+                    destinations.iter().for_each(ProgramBuf::device_has_ended);
+                    return None;
+                }
+                destinations.push(buf);
+            }
         }
     }
+    Some((destinations, source))
 }
 
 /// A request that can be sent.
@@ -478,8 +484,8 @@ fn prepare(
     let program = |is_source| {
         request
             .program
-            .as_ref()
-            .filter(|it| it.is_source == is_source)
+            .iter()
+            .filter(move |it| it.is_source == is_source)
     };
     let position = |region: RegionHandle<'_>, offset| memory?.position(&region, offset);
     let of_program = |program: &OfProgram| match program.route {
@@ -494,8 +500,8 @@ fn prepare(
         .iter()
         .map(|buf| (position(buf.region(), buf.region_offset()), buf.len()))
         .chain(program(false).map(of_program));
-    let source_count = sources.len() + usize::from(program(true).is_some());
-    let count = destinations.len() + usize::from(program(false).is_some());
+    let source_count = sources.len() + program(true).count();
+    let count = destinations.len() + program(false).count();
     let too_many = |_| FrameError::TooLarge {
         what: "a bulk table",
         found: (source_count + count) as u64,
@@ -531,7 +537,7 @@ fn prepare(
     Ok(Prepared {
         frame: OutFrame::new(&header, body, payload).ending_with(
             program(true)
-                .filter(|_| !are_read_directly)
+                .find(|_| !are_read_directly)
                 .map(|it| it.buf.clone()),
         ),
         sources,
