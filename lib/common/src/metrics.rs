@@ -27,6 +27,13 @@ pub fn install() -> PrometheusHandle {
         .clone()
 }
 
+/// Makes this process record no metrics, unless it has begun to. In a simulation, they would take a seventh of the time.
+pub fn disable() {
+    INSTALLED
+        .lock()
+        .get_or_insert_with(|| PrometheusBuilder::new().build_recorder().handle());
+}
+
 /// Updates the metrics that are counted elsewhere.
 pub(crate) fn collect() {
     ::metrics::counter!(ALLOCATIONS).absolute(Count::Allocations.total());

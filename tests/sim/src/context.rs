@@ -29,6 +29,7 @@ pub(crate) struct Context {
     pub(crate) managers: Vec<String>,
     /// Who may connect from the beginning. `None` in an open cluster.
     pub(crate) first_list: Option<BTreeMap<String, FirstPrincipal>>,
+    pub(crate) first_meta_id: u32,
     pub(crate) log: EventLog,
     pub(crate) history: History,
     /// The nanoseconds of processor time that the managers have used, if that is measured.
@@ -48,6 +49,7 @@ impl Context {
             network: MemNetwork::new(),
             managers,
             first_list: scenario.protected.then(|| keys::first_list(scenario)),
+            first_meta_id: keys::first_meta_id(scenario),
             log: notes.log.clone(),
             history: notes.history.clone(),
             meter: None,

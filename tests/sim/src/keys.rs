@@ -10,8 +10,11 @@ use crate::scenario::{Load, Scenario};
 
 /// The name of the operator.
 pub(crate) const OPERATOR: &str = "operator";
-/// The node id of the first metadata server.
-pub(crate) const FIRST_META_ID: u32 = 101;
+
+/// The node id of the first metadata server. Those of the storage nodes begin at 1.
+pub(crate) fn first_meta_id(scenario: &Scenario) -> u32 {
+    scenario.storage.max(100) + 1
+}
 
 /// The secret key of a process.
 pub(crate) fn secret(owner: &str) -> SecretKey {
@@ -42,7 +45,7 @@ pub(crate) fn first_list(scenario: &Scenario) -> BTreeMap<String, FirstPrincipal
             (
                 format!("meta-{number}"),
                 Role::Meta,
-                Some(FIRST_META_ID + number),
+                Some(first_meta_id(scenario) + number),
             )
         })),
         Load::Chunks => entries.extend(

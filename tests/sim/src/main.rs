@@ -23,6 +23,9 @@ use common::{
 };
 use sim::{Load, Report};
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 const HELP: &str = "\
 Runs simulated clusters, one for each seed. The same seed always produces exactly the same run.
 
@@ -270,16 +273,16 @@ fn scaling() -> Result<(), String> {
     Ok(())
 }
 
-/// Prints one line for each event.
 fn rebuild(nodes: Option<&String>) -> Result<(), String> {
     let nodes = nodes
         .and_then(|it| it.parse().ok())
-        .filter(|it| (12..=100).contains(it));
-    let nodes = nodes.ok_or("--rebuild needs a number of nodes from 12 to 100")?;
+        .filter(|it| (12..=500).contains(it));
+    let nodes = nodes.ok_or("--rebuild needs a number of nodes from 12 to 500")?;
     println!("{:#?}", sim::directed::coded::rebuild(nodes)?);
     Ok(())
 }
 
+/// Prints one line for each event.
 fn large(numbers: &[String]) -> Result<(), String> {
     let parsed = |nodes: &String, disks: &String| nodes.parse().ok().zip(disks.parse().ok());
     let size = numbers

@@ -21,7 +21,7 @@ use kv::{
 use meta::{KvKind, MetaConfig, Running};
 use net::Gone;
 
-use crate::{context::Context, keys::FIRST_META_ID};
+use crate::context::Context;
 
 /// The interval of syncs with the mistake `sync-later`.
 const SYNC_INTERVAL_MS: u64 = 10;
@@ -141,7 +141,7 @@ impl Metadata {
         let name = format!("meta-{}-{}", self.number, self.starts);
         let env = &self.context.env;
         let config = MetaConfig {
-            node_id: FIRST_META_ID + self.number,
+            node_id: self.context.first_meta_id + self.number,
             listen: format!("mem://{name}"),
             mgmtd: self.context.managers.clone(),
             data: self.data.clone(),

@@ -221,6 +221,7 @@ pub fn run(seed: u64, load: Load) -> Report {
 /// If the system cannot create a runtime.
 pub fn run_with(seed: u64, load: Load, mistake: Option<&'static str>) -> Report {
     panics::watch();
+    common::metrics::disable();
     let runtime = runtime(seed);
     let mut report = runtime.block_on(async {
         let env = Env::seeded_with(seed, mistake);

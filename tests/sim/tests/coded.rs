@@ -33,6 +33,16 @@ fn each_pair_of_lost_nodes_leaves_a_file_readable_and_three_give_an_error() {
 }
 
 #[test]
+fn a_client_without_leases_copies_nothing_and_sees_a_new_stack() {
+    assert_eq!(coded::reads_without_leases(), NONE);
+}
+
+#[test]
+fn a_client_without_leases_reads_no_old_bytes_of_a_removed_file() {
+    assert_eq!(coded::removal_without_leases(), NONE);
+}
+
+#[test]
 fn a_node_that_is_lost_during_a_conversion_is_rebuilt() {
     assert_eq!(coded::death_during_a_conversion(true, None), NONE);
 }

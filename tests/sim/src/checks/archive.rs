@@ -2,14 +2,16 @@
 //!
 //! One task does all of this through random clients, so each file has a known content. A file whose change has failed is forgotten.
 
-use std::{collections::BTreeMap, ops::Range, path::Path, time::Duration};
+use std::{collections::BTreeMap, ops::Range, path::Path, sync::Arc, time::Duration};
 
 use client::Client;
 use common::{
+    buf::Unwatched,
     env::{Env, Task},
     shutdown::{Shutdown, ShutdownSignal},
+    testing::sealed_memory,
 };
-use files::{Access, CreateOptions, HandleId, LastName, NewMode};
+use files::{Access, CreateOptions, FileSystem, HandleId, Landed, LastName, NewMode};
 use net::Gone;
 use types::{
     chunk::ChunkId,
@@ -27,7 +29,7 @@ use crate::{
     context::Context,
     host::End,
     keys,
-    load::{CODED_TABLE, Mount, TABLE},
+    load::{CODED_TABLE, Mount, TABLE, snapshots::CHUNK_SIZE},
     scenario::Load,
     world::World,
 };
@@ -82,6 +84,50 @@ fn content(env: &Env, length: u64) -> Vec<u8> {
 
 fn index(offset: u64) -> usize {
     usize::try_from(offset).unwrap_or(usize::MAX)
+}
+
+async fn read_to_buffer(
+    files: &FileSystem,
+    handle: HandleId,
+    offset: u64,
+    length: u32,
+) -> Result<Vec<u8>, Status> {
+    Ok(files
+        .read(handle, offset, length)
+        .await?
+        .map(|it| it.to_vec())
+        .unwrap_or_default())
+}
+
+/// Reads as a ring does, into the memory of a program (protocol ZC2). Also returns how many bytes were copied.
+pub(crate) async fn land(
+    files: &FileSystem,
+    handle: HandleId,
+    range: Range<u64>,
+) -> Result<(Vec<u8>, usize), Status> {
+    let (size, mut start) = (u64::from(CHUNK_SIZE), range.start);
+    let ((memory, _file), mut bytes, mut copied) = (sealed_memory(index(size)), Vec::new(), 0);
+    while start < range.end && start == range.start + bytes.len() as u64 {
+        let length = (size - start % size).min(range.end - start);
+        let loan = memory
+            .lend(0..index(length), false, Arc::new(Unwatched))
+            .expect("it fits");
+        let buffered = match files.read_into(handle, start, loan.buf()).await? {
+            Landed::There => {
+                loan.buf()
+                    .load(0..index(length), |landed| bytes.extend_from_slice(landed));
+                Vec::new()
+            }
+            Landed::InBuffer(buf) => buf.to_vec(),
+            Landed::Nowhere => {
+                read_to_buffer(files, handle, start, u32::try_from(length).unwrap_or(0)).await?
+            }
+        };
+        copied += buffered.len() + loan.copied_bytes();
+        bytes.extend(buffered);
+        start += length;
+    }
+    Ok((bytes, copied))
 }
 
 impl Archive {
@@ -221,7 +267,12 @@ impl Archive {
         self.write(&path, 0, &bytes).await.map(|()| self.next)
     }
 
-    async fn write(&mut self, path: &str, offset: u64, bytes: &[u8]) -> Result<(), Status> {
+    pub(crate) async fn write(
+        &mut self,
+        path: &str,
+        offset: u64,
+        bytes: &[u8],
+    ) -> Result<(), Status> {
         let mut known = self.files.remove(path).unwrap_or_default();
         let (mount, root, name) = (
             self.mount(),
@@ -277,7 +328,7 @@ impl Archive {
         Ok(())
     }
 
-    async fn remove(&mut self, path: &str) -> Result<(), Status> {
+    pub(crate) async fn remove(&mut self, path: &str) -> Result<(), Status> {
         self.files.remove(path);
         let (files, root) = (&self.mount().files, Identity::root());
         let removed =
@@ -288,7 +339,7 @@ impl Archive {
         }
     }
 
-    async fn snapshot(&mut self) -> Result<String, Status> {
+    pub(crate) async fn snapshot(&mut self) -> Result<String, Status> {
         self.snapshots += 1;
         let (name, filesets) = (
             self.snapshots.to_string(),
@@ -323,9 +374,14 @@ impl Archive {
         let read = files.operation(async {
             let handle: HandleId = files.open(&root, inode, Access::Read).await?.handle;
             let length = u32::try_from(range.end - range.start).unwrap_or(u32::MAX);
-            let read = files.read(handle, range.start, length).await;
+            let read = match length % 2 {
+                0 => read_to_buffer(files, handle, range.start, length).await,
+                _ => land(files, handle, range.clone())
+                    .await
+                    .map(|(bytes, _)| bytes),
+            };
             files.close(handle);
-            Ok(read?.map(|it| it.to_vec()).unwrap_or_default())
+            read
         });
         read.expect("the client is connected").await
     }
@@ -360,6 +416,16 @@ impl Archive {
             failed += usize::from(self.compare(path, 0..bytes.len() as u64 + 1).await.is_err());
         }
         failed
+    }
+
+    /// The path, the inode and the content of one of the files.
+    pub(crate) async fn any(&self) -> Result<(String, InodeId, Vec<u8>), Status> {
+        let (path, bytes) = self.files.first_key_value().expect("one file is known");
+        Ok((
+            path.clone(),
+            self.find(self.mount(), path).await?.id,
+            bytes.clone(),
+        ))
     }
 
     /// The coded layers of all files, and how many files are not coded.
@@ -475,7 +541,9 @@ impl Archive {
 }
 
 /// For each stripe, the nodes whose serving members have a shard, and the length of that.
-pub(crate) fn shards(world: &World, map: &RoutingInfo) -> BTreeMap<ChunkId, BTreeMap<u32, u32>> {
+pub(crate) type Shards = BTreeMap<ChunkId, BTreeMap<u32, u32>>;
+
+pub(crate) fn shards(world: &World, map: &RoutingInfo) -> Shards {
     let mut found = BTreeMap::<_, BTreeMap<_, _>>::new();
     let members = map.chains.values().filter(|chain| chain.group().is_some());
     for target in members.filter_map(|chain| map.targets.get(&chain.head()?)) {

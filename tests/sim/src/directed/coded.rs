@@ -2,16 +2,22 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use common::env::Env;
+use common::{env::Env, shutdown::Shutdown};
 use engine::ChunkKey;
+use files::{Access, FileSystem, HandleId};
 use net::{Gone, LinkFaults};
 use types::{
-    chain::default_count, chunk::ChunkId, code::Code, id::NodeId, routing::RoutingInfo,
-    status::Status,
+    chain::default_count,
+    chunk::ChunkId,
+    code::Code,
+    id::{InodeId, NodeId},
+    routing::RoutingInfo,
+    status::{Status, StatusCode},
+    user::Identity,
 };
 
 use crate::{
-    checks::archive::{Archive, shards},
+    checks::archive::{Archive, Shards, land, shards},
     host::End,
     load::{Mount, snapshots::CHUNK_SIZE},
     metadata::Metadata,
@@ -25,6 +31,9 @@ const LENGTH: u64 = 2_400_000;
 
 /// Longer than a member waits for its first scrub.
 const SCRUBBED: Duration = Duration::from_secs(90);
+
+/// Longer than a client without leases uses a stack (protocol LY9).
+const STACK_EXPIRED: Duration = Duration::from_millis(1100);
 
 /// Longer than any step here takes.
 const LIMIT: Duration = Duration::from_secs(600);
@@ -87,6 +96,25 @@ async fn until(world: &World, holds: impl Fn(&RoutingInfo) -> bool) -> Result<()
         .map_err(|_| format!("the map stays {:?}", world.routing.current().chains))
 }
 
+/// Waits for a condition on the result of `shards`, with this pause between two looks.
+async fn until_shards(
+    world: &World,
+    pause: Duration,
+    holds: impl Fn(&Shards) -> bool,
+) -> Result<(), String> {
+    let (env, now) = (&world.context.env, || {
+        shards(world, &world.routing.current())
+    });
+    let end = env.now() + LIMIT;
+    while !holds(&now()) {
+        if env.now() > end {
+            return Err(format!("the shards stay {:?}", now()));
+        }
+        env.sleep(pause).await;
+    }
+    Ok(())
+}
+
 /// The number of reads that fail while these hosts are stopped.
 async fn failures_without(
     world: &mut World,
@@ -130,6 +158,72 @@ pub fn lost_pairs() -> Result<Vec<String>, String> {
     })
 }
 
+async fn open_without_leases(
+    world: &World,
+    inode: InodeId,
+    shutdown: &Shutdown,
+) -> Result<(FileSystem, HandleId), Status> {
+    let client = world.context.connect("library", shutdown.signal()).await?;
+    let files = FileSystem::new(client, 16);
+    let opened = files.open(&Identity::root(), inode, Access::Read).await?;
+    Ok((files, opened.handle))
+}
+
+/// A client without leases, such as that of Python, reads a coded file whose stack is too old. It copies no byte, and sees a change.
+///
+/// # Errors
+/// What has failed.
+pub fn reads_without_leases() -> Result<Vec<String>, String> {
+    with_groups(3, "2+1", 1, None, async |world, archive| {
+        code_a_file(archive).await?;
+        let ((path, inode, bytes), shutdown) =
+            (archive.any().await.map_err(text)?, Shutdown::new());
+        let (files, handle) = open_without_leases(world, inode, &shutdown)
+            .await
+            .map_err(text)?;
+        let expire = || world.context.env.sleep(STACK_EXPIRED);
+        expire().await;
+        let (read, copied) = land(&files, handle, 0..LENGTH).await.map_err(text)?;
+        expect(
+            read == bytes && copied == 0,
+            "the file is read without a copy",
+        )?;
+        for expected in [&bytes[5..8], b"new"] {
+            expire().await;
+            let read = files.read(handle, 5, 3).await.map_err(text)?;
+            expect(
+                read.as_deref() == Some(expected),
+                "the newest bytes are read",
+            )?;
+            archive.write(&path, 5, b"new").await.map_err(text)?;
+        }
+        Ok(())
+    })
+}
+
+/// Such a client has a coded file open that is overwritten and removed, while a snapshot keeps the old bytes.
+///
+/// # Errors
+/// What has failed.
+pub fn removal_without_leases() -> Result<Vec<String>, String> {
+    with_groups(3, "2+1", 1, None, async |world, archive| {
+        code_a_file(archive).await?;
+        let ((path, inode, _), shutdown) = (archive.any().await.map_err(text)?, Shutdown::new());
+        archive.snapshot().await.map_err(text)?;
+        let (files, handle) = open_without_leases(world, inode, &shutdown)
+            .await
+            .map_err(text)?;
+        archive.write(&path, 0, b"new").await.map_err(text)?;
+        archive.remove(&path).await.map_err(text)?;
+        world.context.env.sleep(STACK_EXPIRED).await;
+        let read = files.read(handle, 0, 3).await;
+        expect(
+            read.is_err_and(|it| it.code == StatusCode::Stale),
+            "the read gets ESTALE",
+        )
+    })
+}
+
 /// A member loses a data shard. Reads decode it, and the next scrub stores it again.
 ///
 /// # Errors
@@ -158,7 +252,10 @@ pub fn missing_shard(mistake: Option<&'static str>) -> Result<Vec<String>, Strin
             .await
             .map_err(|it| it.to_string())?;
         expect(archive.compare_all().await == 0, "the file is read")?;
-        world.context.env.sleep(SCRUBBED).await;
+        until_shards(world, Duration::from_secs(1), |now| {
+            now[&chunk].contains_key(&target.node.0)
+        })
+        .await?;
         archive.check_shards(world).await
     })
 }
@@ -181,9 +278,7 @@ pub fn death_during_a_conversion(
             let map = world.routing.current();
             let stripes = shards(world, &map).len();
             archive.create(LENGTH).await.map_err(text)?;
-            while shards(world, &map).len() == stripes {
-                world.context.env.sleep(Duration::from_millis(1)).await;
-            }
+            until_shards(world, Duration::from_millis(1), |now| now.len() > stripes).await?;
             let member = map
                 .chains
                 .values()
