@@ -1,5 +1,6 @@
 """The measurements of scripts/erasure-coding, on its cluster."""
 
+import functools
 import json
 import os
 import random
@@ -17,7 +18,7 @@ from suite import run
 KIB, MIB = 1 << 10, 1 << 20
 DATA = Path(os.environ["PENSTOCK_DATA"])
 MOUNT = DATA / "mnt"
-FILES, SMALL, LARGE = int(sys.argv[1]), 256 * KIB, 128 * MIB
+FILES, SMALL, LARGE = int(sys.argv[1]), int(sys.argv[2]) * KIB, 128 * MIB
 FORMS = ("replicated", "coded")
 ROUNDS, SECONDS = 5, 2
 NOISE = os.urandom(LARGE)
@@ -60,7 +61,7 @@ def settled_space():
 def space():
     print("| files | three replicas | 4+2 |\n| --- | --- | --- |")
     empty = settled_space()
-    for name, least, most, count in [("256 KiB to 1 MiB", SMALL, MIB, 300), ("1 to 4 MiB", MIB, 4 * MIB, 150), ("64 to 128 MiB", 64 * MIB, LARGE, 5)]:
+    for name, least, most, count in [("256 KiB to 1 MiB", 256 * KIB, MIB, 300), ("1 to 4 MiB", MIB, 4 * MIB, 150), ("64 to 128 MiB", 64 * MIB, LARGE, 5)]:
         lengths = [least + (most - least) * (2 * number + 1) // (2 * count) for number in range(count)]
         write(name, lengths)
         replicated = settled_space()
@@ -77,21 +78,35 @@ def with_fio(form, length):
     return json.loads(run("fio", *job.split(), f"--filename={files}", "--output-format=json"))["jobs"][0]["read"]["iops"]
 
 
-def with_python(form, length):
-    """Reads in a second, in batches of 64 ranges of random files, which are named by their paths."""
-    buffers, began, reads = [bytearray(length) for _ in range(64)], time.monotonic(), 0
-    while time.monotonic() < began + SECONDS:
-        ranges = [(f"/{form}/small/{random.randrange(FILES)}", length * random.randrange(SMALL // length), it) for it in buffers]
-        assert client.read_ranges_into(ranges) == [length] * len(buffers)
-        reads += len(buffers)
-    return reads / (time.monotonic() - began)
+def with_python(source, size):
+    """A load that reads batches of 64 ranges of files with this size. `source` gives a random path or open file of a form."""
+
+    def load(form, length):
+        buffers, began, reads = [bytearray(length) for _ in range(64)], time.monotonic(), 0
+        while time.monotonic() < began + SECONDS:
+            ranges = [(source(form), length * random.randrange(size // length), it) for it in buffers]
+            assert client.read_ranges_into(ranges) == [length] * len(buffers)
+            reads += len(buffers)
+        return reads / (time.monotonic() - began)
+
+    return load
 
 
+@functools.cache
+def open_files(form):
+    """They have a client of their own, so that the other loads have to open their files."""
+    own = penstock.Client()
+    return [own.open(f"/{form}/small/{number}", "rb", buffering=0) for number in range(FILES)]
+
+
+by_path = with_python(lambda form: f"/{form}/small/{random.randrange(FILES)}", SMALL)
 LOADS = {
     "fio, 4 KiB": (with_fio, 4 * KIB),
     "fio, 1 MiB": (with_fio, MIB),
-    f"Python, 4 KiB of {FILES:,} files": (with_python, 4 * KIB),
-    f"Python, 256 KiB of {FILES:,} files": (with_python, SMALL),
+    "Python, 1 MiB of 8 files": (with_python(lambda form: f"/{form}/large/{random.randrange(8)}", LARGE), MIB),
+    f"Python, 4 KiB of {FILES:,} files": (by_path, 4 * KIB),
+    f"Python, {SMALL // KIB:,} KiB of {FILES:,} files": (by_path, SMALL),
+    f"Python, 4 KiB of {FILES:,} open files": (with_python(lambda form: random.choice(open_files(form)), SMALL), 4 * KIB),
 }
 
 
@@ -139,6 +154,7 @@ run("penstock", "dev", "kill", "storage-1")
 reads("a node is away")
 
 # Otherwise the copies of replicas would count as part of the rebuild.
+open_files.cache_clear()
 shutil.rmtree(MOUNT / "replicated")
 settled_space()
 alone = statistics.median(with_fio("coded", 4 * KIB) for _ in range(ROUNDS))
