@@ -70,7 +70,7 @@ pub(super) fn check_order(known: Option<&NodeLease>, heartbeat: &Heartbeat) -> R
     let (node, same_boot) = (heartbeat.node, known.filter(|it| it.boot == heartbeat.boot));
     let last = same_boot.and_then(|it| it.number);
     let why = match (known, last) {
-        (Some(known), _) if known.replaced.contains(&heartbeat.boot) => Some(format!(
+        (Some(known), _) if known.excludes(heartbeat.boot) => Some(format!(
             "boot {} was replaced by boot {}",
             heartbeat.boot, known.boot
         )),
@@ -115,6 +115,13 @@ impl NodeLease {
         }
     }
 
+    /// Whether a start was replaced by one that may still run. Starts have no order but that of their first heartbeats, and that of a
+    /// dead process can arrive late.
+    fn excludes(&self, boot: BootId) -> bool {
+        let is_gone = self.lapsed && self.back_at.is_none();
+        self.replaced.contains(&boot) && !is_gone
+    }
+
     /// Whether this is not the last heartbeat again.
     pub(super) fn is_new(&self, heartbeat: &Heartbeat) -> bool {
         (self.boot, self.number) != (heartbeat.boot, Some(heartbeat.number))
@@ -126,6 +133,7 @@ impl NodeLease {
             return false;
         }
         tracing::info!(node = %heartbeat.node, boot = %heartbeat.boot, "a node was restarted");
+        self.replaced.retain(|boot| *boot != heartbeat.boot);
         self.replaced.push_back(self.boot);
         if self.replaced.len() > BOOTS_REMEMBERED {
             self.replaced.pop_front();
