@@ -300,7 +300,13 @@ pub(crate) fn check_replicas(
                 "a chain of {wanted} replicas has {count} targets: {chain:?}"
             ));
         }
-        let has_lost = scenario.is_calm() && count > wanted && serving < served.min(wanted);
+        // The map between a rotation (OP17) and the beginning of a move may not have been seen.
+        let was_rotated = before.chains.get(&chain.id).is_some_and(|old| {
+            let is_in_order = old.targets.iter().map(|it| &it.id).eq(&old.preferred);
+            old.targets.len() == wanted && !is_in_order && chain.version > old.version.next()
+        });
+        let has_lost =
+            scenario.is_calm() && !was_rotated && count > wanted && serving < served.min(wanted);
         has_lost.then(|| format!("a move has taken a replica away: {chain:?}"))
     });
     broken.collect()

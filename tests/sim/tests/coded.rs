@@ -27,6 +27,12 @@ fn seed_404_keeps_all_replicas_during_a_late_rebalance() {
     assert_eq!(sim::run(404, Load::Coded).violations, [""; 0]);
 }
 
+/// Protocol OP17. One map shows both a rotation and the move after it.
+#[test]
+fn seed_5130_begins_a_drain_right_after_a_rotation() {
+    assert_eq!(sim::run(5130, Load::Coded).violations, [""; 0]);
+}
+
 #[test]
 fn each_pair_of_lost_nodes_leaves_a_file_readable_and_three_give_an_error() {
     assert_eq!(coded::lost_pairs(), NONE);

@@ -60,9 +60,18 @@ fn expect_all_loads(report: &Value) {
         "write_1m",
         "overwrite_4k",
     ] {
+        // fio counts its CPU time in milliseconds, so it can report none while other tests keep the disk busy.
+        let is_starved = report["figures"][load]["raw"]
+            .as_f64()
+            .is_some_and(|rate| rate < 500.0);
         for part in ["", "_cpu", "_p50", "_p99"] {
             let figure = &report["figures"][format!("{load}{part}")];
-            for side in ["penstock", "raw", "ratio"] {
+            let sides = if is_starved && figure["raw"] == 0.0 && part == "_cpu" {
+                1
+            } else {
+                3
+            };
+            for side in ["penstock", "raw", "ratio"].into_iter().take(sides) {
                 let value = figure[side].as_f64();
                 assert!(
                     value.is_some_and(|value| value > 0.0),
