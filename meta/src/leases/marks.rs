@@ -42,6 +42,8 @@ pub(super) struct Marks {
     wanted: BTreeSet<Unit>,
     /// Those that are cleared as soon as no client holds their units.
     unwanted: BTreeSet<Unit>,
+    /// Those that a transaction is clearing.
+    clearing: BTreeSet<Unit>,
     /// The search for old marks continues after this one.
     searched: Option<Unit>,
 }
@@ -75,7 +77,11 @@ impl Marks {
 
     /// Notes the mark of a new directory. It is committed together with the directory, so no request can find the directory without it.
     pub(super) fn add_new(&mut self, unit: Unit, now: Instant) {
-        let state = State::Stored(Ticket::FIRST);
+        // The mark of an earlier attempt has become old. Its clear may commit after this attempt.
+        let state = match self.clearing.contains(&unit) {
+            true => State::Unsure,
+            false => State::Stored(Ticket::FIRST),
+        };
         self.marks.entry(unit).or_insert(Mark { state, used: now });
     }
 
@@ -173,7 +179,16 @@ impl Marks {
             .copied()
             .collect();
         unused.retain(|unit| !is_held(*unit) && marks.remove(unit).is_some());
+        self.clearing = unused.iter().copied().collect();
         unused
+    }
+
+    /// Notes the end of that transaction. After a failure, the marks are cleared again later.
+    pub(super) fn cleared(&mut self, is_cleared: bool, now: Instant) {
+        let units = std::mem::take(&mut self.clearing).into_iter();
+        units
+            .filter(|_| !is_cleared)
+            .for_each(|unit| self.found(unit, now));
     }
 }
 
@@ -203,6 +218,17 @@ mod tests {
         marks.doubt(UNIT);
         marks.written(&units, Some(recent.next_ticket()));
         assert!(!marks.covers(UNIT, recent.ticket(), now));
+        assert_eq!(marks.take_wanted(), [UNIT]);
+    }
+
+    #[test]
+    fn the_mark_of_a_new_directory_covers_nothing_while_that_of_an_earlier_attempt_is_cleared() {
+        let (mut marks, now) = (Marks::default(), Env::seeded(1).now());
+        marks.add_new(UNIT, now);
+        assert_eq!(marks.take_unused(KEPT, now + KEPT, |_| false), [UNIT]);
+        marks.add_new(UNIT, now + KEPT);
+        marks.cleared(true, now + KEPT);
+        assert!(!marks.covers(UNIT, Recent::default().ticket(), now + KEPT));
         assert_eq!(marks.take_wanted(), [UNIT]);
     }
 

@@ -33,6 +33,12 @@ fn seed_5130_begins_a_drain_right_after_a_rotation() {
     assert_eq!(sim::run(5130, Load::Coded).violations, [""; 0]);
 }
 
+/// Protocol MS6. A slow mkdir runs again while the mark of its first attempt is cleared.
+#[test]
+fn seed_11333_tells_the_maker_of_a_directory_of_new_names() {
+    assert_eq!(sim::run(11333, Load::Coded).violations, [""; 0]);
+}
+
 #[test]
 fn each_pair_of_lost_nodes_leaves_a_file_readable_and_three_give_an_error() {
     assert_eq!(coded::lost_pairs(), NONE);

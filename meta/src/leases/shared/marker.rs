@@ -103,10 +103,7 @@ impl Marker {
             .as_mut()
             .filter(|_| table.process == Some(process))
         {
-            units
-                .iter()
-                .filter(|_| !is_cleared)
-                .for_each(|unit| marks.found(*unit, env.now()));
+            marks.cleared(is_cleared, env.now());
             metrics::marks(marks.len());
         }
     }
