@@ -137,7 +137,7 @@ async fn apply(node: &Node, target: &Target, map: &RoutingInfo) -> Result<(), St
                 // The old view stays until all pending versions are committed. Until then the target answers no
                 // requests.
                 settle_all(node, target, engine, chain.version).await?;
-                publish(node, target, LocalState::Online, next(LocalState::UpToDate));
+                publish(node, target, view.local, next(LocalState::UpToDate));
             }
         }
     }
@@ -150,6 +150,12 @@ fn next_step(target: &Target, view: &View, chain: &Chain) -> Step {
     // Only a rebuild makes a waiting target up to date, and that counts for one version of its chain (protocol EC8).
     if seen == newest && (view.local, public) == (LocalState::UpToDate, PublicState::Waiting) {
         return Step::Stay;
+    }
+    // A rebuilt target may miss the map in which it has served last. The shards that it had before may still be pending.
+    let is_rebuilt =
+        (view.local, view.public(target.id)) == (LocalState::UpToDate, PublicState::Waiting);
+    if is_rebuilt && public == PublicState::Serving {
+        return Step::Settle;
     }
     // The public state before counts only when no version was missed: in between, the target may have had any
     // state.

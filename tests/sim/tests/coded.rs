@@ -39,6 +39,12 @@ fn seed_11333_tells_the_maker_of_a_directory_of_new_names() {
     assert_eq!(sim::run(11333, Load::Coded).violations, [""; 0]);
 }
 
+/// Protocol EC8, C6. A member is rebuilt on its own disk, and its node misses a map before it serves.
+#[test]
+fn seed_12832_commits_the_pending_shards_of_a_rebuilt_member() {
+    assert_eq!(sim::run(12832, Load::Coded).violations, [""; 0]);
+}
+
 #[test]
 fn each_pair_of_lost_nodes_leaves_a_file_readable_and_three_give_an_error() {
     assert_eq!(coded::lost_pairs(), NONE);
