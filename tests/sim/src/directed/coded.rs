@@ -289,7 +289,11 @@ pub fn death_during_a_conversion(
                 if is_lost { End::DiskLost } else { End::Killed },
                 Gone::Silent,
             );
-            world.context.env.sleep(Duration::from_secs(45)).await;
+            // Until the writes of all stripes have timed out.
+            world.context.env.sleep(Duration::from_secs(150)).await;
+            // Before the node returns, because a rebuild could then hide that shards were missing.
+            let (_, replicated) = archive.layers().await?;
+            expect(is_lost || replicated == 1, "the file keeps its replicas")?;
             match is_lost {
                 true => world.hosts[host].is_gone = true,
                 false => world.hosts[host].start().await?,
