@@ -1,5 +1,7 @@
 //! Large I/Os use the memory of the program, and are right whatever disks, replicas and the program do (protocol ZC2 to ZC7).
 
+mod coded;
+
 use std::{
     fs::{self, File},
     io::Read as _,
@@ -26,7 +28,6 @@ use tests::{
 };
 
 use super::{MEMORY, MIB, Program, content, create, deadline, minus, perform};
-use crate::e2e::erasure_coding::{convert, create_groups};
 
 /// Memory of both kinds: that of the mount, and a file that the program has registered itself.
 struct Memories {
@@ -88,9 +89,13 @@ impl Memories {
 }
 
 fn two_replicas(transport: &str) -> Cluster {
+    two_replicas_on("2", transport)
+}
+
+fn two_replicas_on(nodes: &str, transport: &str) -> Cluster {
     let options = [
         "--storage",
-        "2",
+        nodes,
         "--replicas",
         "2",
         "--transport",
@@ -115,6 +120,10 @@ fn of_mount(cluster: &Cluster, name: &str) -> f64 {
         metrics::get(&address, "/metrics").map_err(|error| error.to_string())
     });
     metrics::sum(&address, name)
+}
+
+fn expect_rdma(cluster: &Cluster) {
+    assert!(of_mount(cluster, "net_connections_opened_total{transport=\"rdma\"") > 0.0);
 }
 
 fn expect_no_copy(cluster: &Cluster, memories: &Memories) {
@@ -166,99 +175,6 @@ fn expect_no_copy(cluster: &Cluster, memories: &Memories) {
     }
 }
 
-/// Codes files in `cold` whose shards are as large as a chunk, smaller, as small as possible, and cut off before their zeros. The
-/// first one is changed afterwards. Reads them in ranges that a replicated file would not copy.
-fn expect_no_copy_of_shards(cluster: &Cluster, memories: &Memories) {
-    create_groups(cluster, "2+1");
-    let top = cluster.mount().join("cold");
-    fs::create_dir(&top).expect("it can be made");
-    let mut files = [4 * MIB, 8 * MIB, 3 * MIB, 3 * MIB / 8, 2 * MIB]
-        .map(|length| (top.join(length.to_string()), content(length)));
-    files[4].1[MIB / 3..].fill(0);
-    for (path, bytes) in &files {
-        fs::write(path, bytes).expect("it can be written");
-    }
-    convert(cluster, "cold", 2);
-    let changed = File::options()
-        .write(true)
-        .open(&files[0].0)
-        .expect("it exists");
-    changed
-        .write_all_at(b"new", 9)
-        .and_then(|()| changed.sync_all())
-        .expect("it can be written");
-    files[0].1[9..12].copy_from_slice(b"new");
-    for (path, bytes) in &files {
-        let file = memories
-            .program
-            .register(&File::open(path).expect("it exists"));
-        for (memory, start) in memories
-            .both()
-            .into_iter()
-            .flat_map(|it| [(it, 0), (it, bytes.len().min(MIB) / 2 - 7)])
-        {
-            // What is hedged arrives in a buffer. How often that happens depends on the load of the machine.
-            wait::until("a read without a copy", Duration::from_secs(30), || {
-                let before = of_mount(cluster, "ring_copied_bytes_total");
-                assert!(
-                    memories
-                        .read(memory, &file, start, bytes.len() - start)
-                        .as_deref()
-                        == Ok(&bytes[start..])
-                );
-                let copied = of_mount(cluster, "ring_copied_bytes_total") - before;
-                (copied == 0.0)
-                    .then_some(())
-                    .ok_or(format!("{copied} bytes of {path:?} from {start}"))
-            });
-        }
-    }
-}
-
-/// Protocol EC6.
-#[test]
-fn coded_reads_are_not_copied_and_a_damaged_shard_is_decoded() {
-    let cluster = Cluster::up(&["--storage", "3", "--replicas", "2", "--transport", "tcp"]);
-    let (memories, top) = (
-        Memories::new(&cluster.mount()),
-        cluster.mount().join("cold"),
-    );
-    expect_no_copy_of_shards(&cluster, &memories);
-    let mark = b"the data of a coded file, marked";
-    let (path, bytes) = (top.join("marked"), mark.repeat(2 * MIB / mark.len()));
-    fs::write(&path, &bytes).expect("it can be written");
-    wait::until("its shards", Duration::from_secs(60), || {
-        let shown = cluster
-            .command(&["admin", "file", "show", "/cold/marked"])
-            .stdout;
-        shown.contains("coded with").then_some(()).ok_or(shown)
-    });
-    let file = memories
-        .program
-        .register(&File::open(path).expect("it exists"));
-    let mut repaired = 0.0;
-    for node in ["storage-1", "storage-2", "storage-3"] {
-        damage(&cluster, node, mark);
-        assert!(
-            memories
-                .read(&memories.program.memory, &file, 0, bytes.len())
-                .as_ref()
-                == Ok(&bytes)
-        );
-        wait::until("the repair", Duration::from_secs(60), || {
-            let checked = cluster.command(&["admin", "check", "--data"]);
-            (checked.code == Some(0))
-                .then_some(())
-                .ok_or(checked.stdout)
-        });
-        repaired += metrics::sum(
-            &cluster.service(node).admin_address,
-            "penstock_storage_repaired_chunks_total",
-        );
-    }
-    assert!(repaired >= 2.0);
-}
-
 #[test]
 fn large_ios_over_tcp_are_not_copied() {
     let cluster = Cluster::up(&["--storage", "1", "--transport", "tcp"]);
@@ -273,13 +189,7 @@ fn large_ios_over_rdma_are_not_copied_and_are_right() {
     expect_no_copy(&cluster, &memories);
     expect_no_flipped_bit(&cluster, &memories);
     expect_equal_replicas(&cluster, &memories);
-    let opened = |transport| {
-        of_mount(
-            &cluster,
-            &format!("net_connections_opened_total{{transport=\"{transport}\""),
-        )
-    };
-    assert!(opened("rdma") > 0.0);
+    expect_rdma(&cluster);
     expect_no_late_write(&cluster, &memories);
 }
 
