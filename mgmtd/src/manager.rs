@@ -323,8 +323,8 @@ impl Manager {
         check_size(heartbeat)?;
         heartbeat.extensions.check("heartbeat")?;
         self.membership.check(heartbeat.cluster)?;
-        let known = self.lead(|memory, cluster, _| {
-            memory.leases.check_order(heartbeat)?;
+        let known = self.lead(|memory, cluster, now| {
+            memory.leases.check_order(now, heartbeat)?;
             if heartbeat.kind == NodeKind::Mgmtd {
                 self.check_manager(heartbeat.node)?;
             }

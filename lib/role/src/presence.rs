@@ -8,7 +8,10 @@ use common::{
     http::Readiness,
 };
 use discovery::{MgmtdClient, RoutingCache};
-use types::rpc::mgmtd::{Heartbeat, SendHeartbeat};
+use types::{
+    rpc::mgmtd::{Heartbeat, SendHeartbeat},
+    status::Status,
+};
 
 use crate::{data_disk::DataDisk, heartbeat::Reporter};
 
@@ -39,22 +42,24 @@ impl Reporter for Presence {
         heartbeat.disks = self.disk.report();
     }
 
-    async fn send(&mut self, heartbeat: &Heartbeat, sent: Instant) {
+    async fn send(&mut self, heartbeat: &Heartbeat, sent: Instant) -> Result<(), Status> {
         let limit = sent + LIMIT;
         let call = self
             .mgmtd
             .call_within::<SendHeartbeat>(heartbeat, limit, ATTEMPT);
-        match call.await.inspect(|reply| self.mgmtd.learn_secret(reply)) {
-            Ok(_lease) if self.routing.current().version.0 == 0 => {
+        let answer = call.await.map(|reply| self.mgmtd.learn_secret(&reply));
+        match &answer {
+            Ok(()) if self.routing.current().version.0 == 0 => {
                 let reason = "there is no routing map yet";
                 self.readiness.not_ready("mgmtd", reason);
             }
-            Ok(_lease) => self.readiness.ready("mgmtd"),
+            Ok(()) => self.readiness.ready("mgmtd"),
             Err(status) => {
                 let reason = format!("the manager does not answer: {}", status.message);
                 self.readiness.not_ready("mgmtd", reason);
             }
         }
+        answer
     }
 
     async fn pause(&mut self, due: Instant) {

@@ -17,6 +17,7 @@ use types::{
     id::{BootId, NodeId},
     node::NodeKind,
     rpc::mgmtd::Heartbeat,
+    status::Status,
     version::{HeartbeatNumber, RoutingVersion},
 };
 
@@ -85,7 +86,11 @@ impl<R: Reporter> Reporter for Confirming<R> {
         self.reporter.report(heartbeat);
     }
 
-    fn send(&mut self, heartbeat: &Heartbeat, sent: Instant) -> impl Future<Output = ()> + Send {
+    fn send(
+        &mut self,
+        heartbeat: &Heartbeat,
+        sent: Instant,
+    ) -> impl Future<Output = Result<(), Status>> + Send {
         self.reporter.send(heartbeat, sent)
     }
 
@@ -248,7 +253,10 @@ impl Starting {
         let first = Heartbeat {
             node,
             kind,
-            boot: BootId(self.env.random_u64()),
+            boot: BootId::new(
+                Duration::from_nanos(self.env.wall().0),
+                self.env.random_u64(),
+            ),
             number: HeartbeatNumber(0),
             addresses: self.advertised.clone(),
             tags,
@@ -266,7 +274,13 @@ impl Starting {
             reporter,
             protection: self.protection.clone(),
         };
-        heartbeat::run(self.env.clone(), first, reporter, self.shutdown.signal())
+        heartbeat::run(
+            self.env.clone(),
+            first,
+            reporter,
+            self.readiness.clone(),
+            self.shutdown.signal(),
+        )
     }
 
     /// Lets the server run until shutdown. `close` runs last, when all tasks have ended. It must tolerate requests that

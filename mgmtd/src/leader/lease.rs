@@ -7,6 +7,7 @@
 //! | file | contents |
 //! | --- | --- |
 //! | `node` | what one node has reported |
+//! | `boots` | which process is that node |
 //! | `heard` | what all have reported |
 //! | `patience` | when a silent node is declared failed, and when one that returns is taken back |
 //! | `chains`, `last_serving` | which changes of chains follow |
@@ -51,6 +52,7 @@ use self::{
 };
 use crate::state::{cluster::Cluster, command::Observation};
 
+mod boots;
 mod chains;
 mod heard;
 mod last_serving;
@@ -180,12 +182,18 @@ impl LeaseTable {
         &self.heard
     }
 
-    /// Checks that a heartbeat is not outdated. Changes nothing.
+    /// Checks that a heartbeat is not outdated. Renews no lease.
     ///
     /// # Errors
-    /// StaleHeartbeat for an old number or a replaced boot. Conflict if it omits targets that are unknown here.
-    pub(crate) fn check_order(&self, heartbeat: &Heartbeat) -> Result<(), Status> {
-        node::check_order(self.heard.nodes.get(&heartbeat.node), heartbeat)
+    /// StaleHeartbeat for an old number or a replaced boot. Conflict if it omits targets that are unknown here, or if its boot
+    /// has to wait.
+    pub(crate) fn check_order(
+        &mut self,
+        now: Instant,
+        heartbeat: &Heartbeat,
+    ) -> Result<(), Status> {
+        let known = self.heard.nodes.get_mut(&heartbeat.node);
+        node::check_order(known, heartbeat, now, self.heard.times.lease)
     }
 
     /// Handles the heartbeat of a registered node.
@@ -198,7 +206,7 @@ impl LeaseTable {
         heartbeat: &Heartbeat,
         cluster: &Cluster,
     ) -> Result<Accepted, Status> {
-        self.check_order(heartbeat)?;
+        self.check_order(now, heartbeat)?;
         let (id, is_storage) = (heartbeat.node, heartbeat.kind == NodeKind::Storage);
         let deciding = self.deciding.contains(&id);
         let mut news = self.awaits_heartbeat || !self.heard.has_heard(id);

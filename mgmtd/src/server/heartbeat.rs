@@ -63,7 +63,7 @@ impl Reporter for Heartbeats {
         self.terms.mark_unchanged();
     }
 
-    async fn send(&mut self, heartbeat: &Heartbeat, sent: Instant) {
+    async fn send(&mut self, heartbeat: &Heartbeat, sent: Instant) -> Result<(), Status> {
         let answer = self.ask(heartbeat, sent + LIMIT).await;
         self.manager.note_heartbeat(answer.as_ref().map(|_| ()));
         if let Ok(reply) = &answer
@@ -71,9 +71,10 @@ impl Reporter for Heartbeats {
         {
             self.current_from.send_replace(Some(reply.routing_version));
         }
-        if let Err(status) = answer {
+        if let Err(status) = &answer {
             tracing::debug!(%status, "the leader has not accepted the heartbeat of this manager");
         }
+        answer.map(drop)
     }
 
     async fn pause(&mut self, due: Instant) {

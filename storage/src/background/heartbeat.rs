@@ -70,23 +70,15 @@ impl Reporter for Heartbeats {
         heartbeat.deleted = deletion::deleted(&node);
     }
 
-    async fn send(&mut self, heartbeat: &Heartbeat, sent: Instant) {
+    async fn send(&mut self, heartbeat: &Heartbeat, sent: Instant) -> Result<(), Status> {
         let limit = sent + HEARTBEAT_LIMIT;
         let call = self
             .mgmtd
             .call_within::<SendHeartbeat>(heartbeat, limit, ATTEMPT);
-        match call.await {
-            Ok(reply) => self.take_reply(heartbeat, reply, sent),
-            // A new leader does not know the other targets, and a manager of an older release does not know the tag.
-            Err(status)
-                if matches!(status.code, StatusCode::Conflict | StatusCode::Unsupported)
-                    && self.answered.take().is_some() =>
-            {
-                self.quiet_until = None;
-                self.node.report_soon();
-            }
-            Err(status) => self.failed(&status, sent),
-        }
+        let answer = call
+            .await
+            .map(|reply| self.take_reply(heartbeat, reply, sent));
+        answer.inspect_err(|status| self.failed(status, sent))
     }
 
     async fn pause(&mut self, due: Instant) {
@@ -229,17 +221,16 @@ impl Heartbeats {
         }
     }
 
-    fn failed(&self, status: &Status, sent: Instant) {
+    fn failed(&mut self, status: &Status, sent: Instant) {
         let node = &*self.node;
-        if status.code == StatusCode::StaleHeartbeat {
-            tracing::error!(
-                node = node.id.0,
-                %status,
-                "the manager gets heartbeats of another process with this node's id; stop one of them or change `node_id`"
-            );
-        } else {
-            tracing::debug!(%status, "heartbeat not answered");
+        // A new leader does not know the other targets, and a manager of an older release does not know the tag.
+        if matches!(status.code, StatusCode::Conflict | StatusCode::Unsupported)
+            && self.answered.take().is_some()
+        {
+            self.quiet_until = None;
+            return node.report_soon();
         }
+        tracing::debug!(%status, "heartbeat not answered");
         if !node.lease.is_valid(sent) {
             node.readiness
                 .not_ready("mgmtd", format!("no lease: {status}"));

@@ -61,7 +61,7 @@ impl Thief {
         let heartbeat = Heartbeat {
             node,
             kind,
-            boot: BootId(7),
+            boot: BootId::new(Duration::from_nanos(common::env::Env::real().wall().0), 7),
             number: HeartbeatNumber(1),
             addresses: map.nodes[&node].addresses.clone(),
             tags: map.nodes[&node].tags.clone(),

@@ -1,8 +1,9 @@
 //! What the leader knows about one node from its heartbeats.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet},
     sync::Arc,
+    time::Duration,
 };
 
 use common::env::Instant;
@@ -17,15 +18,12 @@ use types::{
     version::{ChainVersion, HeartbeatNumber, RoutingVersion},
 };
 
-/// The number of earlier starts that are remembered for each node. Heartbeats of older ones cannot still be in the
-/// network.
-const BOOTS_REMEMBERED: usize = 8;
+use super::boots::{Admission, Boots};
 
 /// Cheap to clone: the reports about targets and disks are shared.
 #[derive(Clone, Debug)]
 pub(super) struct NodeLease {
-    boot: BootId,
-    replaced: VecDeque<BootId>,
+    boots: Boots,
     number: Option<HeartbeatNumber>,
     /// When this start of the node was first heard from, or when it returned after a failure.
     pub(super) since: Instant,
@@ -66,22 +64,40 @@ pub(super) struct Known {
 }
 
 /// See `LeaseTable::check_order`.
-pub(super) fn check_order(known: Option<&NodeLease>, heartbeat: &Heartbeat) -> Result<(), Status> {
-    let (node, same_boot) = (heartbeat.node, known.filter(|it| it.boot == heartbeat.boot));
-    let last = same_boot.and_then(|it| it.number);
-    let why = match (known, last) {
-        (Some(known), _) if known.excludes(heartbeat.boot) => Some(format!(
-            "boot {} was replaced by boot {}",
-            heartbeat.boot, known.boot
-        )),
-        (_, Some(last)) if heartbeat.number < last => {
-            Some(format!("number {} came after {last}", heartbeat.number))
-        }
-        _ => None,
-    };
-    if let Some(why) = why {
+pub(super) fn check_order(
+    mut known: Option<&mut NodeLease>,
+    heartbeat: &Heartbeat,
+    now: Instant,
+    lease: Duration,
+) -> Result<(), Status> {
+    let Heartbeat {
+        node, boot, number, ..
+    } = *heartbeat;
+    let stale = |why: String| {
         let message = format!("heartbeat of node {node} is stale: {why}");
-        return Err(Status::new(StatusCode::StaleHeartbeat, message));
+        Err(Status::new(StatusCode::StaleHeartbeat, message))
+    };
+    if let Some(NodeLease { boots, renewed, .. }) = &mut known {
+        match boots.admit(boot, now, *renewed, lease) {
+            Admission::Accepted => {}
+            Admission::Replaced => {
+                return stale(format!(
+                    "boot {boot} was replaced by boot {}",
+                    boots.present
+                ));
+            }
+            Admission::Waits => {
+                let message = format!(
+                    "another process of node {node} has begun later by its clock; waiting to see whether it still runs"
+                );
+                return Err(Status::new(StatusCode::Conflict, message).refused());
+            }
+        }
+    }
+    let same_boot = known.filter(|it| it.boots.present == boot);
+    let last = same_boot.as_ref().and_then(|it| it.number);
+    if let Some(last) = last.filter(|last| number < *last) {
+        return stale(format!("number {number} came after {last}"));
     }
     let since = heartbeat.extensions.get(Tag::CHANGES_SINCE);
     let since: Option<HeartbeatNumber> =
@@ -97,8 +113,7 @@ pub(super) fn check_order(known: Option<&NodeLease>, heartbeat: &Heartbeat) -> R
 impl NodeLease {
     pub(super) fn new(boot: BootId, now: Instant, lapsed: bool) -> Self {
         Self {
-            boot,
-            replaced: VecDeque::new(),
+            boots: Boots::new(boot),
             number: None,
             since: now,
             renewed: now,
@@ -115,30 +130,18 @@ impl NodeLease {
         }
     }
 
-    /// Whether a start was replaced by one that may still run. Starts have no order but that of their first heartbeats, and that of a
-    /// dead process can arrive late.
-    fn excludes(&self, boot: BootId) -> bool {
-        let is_gone = self.lapsed && self.back_at.is_none();
-        self.replaced.contains(&boot) && !is_gone
-    }
-
     /// Whether this is not the last heartbeat again.
     pub(super) fn is_new(&self, heartbeat: &Heartbeat) -> bool {
-        (self.boot, self.number) != (heartbeat.boot, Some(heartbeat.number))
+        (self.boots.present, self.number) != (heartbeat.boot, Some(heartbeat.number))
     }
 
     /// Returns whether the heartbeat is the first one of another start.
     pub(super) fn restart(&mut self, heartbeat: &Heartbeat, now: Instant) -> bool {
-        if self.boot == heartbeat.boot {
+        if self.boots.present == heartbeat.boot {
             return false;
         }
         tracing::info!(node = %heartbeat.node, boot = %heartbeat.boot, "a node was restarted");
-        self.replaced.retain(|boot| *boot != heartbeat.boot);
-        self.replaced.push_back(self.boot);
-        if self.replaced.len() > BOOTS_REMEMBERED {
-            self.replaced.pop_front();
-        }
-        self.boot = heartbeat.boot;
+        self.boots.replace(heartbeat.boot);
         self.since = now;
         self.forget_reports();
         true

@@ -1,5 +1,6 @@
 //! Leases and plans with an explicit clock: no test sleeps.
 
+mod boots;
 mod overload;
 mod world;
 
@@ -233,33 +234,6 @@ async fn old_numbers_and_replaced_boots_are_refused() {
     let refused = world.send(&of_old_boot).unwrap_err();
     assert_eq!(refused.code, StatusCode::StaleHeartbeat);
     assert!(refused.message.contains("replaced"), "{refused}");
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_late_heartbeat_of_a_dead_process_excludes_the_living_one_only_for_a_lease() {
-    let mut world = World::settled();
-    let late = world.heartbeat(1, 2);
-    world.at(100).send(&late).unwrap();
-    for node in 2..=3 {
-        world.at(2400).report(node, LocalState::UpToDate).unwrap();
-    }
-    let living = world.heartbeat(1, 1);
-    assert_eq!(
-        world.send(&living).unwrap_err().code,
-        StatusCode::StaleHeartbeat
-    );
-    world.at(2600).decide();
-    assert_eq!(world.status(1), NodeStatus::Failed);
-    for _ in 0..2 {
-        let living = world.heartbeat(1, 1);
-        world.send(&living).unwrap();
-        world.decide();
-    }
-    assert_eq!(world.status(1), NodeStatus::Alive);
-    assert_eq!(
-        world.send(&late).unwrap_err().code,
-        StatusCode::StaleHeartbeat
-    );
 }
 
 #[tokio::test(start_paused = true)]
