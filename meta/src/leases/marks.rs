@@ -42,8 +42,6 @@ pub(super) struct Marks {
     wanted: BTreeSet<Unit>,
     /// Those that are cleared as soon as no client holds their units.
     unwanted: BTreeSet<Unit>,
-    /// Those that a transaction is clearing.
-    clearing: BTreeSet<Unit>,
     /// The search for old marks continues after this one.
     searched: Option<Unit>,
 }
@@ -76,9 +74,9 @@ impl Marks {
     }
 
     /// Notes the mark of a new directory. It is committed together with the directory, so no request can find the directory without it.
-    pub(super) fn add_new(&mut self, unit: Unit, now: Instant) {
-        // The mark of an earlier attempt has become old. Its clear may commit after this attempt.
-        let state = match self.clearing.contains(&unit) {
+    /// That is not certain if the attempt `is_repeated` and the mark of the first one has become old: its clear may be the last to commit.
+    pub(super) fn add_new(&mut self, unit: Unit, is_repeated: bool, now: Instant) {
+        let state = match is_repeated {
             true => State::Unsure,
             false => State::Stored(Ticket::FIRST),
         };
@@ -179,16 +177,7 @@ impl Marks {
             .copied()
             .collect();
         unused.retain(|unit| !is_held(*unit) && marks.remove(unit).is_some());
-        self.clearing = unused.iter().copied().collect();
         unused
-    }
-
-    /// Notes the end of that transaction. After a failure, the marks are cleared again later.
-    pub(super) fn cleared(&mut self, is_cleared: bool, now: Instant) {
-        let units = std::mem::take(&mut self.clearing).into_iter();
-        units
-            .filter(|_| !is_cleared)
-            .for_each(|unit| self.found(unit, now));
     }
 }
 
@@ -222,20 +211,23 @@ mod tests {
     }
 
     #[test]
-    fn the_mark_of_a_new_directory_covers_nothing_while_that_of_an_earlier_attempt_is_cleared() {
+    fn the_mark_of_a_new_directory_covers_nothing_after_that_of_an_earlier_attempt_has_become_old()
+    {
         let (mut marks, now) = (Marks::default(), Env::seeded(1).now());
-        marks.add_new(UNIT, now);
+        let ticket = Recent::default().ticket();
+        marks.add_new(UNIT, false, now);
+        marks.add_new(UNIT, true, now);
+        assert!(marks.covers(UNIT, ticket, now));
         assert_eq!(marks.take_unused(KEPT, now + KEPT, |_| false), [UNIT]);
-        marks.add_new(UNIT, now + KEPT);
-        marks.cleared(true, now + KEPT);
-        assert!(!marks.covers(UNIT, Recent::default().ticket(), now + KEPT));
+        marks.add_new(UNIT, true, now + KEPT);
+        assert!(!marks.covers(UNIT, ticket, now + KEPT));
         assert_eq!(marks.take_wanted(), [UNIT]);
     }
 
     #[test]
     fn a_mark_is_cleared_when_it_is_old_or_abandoned_and_no_client_holds_its_unit() {
         let (mut marks, now) = (Marks::default(), Env::seeded(1).now());
-        marks.add_new(UNIT, now);
+        marks.add_new(UNIT, false, now);
         assert_eq!(marks.take_unused(KEPT, now, |_| false), []);
         assert_eq!(marks.take_unused(KEPT, now + KEPT, |_| true), []);
         assert_eq!(marks.take_unused(KEPT, now + KEPT, |_| false), [UNIT]);

@@ -101,6 +101,8 @@ struct Scope {
     has_old: AtomicBool,
     /// See `LONG_WAIT`.
     has_asked_again: AtomicBool,
+    /// One of them has reached the mark of the new directory. It may still commit.
+    has_marked: AtomicBool,
     /// See `LeasedKv::is_alone`.
     is_alone: AtomicBool,
     /// The last `RecallReply::ended` of other servers.
@@ -122,6 +124,7 @@ impl Scope {
             recalls: AtomicU32::new(0),
             has_old: AtomicBool::new(false),
             has_asked_again: AtomicBool::new(false),
+            has_marked: AtomicBool::new(false),
             is_alone: AtomicBool::new(false),
             ended: Mutex::default(),
             answered: Mutex::default(),

@@ -103,7 +103,10 @@ impl Marker {
             .as_mut()
             .filter(|_| table.process == Some(process))
         {
-            marks.cleared(is_cleared, env.now());
+            units
+                .iter()
+                .filter(|_| !is_cleared)
+                .for_each(|unit| marks.found(*unit, env.now()));
             metrics::marks(marks.len());
         }
     }

@@ -270,8 +270,9 @@ impl LeasedTransaction {
                 env.now(),
                 &mut *leases.table.lock(),
             );
+            let is_repeated = self.scope.has_marked.swap(true, Relaxed);
             if let (Some(process), Some(marks)) = (table.process, &mut table.marks) {
-                marks.add_new(unit, now);
+                marks.add_new(unit, is_repeated, now);
                 mark::store(&mut *self.inner, unit, process);
             }
         }
