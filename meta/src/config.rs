@@ -62,7 +62,8 @@ pub struct MetaConfig {
     pub chunk_size: u32,
     /// Number of chains over which a new file is spread, if there are that many.
     pub stripe_size: u32,
-    /// Grace period, in milliseconds, before the chunks of an unlinked file are removed; other clients may still read them.
+    /// Grace period, in milliseconds, before the chunks of an unlinked file are removed; other clients may still read them,
+    /// unless the file has frozen layers.
     pub garbage_grace_ms: u64,
     /// How often, in milliseconds, the garbage collector looks for entries that other servers have queued.
     pub garbage_scan_ms: u64,
