@@ -341,7 +341,13 @@ impl Manager {
             conflict.map_or(Ok(()), Err)?;
             check_node_limit(&cluster.routing, heartbeat.node)?;
             memory.compare_first(cluster, heartbeat);
-            Ok::<_, Status>(is_registered(heartbeat, &cluster.routing))
+            let known = is_registered(heartbeat, &cluster.routing);
+            if !known && memory.behind.is_none() {
+                memory
+                    .leases
+                    .check_registration(heartbeat, &cluster.routing)?;
+            }
+            Ok::<_, Status>(known)
         })??;
         if !known {
             let registration = Registration {

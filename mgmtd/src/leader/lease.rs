@@ -40,7 +40,7 @@ use types::{
     node::{Node, NodeKind, NodeStatus},
     routing::RoutingInfo,
     rpc::mgmtd::{Heartbeat, StepDown},
-    status::Status,
+    status::{Status, StatusCode},
     version::RoutingVersion,
 };
 
@@ -194,6 +194,28 @@ impl LeaseTable {
     ) -> Result<(), Status> {
         let known = self.heard.nodes.get_mut(&heartbeat.node);
         node::check_order(known, heartbeat, now, self.heard.times.lease)
+    }
+
+    /// Checks that the sender of a heartbeat may change what the map says about its node.
+    ///
+    /// # Errors
+    /// StaleHeartbeat if it was replaced before this leader has heard of it.
+    pub(crate) fn check_registration(
+        &self,
+        heartbeat: &Heartbeat,
+        routing: &RoutingInfo,
+    ) -> Result<(), Status> {
+        let node = heartbeat.node;
+        let is_known = self
+            .heard
+            .nodes
+            .get(&node)
+            .is_some_and(|it| it.boots.knows(heartbeat.boot));
+        if is_known || !boots::is_replaced_in(routing, heartbeat) {
+            return Ok(());
+        }
+        let message = format!("this process of node {node} was replaced by one at another address");
+        Err(Status::new(StatusCode::StaleHeartbeat, message))
     }
 
     /// Handles the heartbeat of a registered node.

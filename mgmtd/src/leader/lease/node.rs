@@ -23,7 +23,7 @@ use super::boots::{Admission, Boots};
 /// Cheap to clone: the reports about targets and disks are shared.
 #[derive(Clone, Debug)]
 pub(super) struct NodeLease {
-    boots: Boots,
+    pub(super) boots: Boots,
     number: Option<HeartbeatNumber>,
     /// When this start of the node was first heard from, or when it returned after a failure.
     pub(super) since: Instant,
@@ -77,8 +77,9 @@ pub(super) fn check_order(
         let message = format!("heartbeat of node {node} is stale: {why}");
         Err(Status::new(StatusCode::StaleHeartbeat, message))
     };
-    if let Some(NodeLease { boots, renewed, .. }) = &mut known {
-        match boots.admit(boot, now, *renewed, lease) {
+    if let Some(known) = &mut known {
+        let (boots, was_first) = (&mut known.boots, known.number == Some(HeartbeatNumber(1)));
+        match boots.admit(boot, now, known.renewed, was_first, lease) {
             Admission::Accepted => {}
             Admission::Replaced => {
                 return stale(format!(
@@ -88,7 +89,7 @@ pub(super) fn check_order(
             }
             Admission::Waits => {
                 let message = format!(
-                    "another process of node {node} has begun later by its clock; waiting to see whether it still runs"
+                    "another process of node {node} has sent a heartbeat; waiting to see whether it still runs"
                 );
                 return Err(Status::new(StatusCode::Conflict, message).refused());
             }

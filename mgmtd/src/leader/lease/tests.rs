@@ -228,8 +228,9 @@ async fn old_numbers_and_replaced_boots_are_refused() {
     world.send(&second).unwrap();
     let stale = world.send(&first).unwrap_err();
     assert_eq!(stale.code, StatusCode::StaleHeartbeat);
-    let restarted = world.heartbeat(1, 2);
-    world.send(&restarted).unwrap();
+    for restarted in [world.heartbeat(1, 2), world.heartbeat(1, 2)] {
+        world.send(&restarted).unwrap();
+    }
     let of_old_boot = world.heartbeat(1, 1);
     let refused = world.send(&of_old_boot).unwrap_err();
     assert_eq!(refused.code, StatusCode::StaleHeartbeat);

@@ -22,9 +22,22 @@ async fn late_heartbeats_of_a_dead_process_do_not_disturb_the_living_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replaced_process_stays_excluded_after_its_successor_has_failed() {
+async fn the_late_first_heartbeat_of_a_dead_process_with_a_later_clock_is_undone() {
     let world = &mut World::settled();
     assert_eq!([EARLIER, LATER].map(|it| beat(world, 100, it)), [Ok(()); 2]);
+    assert_eq!(
+        [600, 2599, 2600, 3100].map(|ms| beat(world, ms, EARLIER)),
+        [WAITS, WAITS, Ok(()), Ok(())]
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replaced_process_stays_excluded_after_its_successor_has_failed() {
+    let world = &mut World::settled();
+    assert_eq!(
+        [EARLIER, LATER, LATER].map(|it| beat(world, 100, it)),
+        [Ok(()); 3]
+    );
     world.at(2600).decide();
     assert_eq!(world.status(1), NodeStatus::Failed);
     assert_eq!(
