@@ -40,6 +40,11 @@ def write(directory, lengths):
         list(pool.map(write_one, range(len(lengths))))
 
 
+def write_files(form):
+    write(f"{form}/small", [SMALL] * FILES)
+    write(f"{form}/large", [LARGE] * 8)
+
+
 def convert(directory):
     """Returns the seconds that it took."""
     began = time.monotonic()
@@ -144,10 +149,11 @@ def rebuild(node, load):
 
 admin("chain", "create", "--code", "4+2", "--table", 2)
 space()
-for form in FORMS:
-    write(f"{form}/small", [SMALL] * FILES)
-    write(f"{form}/large", [LARGE] * 8)
+write_files("coded")
 print(f"\n{(FILES * SMALL + 8 * LARGE) / MIB:,.0f} MiB in {FILES + 8:,} files are coded in {convert('coded'):.0f} s")
+# The replicated files get the space that the conversion has freed.
+settled_space()
+write_files("replicated")
 settled_space()
 reads("all nodes")
 run("penstock", "dev", "kill", "storage-1")
