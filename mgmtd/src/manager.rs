@@ -324,6 +324,13 @@ impl Manager {
         heartbeat.extensions.check("heartbeat")?;
         self.membership.check(heartbeat.cluster)?;
         let known = self.lead(|memory, cluster, now| {
+            let known = is_registered(heartbeat, &cluster.routing);
+            // This comes first, because a node that is asked for all its targets no longer shows that it was answered before.
+            if !known && memory.behind.is_none() {
+                memory
+                    .leases
+                    .check_registration(heartbeat, &cluster.routing)?;
+            }
             memory.leases.check_order(now, heartbeat)?;
             if heartbeat.kind == NodeKind::Mgmtd {
                 self.check_manager(heartbeat.node)?;
@@ -341,12 +348,6 @@ impl Manager {
             conflict.map_or(Ok(()), Err)?;
             check_node_limit(&cluster.routing, heartbeat.node)?;
             memory.compare_first(cluster, heartbeat);
-            let known = is_registered(heartbeat, &cluster.routing);
-            if !known && memory.behind.is_none() {
-                memory
-                    .leases
-                    .check_registration(heartbeat, &cluster.routing)?;
-            }
             Ok::<_, Status>(known)
         })??;
         if !known {

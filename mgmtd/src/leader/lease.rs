@@ -210,11 +210,12 @@ impl LeaseTable {
             .heard
             .nodes
             .get(&node)
-            .is_some_and(|it| it.boots.knows(heartbeat.boot));
+            .is_some_and(|it| it.decides_about(heartbeat.boot));
         if is_known || !boots::is_replaced_in(routing, heartbeat) {
             return Ok(());
         }
         let message = format!("this process of node {node} was replaced by one at another address");
+        tracing::warn!(addresses = ?heartbeat.addresses, "{message}");
         Err(Status::new(StatusCode::StaleHeartbeat, message))
     }
 

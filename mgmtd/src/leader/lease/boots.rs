@@ -15,7 +15,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use common::env::Instant;
 use types::{
-    access::without_key, id::BootId, routing::RoutingInfo, rpc::mgmtd::Heartbeat,
+    access::without_key, extension::Tag, id::BootId, routing::RoutingInfo, rpc::mgmtd::Heartbeat,
     target::LocalState,
 };
 
@@ -39,8 +39,9 @@ pub(super) enum Admission {
     Replaced,
 }
 
-/// Whether the map shows that the sender was replaced, perhaps under an earlier leader. A process is registered before a target with
-/// data becomes up to date in it (C5). So if the map has none of its addresses, another one has been registered since.
+/// Whether the map shows that the sender was replaced, perhaps under an earlier leader. A process is registered before a heartbeat
+/// of it is answered, and before a target with data becomes up to date in it (C5). So if the map has none of its addresses then, another
+/// one has been registered since.
 pub(super) fn is_replaced_in(routing: &RoutingInfo, heartbeat: &Heartbeat) -> bool {
     let is_own = |address: &String| {
         heartbeat
@@ -55,11 +56,11 @@ pub(super) fn is_replaced_in(routing: &RoutingInfo, heartbeat: &Heartbeat) -> bo
             .is_some_and(|it| it.opened_on.is_some())
     };
     let node = routing.nodes.get(&heartbeat.node);
+    let mut targets = heartbeat.targets.iter();
     node.is_some_and(|node| !node.addresses.iter().any(is_own))
-        && heartbeat
-            .targets
-            .iter()
-            .any(|it| it.state == LocalState::UpToDate && has_data(&it.target))
+        && heartbeat.routing_version <= routing.version
+        && (heartbeat.extensions.has(Tag::CHANGES_SINCE)
+            || targets.any(|it| it.state == LocalState::UpToDate && has_data(&it.target)))
 }
 
 impl Boots {

@@ -23,7 +23,7 @@ use super::boots::{Admission, Boots};
 /// Cheap to clone: the reports about targets and disks are shared.
 #[derive(Clone, Debug)]
 pub(super) struct NodeLease {
-    pub(super) boots: Boots,
+    boots: Boots,
     number: Option<HeartbeatNumber>,
     /// When this start of the node was first heard from, or when it returned after a failure.
     pub(super) since: Instant,
@@ -78,7 +78,7 @@ pub(super) fn check_order(
         Err(Status::new(StatusCode::StaleHeartbeat, message))
     };
     if let Some(known) = &mut known {
-        let (boots, was_first) = (&mut known.boots, known.number == Some(HeartbeatNumber(1)));
+        let (was_first, boots) = (known.has_just_begun(), &mut known.boots);
         match boots.admit(boot, now, known.renewed, was_first, lease) {
             Admission::Accepted => {}
             Admission::Replaced => {
@@ -129,6 +129,16 @@ impl NodeLease {
             resyncs: Vec::new(),
             cut_off: BTreeSet::new(),
         }
+    }
+
+    /// Whether only the first heartbeat of the present boot has arrived. It may be a late one of a dead process.
+    fn has_just_begun(&self) -> bool {
+        self.number == Some(HeartbeatNumber(1))
+    }
+
+    /// Whether `check_order` knows more about a boot than the addresses in the map say.
+    pub(super) fn decides_about(&self, boot: BootId) -> bool {
+        self.boots.knows(boot) || self.has_just_begun()
     }
 
     /// Whether this is not the last heartbeat again.

@@ -74,3 +74,26 @@ async fn of_two_living_processes_the_earlier_one_is_excluded_also_if_it_is_heard
         [REPLACED; 2]
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_unknown_process_that_was_answered_at_another_address_is_refused() {
+    let world = &mut World::settled();
+    let mut unknown = world.heartbeat(1, 9);
+    unknown.addresses = vec!["elsewhere:1".to_owned()];
+    let check = |world: &World, heartbeat: &Heartbeat| {
+        let checked = world
+            .table
+            .check_registration(heartbeat, &world.cluster.routing);
+        checked.map_err(|it| it.code)
+    };
+    assert_eq!([100, 200].map(|ms| beat(world, ms, EARLIER)), [Ok(()); 2]);
+    assert_eq!(check(world, &unknown), Ok(()));
+    unknown
+        .extensions
+        .set(types::extension::Tag::CHANGES_SINCE, &HeartbeatNumber(1))
+        .unwrap();
+    assert_eq!(check(world, &unknown), REPLACED);
+    // Now the addresses in the map may be those of a dead process.
+    assert_eq!(beat(world, 300, LATER), Ok(()));
+    assert_eq!(check(world, &unknown), Ok(()));
+}
