@@ -289,8 +289,11 @@ pub fn death_during_a_conversion(
                 if is_lost { End::DiskLost } else { End::Killed },
                 Gone::Silent,
             );
-            // Until the writes of all stripes have timed out.
-            world.context.env.sleep(Duration::from_secs(150)).await;
+            // The conversion can end only after a rebuild. By this deadline, the writes of all stripes have timed out.
+            let (env, deadline) = (&world.context.env, Duration::from_secs(150));
+            if let Ok(ended) = env.timeout(deadline, archive.until_coded(0)).await {
+                ended?;
+            }
             // Before the node returns, because a rebuild could then hide that shards were missing.
             let (_, replicated) = archive.layers().await?;
             expect(is_lost || replicated == 1, "the file keeps its replicas")?;

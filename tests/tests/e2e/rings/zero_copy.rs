@@ -184,6 +184,7 @@ fn large_ios_over_tcp_are_not_copied() {
 #[test]
 #[ignore = "needs RDMA cards; the suite `rdma` runs it"]
 fn large_ios_over_rdma_are_not_copied_and_are_right() {
+    expect_rdma(&coded::read_shards_over("rdma"));
     let cluster = two_replicas("rdma");
     let memories = Memories::new(&cluster.mount());
     expect_no_copy(&cluster, &memories);

@@ -9,7 +9,7 @@ use std::{
 use rustix::process::Signal;
 use tests::{cluster::Cluster, metrics, process, wait};
 
-use super::{MIB, Memories, content, damage, expect_rdma, of_mount, two_replicas_on};
+use super::{MIB, Memories, content, damage, of_mount, two_replicas_on};
 use crate::e2e::erasure_coding::{convert, create_groups};
 
 /// Codes files in `cold` whose shards are as large as a chunk, smaller, as small as possible, and cut off before their zeros. The
@@ -133,7 +133,7 @@ fn expect_no_late_shard(cluster: &Cluster, memories: &Memories) {
     assert!(decoded() > before);
 }
 
-fn read_shards_over(transport: &str) -> Cluster {
+pub(super) fn read_shards_over(transport: &str) -> Cluster {
     let cluster = two_replicas_on("3", transport);
     let memories = Memories::new(&cluster.mount());
     expect_no_copy_of_shards(&cluster, &memories);
@@ -145,10 +145,4 @@ fn read_shards_over(transport: &str) -> Cluster {
 #[test]
 fn coded_reads_are_not_copied_and_a_late_or_damaged_shard_is_decoded() {
     read_shards_over("tcp");
-}
-
-#[test]
-#[ignore = "needs RDMA cards; the suite `rdma` runs it"]
-fn coded_reads_over_rdma_are_not_copied_and_are_right() {
-    expect_rdma(&read_shards_over("rdma"));
 }
