@@ -25,14 +25,14 @@ use kv::{
     logged::{Cache, LoggedKv},
 };
 use serde::{Deserialize, Serialize};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 use types::{codec, codec::Versioned, status::Status, timeouts::exceeds};
 
 use self::{caches::Caches, files::Files, frames::Position};
 use crate::{
     error::MetaError,
     service::Namespace,
-    startup::settling::{Activity, CONDITION, Verdict},
+    startup::settling::{Activity, CONDITION, Permit},
 };
 
 /// How often the server that serves appends to an idle log.
@@ -128,7 +128,7 @@ pub(crate) struct LogKeeper {
     /// See `EmbeddedConfig::log_bytes`.
     log_bytes: u64,
     readiness: Readiness,
-    verdict: watch::Sender<Verdict>,
+    permit: Permit,
     activity: Arc<Mutex<Activity>>,
     leave: tokio::sync::Mutex<mpsc::Receiver<oneshot::Sender<()>>>,
     /// The store, while it is open and works.
@@ -150,7 +150,7 @@ impl LogKeeper {
         local: Local,
         namespace: &Arc<Namespace>,
         readiness: &Readiness,
-        verdict: watch::Sender<Verdict>,
+        permit: Permit,
     ) -> (Self, LogHandle) {
         let (sender, leave) = mpsc::channel(1);
         let activity = Arc::new(Mutex::new(Activity::Loading(String::new())));
@@ -163,7 +163,7 @@ impl LogKeeper {
             location: config.store_location(),
             log_bytes: config.embedded.log_bytes,
             readiness: readiness.clone(),
-            verdict,
+            permit,
             activity: activity.clone(),
             leave: leave.into(),
             cache: None,
@@ -202,7 +202,7 @@ impl LogKeeper {
                 self.readiness.not_ready(CONDITION, reason.clone())
             }
         }
-        self.verdict.send_modify(|verdict| {
+        self.permit.verdict.send_modify(|verdict| {
             verdict.refusal = match activity {
                 Activity::Serving => None,
                 Activity::Loading(reason)
@@ -215,7 +215,9 @@ impl LogKeeper {
     /// Follows the log and serves, until one of them fails. Returns `Ok` when this server has left.
     async fn run(&mut self) -> Result<(), Failure> {
         let (cache, applied) = self.find_cache().await?;
-        self.verdict.send_modify(|verdict| verdict.is_member = true);
+        self.permit
+            .verdict
+            .send_modify(|verdict| verdict.is_member = true);
         let (applied, end) = self.follow(&*cache, applied).await?;
         self.serve(&*cache, applied, end).await
     }

@@ -18,9 +18,12 @@ use kv::{
     logged::LoggedKv,
 };
 use net::{Endpoint, protection::Afterwards};
-use role::{Addresses, DataDisk, KeyStore, Presence, Reports, Role, Running, StartError, Starting};
+use role::{
+    Addresses, DataDisk, Directory, KeyStore, Presence, Reports, Role, Running, StartError,
+    Starting,
+};
 use types::{
-    id::{ChainTableId, ClientId, NodeId},
+    id::{ChainTableId, ClientId, DirectoryLockId, NodeId},
     node::NodeKind,
 };
 
@@ -50,7 +53,7 @@ use crate::{
     rules::chain_picker::ChainPicker,
     service::{self, Namespace, duty, inode_ids::IdRecorder},
     startup::{
-        settling::{self, Settled, Settling},
+        settling::{self, Permit, Settled, Settling},
         store_check::{Measured, StoreCheck},
     },
     store::{self, bootstrap, filesets::tasks::Lane},
@@ -139,7 +142,7 @@ impl Role for MetaConfig {
                 let reason = "`kv = \"fdb\"` needs the program penstock-meta-fdb, which `penstock meta` starts".to_owned();
                 return Err(StartError::Config { reason }.into());
             }
-            let data = open_data(&self, &env).await?;
+            let (data, directory) = open_data(&self, &env).await?;
             let mut settings = self.embedded.clone();
             (settings.short_lived, settings.queues) = (store::short_lived(), store::queues());
             let (store, closed): (_, BoxFuture<'static, _>) = if settings.sync == SyncPolicy::Chains
@@ -168,7 +171,7 @@ impl Role for MetaConfig {
                 }
                 drop(data);
             });
-            serve_opened(&self, &env, store, close, &shutdown).await
+            serve_opened(&self, &env, store, directory, close, &shutdown).await
         })
     }
 }
@@ -185,16 +188,24 @@ pub fn serve_remote(
     shutdown: Shutdown,
 ) -> BoxFuture<'static, Result<Running, ServeError>> {
     Box::pin(async move {
-        let data = open_data(&config, &env).await?;
+        let (data, directory) = open_data(&config, &env).await?;
         let close = Box::pin(async move {
             close.await;
             drop(data);
         });
-        serve_opened(&config, &env, Store::Direct(kv), close, &shutdown).await
+        serve_opened(
+            &config,
+            &env,
+            Store::Direct(kv),
+            directory,
+            close,
+            &shutdown,
+        )
+        .await
     })
 }
 
-/// Starts a metadata server on an endpoint and a store of the caller; returns once it listens.
+/// Starts a metadata server on an endpoint and a store of the caller; returns once it listens. No other process with this `lock` may run.
 ///
 /// # Errors
 /// See `ServeError`.
@@ -203,15 +214,17 @@ pub fn serve_on(
     env: Env,
     endpoint: Endpoint,
     store: Store,
+    lock: DirectoryLockId,
     shutdown: Shutdown,
 ) -> BoxFuture<'static, Result<Running, ServeError>> {
     Box::pin(async move {
-        let started = start(&config, &env, endpoint, store, &shutdown).await?;
+        let directory = Directory::without_data(Some(lock));
+        let started = start(&config, &env, endpoint, store, directory, &shutdown).await?;
         Ok(started.run(Box::pin(std::future::ready(()))))
     })
 }
 
-async fn open_data(config: &MetaConfig, env: &Env) -> Result<DataDir, StartError> {
+async fn open_data(config: &MetaConfig, env: &Env) -> Result<(DataDir, Directory), StartError> {
     config.check()?;
     let opened = role::open_data_dir(
         env,
@@ -219,13 +232,19 @@ async fn open_data(config: &MetaConfig, env: &Env) -> Result<DataDir, StartError
         MetaConfig::NAME,
         store::server::format::FORMAT,
     );
-    Ok(opened.await?)
+    let data = opened.await?;
+    let directory = match config.kv == KvKind::Fdb || config.embedded.sync == SyncPolicy::Chains {
+        true => Directory::without_data(data.lock_id()),
+        false => Directory::with_data(data.path(), data.lock_id())?,
+    };
+    Ok((data, directory))
 }
 
 async fn serve_opened(
     config: &MetaConfig,
     env: &Env,
     store: Store,
+    directory: Directory,
     close: BoxFuture<'static, ()>,
     shutdown: &Shutdown,
 ) -> Result<Running, ServeError> {
@@ -237,6 +256,7 @@ async fn serve_opened(
             env,
             role::fast_endpoint(env, Some(protection)),
             store,
+            directory,
             shutdown,
         )
         .await
@@ -379,6 +399,7 @@ async fn start(
     env: &Env,
     endpoint: Endpoint,
     store: Store,
+    directory: Directory,
     shutdown: &Shutdown,
 ) -> Result<Started, ServeError> {
     let readiness = Readiness::default();
@@ -403,24 +424,27 @@ async fn start(
         pages: &[],
     };
     let routes = Arc::new(settled.guard(service::router(&namespace)));
-    let Links {
-        endpoint,
-        mgmtd,
-        routing,
-        ..
-    } = &links;
+    let (endpoint, mgmtd, routing) = (&links.endpoint, &links.mgmtd, &links.routing);
     let mut starting =
         Starting::listen(env, endpoint, addresses, routes, &readiness, shutdown).await?;
     starting.limit_tasks(TASK_LIMIT);
+    let claim = starting.claim(
+        NodeId(config.node_id),
+        NodeKind::Meta,
+        directory,
+        mgmtd,
+        routing,
+    );
+    let permit = Permit { claim, verdict };
     let (location, mut log) = (config.store_location(), None);
     if let Some(local) = local {
         let files = links.files(config);
-        let started = LogKeeper::new(config, files, local, &namespace, &readiness, verdict);
+        let started = LogKeeper::new(config, files, local, &namespace, &readiness, permit);
         starting.start(started.0);
         log = Some(started.1);
     } else {
         let (kv, location) = (kv.clone(), location.clone());
-        let settling = Settling::new(env, kv, location, mgmtd, routing, &readiness, verdict);
+        let settling = Settling::new(env, kv, location, mgmtd, routing, &readiness, permit);
         starting.start(settling);
     }
     starting.add(routing.start(shutdown.signal()));

@@ -53,6 +53,7 @@ use crate::{
 
 mod access;
 pub(crate) mod bootstrap;
+mod claims;
 mod distrust;
 mod follow;
 mod group;
@@ -324,14 +325,6 @@ impl Manager {
         heartbeat.extensions.check("heartbeat")?;
         self.membership.check(heartbeat.cluster)?;
         let known = self.lead(|memory, cluster, now| {
-            let known = is_registered(heartbeat, &cluster.routing);
-            // This comes first, because a node that is asked for all its targets no longer shows that it was answered before.
-            if !known && memory.behind.is_none() {
-                memory
-                    .leases
-                    .check_registration(heartbeat, &cluster.routing)?;
-            }
-            memory.leases.check_order(now, heartbeat)?;
             if heartbeat.kind == NodeKind::Mgmtd {
                 self.check_manager(heartbeat.node)?;
             }
@@ -348,7 +341,10 @@ impl Manager {
             conflict.map_or(Ok(()), Err)?;
             check_node_limit(&cluster.routing, heartbeat.node)?;
             memory.compare_first(cluster, heartbeat);
-            Ok::<_, Status>(known)
+            let checked = memory.leases.check_order(now, heartbeat, &cluster.routing);
+            // A leader that is behind does not know who holds the id.
+            checked.map_err(|status| memory.behind.map_or(status, Behind::refusal))?;
+            Ok::<_, Status>(is_registered(heartbeat, &cluster.routing))
         })??;
         if !known {
             let registration = Registration {

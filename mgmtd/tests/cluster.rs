@@ -382,10 +382,7 @@ impl FakeNode {
             env: group.env.clone(),
             asker: group.caller.clone(),
             id: NodeId(id),
-            boot: BootId::new(
-                Duration::from_nanos(group.env.wall().0),
-                group.env.random_u64(),
-            ),
+            boot: BootId(group.env.random_u64()),
             number: 0,
             routing: RoutingInfo::default(),
             reopened: BTreeSet::new(),

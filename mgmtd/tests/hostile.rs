@@ -108,6 +108,14 @@ fn cases() -> Vec<Case> {
     };
     vec![
         Case::of::<SendHeartbeat>(heartbeat()),
+        Case::of::<types::rpc::mgmtd::ClaimNode>(types::claim::Claim {
+            cluster: None,
+            node: heartbeat().node,
+            kind: heartbeat().kind,
+            boot: BootId(9),
+            lock: types::id::DirectoryLockId(1),
+            replaces: Some(RoutingVersion(3)),
+        }),
         Case::of::<WatchRouting>(WatchRoutingRequest {
             known: RoutingVersion(9),
             wait_ms: 50,

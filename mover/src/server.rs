@@ -5,11 +5,16 @@ use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 use types::rpc::mover::Encode;
 
 use client::{Client, ClientOptions};
-use common::{env::Env, http::Readiness, logging::LogFormat, shutdown::Shutdown};
+use common::{
+    data_dir::DataDir, env::Env, http::Readiness, logging::LogFormat, shutdown::Shutdown,
+};
 use discovery::{ClusterConfig, follow_principals};
 use futures::future::BoxFuture;
 use net::Router;
-use role::{Addresses, DataDisk, KeyStore, Presence, Reports, Role, Running, StartError, Starting};
+use role::{
+    Addresses, DataDisk, Directory, KeyStore, Presence, Reports, Role, Running, StartError,
+    Starting,
+};
 use types::{
     id::NodeId,
     node::NodeKind,
@@ -88,7 +93,8 @@ impl Role for MoverConfig {
                 }
             };
             let client = connect(&self, &env, &shutdown).await?;
-            let starting = start(&self, &client, &shutdown).await?;
+            let directory = Directory::without_data(data.as_ref().and_then(DataDir::lock_id));
+            let starting = start(&self, &client, directory, &shutdown).await?;
             Ok(starting.run(async move {
                 client.end_session().await;
                 drop(data);
@@ -167,6 +173,7 @@ fn router(storage: StorageClient, fetches: Arc<Fetches>, tasks: Arc<Tasks>) -> R
 async fn start(
     config: &MoverConfig,
     client: &Client,
+    directory: Directory,
     shutdown: &Shutdown,
 ) -> Result<Starting, StartError> {
     let env = &client.env;
@@ -212,6 +219,7 @@ async fn start(
         readiness,
         disk: DataDisk::default(),
     };
+    starting.claim(node, NodeKind::Mover, directory, mgmtd, &client.routing);
     let heartbeats = starting.heartbeats(node, NodeKind::Mover, Vec::new(), presence);
     starting.spawn("heartbeat", heartbeats);
     starting.report(Reports::new(node, NodeKind::Mover, mgmtd.clone()));

@@ -2,7 +2,8 @@
 //!
 //! Order of the start: the data directory is locked; the node listens, and refuses requests because it has no targets
 //! yet; the map arrives, which says what should be on the disks; the disks are opened, which checks and repairs them;
-//! then heartbeats begin, which tell the manager where this node listens. At the end the disks are closed last.
+//! the node claims its id; then its targets start, and heartbeats tell the manager where it listens.
+//! At the end the disks are closed last.
 
 mod shown;
 
@@ -19,10 +20,12 @@ use common::{
 use discovery::{MgmtdClient, RoutingCache, follow_principals};
 use futures::future::{BoxFuture, join_all};
 use net::{Endpoint, NetConfig, Transports, protection::Afterwards};
-use role::{Addresses, KeyStore, Reports, Role, Running, StartError, Starting, StoredMap};
+use role::{
+    Addresses, Directory, KeyStore, Reports, Role, Running, StartError, Starting, StoredMap,
+};
 use tokio::sync::watch;
 use types::{
-    id::{ClientId, NodeId},
+    id::{ClientId, DirectoryLockId, NodeId},
     node::NodeKind,
     routing::RoutingInfo,
     rpc::access::PrincipalList,
@@ -127,17 +130,19 @@ impl Role for StorageConfig {
             if data.is_none() && (has_disk || membership.is_new()) {
                 data = lock_data(&config.data)?;
             }
+            let directory =
+                Directory::with_data(&config.data, data.as_ref().and_then(DataDir::lock_id))?;
             let disks = disk::open::open(&env, &config, &buffers, &membership, found).await;
             diskless.set_disks(&config, disks);
             diskless.heartbeat_thread = Some(IoThreads::new(1, 1));
             diskless.watch(&config);
             diskless.store_maps(&config, keys);
-            Ok(diskless.serve(config, data))
+            Ok(diskless.serve(config, data, directory))
         })
     }
 }
 
-/// Starts a storage node on an endpoint and disks of the caller.
+/// Starts a storage node on an endpoint and disks of the caller. No other process with this `lock` may run.
 ///
 /// # Errors
 /// See `ServeError`.
@@ -146,6 +151,7 @@ pub fn serve_on(
     env: Env,
     endpoint: Endpoint,
     disks: Vec<OpenedDisk>,
+    lock: DirectoryLockId,
     shutdown: Shutdown,
 ) -> BoxFuture<'static, Result<Running, ServeError>> {
     Box::pin(async move {
@@ -153,7 +159,7 @@ pub fn serve_on(
         let no_map = RoutingInfo::default();
         let diskless = Diskless::listen(&config, &env, endpoint, &no_map, &shutdown).await?;
         diskless.set_disks(&config, disks);
-        Ok(diskless.serve(config, None))
+        Ok(diskless.serve(config, None, Directory::without_data(Some(lock))))
     })
 }
 
@@ -307,10 +313,21 @@ impl Diskless {
     }
 
     /// Serves the disks. `data` is the lock of the node's directory.
-    fn serve(self, config: StorageConfig, data: Option<DataDir>) -> Running {
+    fn serve(self, config: StorageConfig, data: Option<DataDir>, directory: Directory) -> Running {
         let (node, mut starting) = (self.node, self.starting);
         let follow = node.clone().follow_maps(starting.shutdown().signal());
-        starting.spawn("targets", follow);
+        let claim = starting.claim(
+            node.id,
+            NodeKind::Storage,
+            directory,
+            &self.mgmtd,
+            &node.routing,
+        );
+        starting.spawn("targets", async move {
+            if claim.acquire().await {
+                follow.await;
+            }
+        });
         let deleting = deletion::run(node.clone(), starting.shutdown().signal());
         starting.spawn("deletion", deleting);
         start_scrubs(&config, &node, &mut starting);

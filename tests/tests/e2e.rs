@@ -13,6 +13,7 @@ mod copy;
 mod crash;
 mod databases;
 mod disks;
+mod duplicates;
 mod encryption;
 mod erasure_coding;
 mod file_flags;

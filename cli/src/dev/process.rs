@@ -37,7 +37,7 @@ impl Process {
     pub(crate) fn of(pid: u32) -> Option<Self> {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
         let (state, threads, start_ticks) = parse_stat(&stat)?;
-        let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+        let boot = common::data_dir::kernel_boot_id()?;
         let gone = match state {
             'X' => true,
             // The main thread has ended. Other threads may still be in the kernel, for example in a sync, and hold

@@ -7,11 +7,12 @@
 use std::{
     fs::{self, File, OpenOptions},
     io::{self, Read, Write},
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
 };
 
 use rustix::fs::{FlockOperation, flock};
-use types::id::ClusterId;
+use types::id::{ClusterId, DirectoryLockId};
 
 use crate::private;
 
@@ -22,7 +23,7 @@ const CLUSTER_FILE: &str = "CLUSTER";
 pub struct DataDir {
     path: PathBuf,
     created: bool,
-    _lock: File,
+    lock: File,
 }
 
 /// Why a data directory was refused.
@@ -145,7 +146,7 @@ impl DataDir {
         Ok(Self {
             path: path.to_owned(),
             created,
-            _lock: lock,
+            lock,
         })
     }
 
@@ -196,13 +197,22 @@ impl DataDir {
         Ok(Self {
             path: path.to_owned(),
             created: false,
-            _lock: lock,
+            lock,
         })
     }
 
     /// The path of the directory.
     pub fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// Identifies the lock, by the boot of the kernel and the inode of the file. A copy of the directory has another id. `None` without `/proc`.
+    pub fn lock_id(&self) -> Option<DirectoryLockId> {
+        let kernel = u128::from_str_radix(&kernel_boot_id()?.trim().replace('-', ""), 16).ok()?;
+        let file = self.lock.metadata().ok()?;
+        Some(DirectoryLockId(
+            kernel ^ (u128::from(file.dev()) << 64 | u128::from(file.ino())),
+        ))
     }
 
     /// The cluster that the directory belongs to; `None` before `join_cluster`.
@@ -263,6 +273,11 @@ impl DataDir {
     pub fn is_new(&self) -> bool {
         self.created
     }
+}
+
+/// The line with the UUID that the kernel has chosen at its boot (see random(4)).
+pub fn kernel_boot_id() -> Option<String> {
+    fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()
 }
 
 /// Like `DataDir::write`, for a task that does not own the `DataDir` of this process. Blocks.

@@ -1,6 +1,6 @@
 //! Why a server does not start, as far as it does not depend on the role.
 
-use std::io;
+use std::{io, path::PathBuf};
 
 use common::data_dir::DataDirError;
 
@@ -16,6 +16,16 @@ pub enum StartError {
     /// The data directory cannot be used.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
+    /// The data may be old (protocol M14).
+    #[error(
+        "another process had the node id of this server when this one last ran, so its data may lack acknowledged writes. Keep the data \
+         of both, and read docs/operate/duplicates.md before you remove the file {}",
+        mark.display()
+    )]
+    Duplicate {
+        /// The file that says so.
+        mark: PathBuf,
+    },
     /// The address for requests cannot be used.
     #[error(transparent)]
     Listen(#[from] net::ServeError),

@@ -2,14 +2,11 @@
 
 use common::{
     env::{Env, Instant},
-    http::Readiness,
     shutdown::ShutdownSignal,
 };
-use types::{
-    rpc::mgmtd::Heartbeat,
-    status::{Status, StatusCode},
-    timeouts::HEARTBEAT_INTERVAL,
-};
+use types::{rpc::mgmtd::Heartbeat, status::Status, timeouts::HEARTBEAT_INTERVAL};
+
+use crate::claim::NodeClaim;
 
 /// What differs between the heartbeats of the roles.
 pub trait Reporter: Send + 'static {
@@ -30,14 +27,19 @@ pub trait Reporter: Send + 'static {
     fn pause(&mut self, due: Instant) -> impl Future<Output = ()> + Send;
 }
 
-/// Sends heartbeats until shutdown, or until another process has replaced this one.
+/// Sends heartbeats until shutdown. A manager has no `claim`.
 pub(crate) async fn run(
     env: Env,
     mut heartbeat: Heartbeat,
     mut reporter: impl Reporter,
-    readiness: Readiness,
+    claim: Option<NodeClaim>,
     mut shutdown: ShutdownSignal,
 ) {
+    if let Some(claim) = &claim
+        && !claim.acquire().await
+    {
+        return;
+    }
     loop {
         heartbeat.number.0 += 1;
         // The lease is counted from this time. It must be before the report is made and sent, so that the lease ends
@@ -46,15 +48,8 @@ pub(crate) async fn run(
         reporter.report(&mut heartbeat);
         let round = async {
             let answer = reporter.send(&heartbeat, sent).await;
-            if answer.is_err_and(|status| status.code == StatusCode::StaleHeartbeat) {
-                let reason = format!(
-                    "another process has the id of node {} now, so the data of this one may be old; stop this process, and give each server a `node_id` and a data directory of its own",
-                    heartbeat.node
-                );
-                tracing::error!("{reason}");
-                readiness.not_ready("node_id", reason);
-                // A new leader would not know that. An exit would not help: after a restart, this process would replace the other one.
-                std::future::pending::<()>().await;
+            if let Some(claim) = &claim {
+                claim.note_heartbeat(&answer);
             }
             reporter.pause(sent + HEARTBEAT_INTERVAL).await;
         };

@@ -6,6 +6,7 @@
 //!
 //! Invariant: this crate depends on no role. The roles pass in everything that differs between them.
 
+mod claim;
 mod data_disk;
 mod error;
 mod heartbeat;
@@ -23,6 +24,7 @@ mod starting;
 mod stored_map;
 
 pub use crate::{
+    claim::{ClaimStep, Claimant, Directory, NodeClaim},
     data_disk::DataDisk,
     error::StartError,
     heartbeat::Reporter,

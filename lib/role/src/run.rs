@@ -1,6 +1,6 @@
 //! Runs the server of a role as a process.
 
-use std::{error::Error, io, time::Duration};
+use std::{error::Error, io, pin::pin, time::Duration};
 
 use common::{
     env::Env,
@@ -64,12 +64,27 @@ pub(crate) async fn run_with<R: Role>(
         "serving"
     );
     if let Some(reports) = running.reports.take() {
-        // It ends with the process.
-        env.spawn_detached("reports", reporting::run(reports, env.clone(), settings));
+        let (reporting, mut end) = (
+            reporting::run(reports, env.clone(), settings),
+            shutdown.signal(),
+        );
+        env.spawn_detached("reports", async move {
+            tokio::select! {
+                () = reporting => {}
+                () = end.wait() => {}
+            }
+        });
     }
-    let mut stopped = shutdown.signal();
+    let claim = running.claim.take();
+    let may_restart = async {
+        match &claim {
+            Some(claim) => claim.mark_if_lost(env).await,
+            None => true,
+        }
+    };
+    let (mut stopped, mut termination) = (shutdown.signal(), pin!(shutdown::termination_signal()));
     tokio::select! {
-        signal = shutdown::termination_signal() => {
+        signal = &mut termination => {
             let signal = signal.map_err(RunError::Signal)?;
             tracing::info!(role, "asked to end");
             if signal == Termination::Terminate {
@@ -77,9 +92,16 @@ pub(crate) async fn run_with<R: Role>(
             }
             shutdown.trigger();
             running.join().await;
+            may_restart.await;
             Ok(())
         }
-        () = stopped.wait() => Err(end_failed(env, running, R::DESCRIPTION).await),
+        () = stopped.wait() => {
+            let (may_restart, error) = tokio::join!(may_restart, end_failed(env, running, R::DESCRIPTION));
+            if may_restart {
+                return Err(error);
+            }
+            termination.await.map(drop).map_err(RunError::Signal)
+        }
     }
 }
 

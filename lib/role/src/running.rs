@@ -5,7 +5,7 @@ use std::{fmt, net::SocketAddr};
 use common::{env::Task, http::Readiness, worker::Workers};
 use futures::future::BoxFuture;
 
-use crate::reports::Reports;
+use crate::{claim::NodeClaim, reports::Reports};
 
 /// A server that listens. It runs until its shutdown is triggered, also when this is dropped.
 #[derive(Debug)]
@@ -17,6 +17,7 @@ pub struct Running {
     pub(crate) done: Task<()>,
     pub(crate) leaving: Option<Leaving>,
     pub(crate) reports: Option<Reports>,
+    pub(crate) claim: Option<NodeClaim>,
 }
 
 /// What a server does before its shutdown, when it is asked to end.

@@ -11,10 +11,12 @@ use common::{
     shutdown::{Shutdown, ShutdownSignal},
     worker::{Worker, Workers},
 };
+use discovery::{MgmtdClient, RoutingCache};
 use net::{Endpoint, Handler, Server, protection::Protection};
 use types::{
+    claim::Claim,
     extension::Extensions,
-    id::{BootId, NodeId},
+    id::{BootId, DirectoryLockId, NodeId},
     node::NodeKind,
     rpc::mgmtd::Heartbeat,
     status::Status,
@@ -22,6 +24,7 @@ use types::{
 };
 
 use crate::{
+    claim::{Claimant, Claiming, Directory, NodeClaim},
     error::StartError,
     heartbeat::{self, Reporter},
     reports::Reports,
@@ -65,6 +68,7 @@ pub struct Starting {
     task_limit: Option<Duration>,
     protection: Option<Protection>,
     reports: Option<Reports>,
+    claim: Option<NodeClaim>,
 }
 
 /// Adds to heartbeats which list of those who may connect the server uses, and its present key.
@@ -157,6 +161,7 @@ impl Starting {
             task_limit: None,
             protection: endpoint.protection().cloned(),
             reports: None,
+            claim: None,
         };
         starting.add([admin]);
         Ok(starting)
@@ -242,7 +247,38 @@ impl Starting {
         });
     }
 
-    /// Sends the heartbeats of this node; for `spawn`.
+    /// Prepares the claim of the node id. The server shuts down when it finds that another process has the id.
+    pub fn claim(
+        &mut self,
+        node: NodeId,
+        kind: NodeKind,
+        directory: Directory,
+        mgmtd: &MgmtdClient,
+        routing: &RoutingCache,
+    ) -> NodeClaim {
+        let boot = BootId(self.env.random_u64());
+        let claim = Claim {
+            cluster: None,
+            node,
+            kind,
+            boot,
+            lock: directory.lock.unwrap_or(DirectoryLockId(boot.0.into())),
+            replaces: None,
+        };
+        let handle = NodeClaim::new(boot, directory, self.shutdown.signal());
+        let claiming = Claiming {
+            env: self.env.clone(),
+            claimant: Claimant::new(claim),
+            handle: handle.clone(),
+            mgmtd: mgmtd.clone(),
+            routing: routing.clone(),
+            readiness: self.readiness.clone(),
+        };
+        self.spawn("claim", claiming.run(self.shutdown.clone()));
+        self.claim.insert(handle).clone()
+    }
+
+    /// Sends the heartbeats of this node; for `spawn`. After `claim`, they begin when the server has the id.
     pub fn heartbeats<R: Reporter>(
         &self,
         node: NodeId,
@@ -253,10 +289,10 @@ impl Starting {
         let first = Heartbeat {
             node,
             kind,
-            boot: BootId::new(
-                Duration::from_nanos(self.env.wall().0),
-                self.env.random_u64(),
-            ),
+            boot: self
+                .claim
+                .as_ref()
+                .map_or_else(|| BootId(self.env.random_u64()), NodeClaim::boot),
             number: HeartbeatNumber(0),
             addresses: self.advertised.clone(),
             tags,
@@ -278,7 +314,7 @@ impl Starting {
             self.env.clone(),
             first,
             reporter,
-            self.readiness.clone(),
+            self.claim.clone(),
             self.shutdown.signal(),
         )
     }
@@ -302,6 +338,7 @@ impl Starting {
             done: env.spawn("server", done),
             leaving: None,
             reports: self.reports,
+            claim: self.claim,
         }
     }
 }

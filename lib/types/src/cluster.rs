@@ -1,6 +1,7 @@
 //! The map of a cluster, where the chunks of files are in it, and its jobs and settings.
 
 pub mod chain;
+pub mod claim;
 pub mod code;
 pub mod job;
 pub mod layout;

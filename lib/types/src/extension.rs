@@ -96,9 +96,11 @@ impl Tag {
     pub const CODING: Self = Self::required(24);
     /// In a request to a metadata server: an earlier attempt of it may still be under way (protocol N2). It has no value.
     pub const REPEATED: Self = Self::optional(25);
+    /// In a node: its `Holder` (protocol M13).
+    pub const HOLDER: Self = Self::optional(26);
 
     /// All tags that this release knows, with their names in `docs/internals/format/extensions.md`.
-    pub const ALL: [(Self, &str); 25] = [
+    pub const ALL: [(Self, &str); 26] = [
         (Self::CACHEABLE, "CACHEABLE"),
         (Self::WRITE_LEASE, "WRITE_LEASE"),
         (Self::CAPABILITIES, "CAPABILITIES"),
@@ -124,6 +126,7 @@ impl Tag {
         (Self::GROUP, "GROUP"),
         (Self::CODING, "CODING"),
         (Self::REPEATED, "REPEATED"),
+        (Self::HOLDER, "HOLDER"),
     ];
 
     /// A tag that older releases may ignore.

@@ -1,6 +1,6 @@
 //! Ids. Each has a type of its own, so that they cannot be confused.
 
-use std::{fmt, str::FromStr, time::Duration};
+use std::{fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 
@@ -47,25 +47,12 @@ ids! {
     ChannelId(u16);
     /// The position in a channel. Increases by one with each update.
     ChannelSeq(u64);
-    /// Chosen whenever a process starts, so that others notice a restart. See `BootId::new`.
+    /// Chosen at random whenever a process starts, so that others notice a restart.
     BootId(u64);
+    /// The lock of one data directory in one running kernel. No two processes that run at the same time have the same one.
+    DirectoryLockId(u128);
     /// A metadata server from its start until it ends or is retired (protocol MS7). Random.
     ProcessId(u128);
-}
-
-impl BootId {
-    const RANDOM_BITS: u32 = 22;
-
-    /// The id for the heartbeats of a process that begins this long after 1970: the milliseconds, followed by random bits.
-    pub fn new(began: Duration, random: u64) -> Self {
-        let millis = u64::try_from(began.as_millis()).unwrap_or(u64::MAX);
-        Self(millis << Self::RANDOM_BITS | random >> (u64::BITS - Self::RANDOM_BITS))
-    }
-
-    /// This is only a hint: clocks can be wrong, and the ids of older builds are random.
-    pub fn has_begun_before(self, other: Self) -> bool {
-        self.0 >> Self::RANDOM_BITS < other.0 >> Self::RANDOM_BITS
-    }
 }
 
 /// Ids that are chosen at random once and never change. They are displayed as 32 hexadecimal digits.

@@ -12,10 +12,14 @@ pub const RELEASE: &str = env!("CARGO_PKG_VERSION");
 /// | 2 | 0.2.0 | standing invitations |
 /// | 3 | 0.2.0 | layers and filesets |
 /// | 4 | 0.2.0 | erasure coding, and tables of filesets |
-pub const LEVEL: u16 = 4;
+/// | 5 | 0.2.0 | claims of node ids |
+pub const LEVEL: u16 = 5;
 
 /// The level that layers and filesets need. Older servers would remove shared chunks, and would take updates of sealed layers.
 pub const LAYERS_LEVEL: u16 = 3;
 
 /// The level that groups and the tables of filesets need. Older servers would neither rebuild shards nor remove them.
 pub const CODES_LEVEL: u16 = 4;
+
+/// The level from which the map names the process that holds each node id. Older managers cannot read these entries of the log.
+pub const HOLDERS_LEVEL: u16 = 5;

@@ -87,7 +87,7 @@ status_codes! {
     UnknownEntity = 101, Retry::AfterRefresh;
     /// The change conflicts with the cluster's state; the message says why.
     Conflict = 102, Retry::Never;
-    /// The heartbeat is older than another one that has arrived already.
+    /// The heartbeat is older than another one that has arrived already, or another process holds the id of its node.
     StaleHeartbeat = 103, Retry::Never;
     /// The manager group could not make the change durable now.
     NoQuorum = 104, LATER;

@@ -56,6 +56,7 @@ impl LogKeeper {
                 settling::check(&self.location, owner, cluster, map.namespace)
                     .map_err(Failure::Other)?;
             }
+            self.permit.claim().await.map_err(Failure::Other)?;
             let found = found.filter(|it| it.owner.is_some());
             let Some(stored) = &map.stored else {
                 self.begin(&map, cluster, found).await?;
@@ -122,7 +123,9 @@ impl LogKeeper {
             .newest_table(self.files.table)
             .is_none_or(|table| table.chains.is_empty())
         {
-            self.verdict.send_modify(|verdict| verdict.is_member = true);
+            self.permit
+                .verdict
+                .send_modify(|verdict| verdict.is_member = true);
             let table = self.files.table;
             self.set(Activity::StandingBy(format!("the namespace will be stored on chain table {table}, which does not exist yet; create chains")));
             self.files

@@ -18,6 +18,7 @@ use discovery::{MgmtdClient, RoutingCache};
 use futures::future::BoxFuture;
 use kv::Kv;
 use net::{Handler, Incoming, Router};
+use role::NodeClaim;
 use tokio::sync::watch;
 use types::{
     access::Roles,
@@ -53,7 +54,7 @@ pub(crate) struct Settling {
     mgmtd: MgmtdClient,
     routing: RoutingCache,
     readiness: Readiness,
-    verdict: watch::Sender<Verdict>,
+    permit: Permit,
 }
 
 impl Settling {
@@ -64,7 +65,7 @@ impl Settling {
         mgmtd: &MgmtdClient,
         routing: &RoutingCache,
         readiness: &Readiness,
-        verdict: watch::Sender<Verdict>,
+        permit: Permit,
     ) -> Self {
         readiness.not_ready(
             CONDITION,
@@ -77,7 +78,7 @@ impl Settling {
             mgmtd: mgmtd.clone(),
             routing: routing.clone(),
             readiness: readiness.clone(),
-            verdict,
+            permit,
         }
     }
 
@@ -92,6 +93,7 @@ impl Settling {
             ));
         }
         check(&self.location, found, cluster, map.namespace)?;
+        self.permit.claim().await?;
         if map.namespace.is_some() {
             return Ok(());
         }
@@ -129,7 +131,7 @@ impl Worker for Settling {
         match self.settle(cluster, &map).await {
             Ok(()) => {
                 self.readiness.ready(CONDITION);
-                self.verdict.send_replace(Verdict {
+                self.permit.verdict.send_replace(Verdict {
                     is_member: true,
                     refusal: None,
                 });
@@ -144,7 +146,7 @@ impl Worker for Settling {
     }
 
     fn status(&self) -> String {
-        let settled = self.verdict.borrow().is_member;
+        let settled = self.permit.verdict.borrow().is_member;
         let status = if settled { "settled" } else { "waiting" };
         status.to_owned()
     }
@@ -197,6 +199,23 @@ pub(crate) struct Verdict {
     pub(crate) is_member: bool,
     /// Why the server does not serve.
     pub(crate) refusal: Option<String>,
+}
+
+/// With this, the worker that checks the store lets the server serve.
+#[derive(Debug)]
+pub(crate) struct Permit {
+    pub(crate) claim: NodeClaim,
+    pub(crate) verdict: watch::Sender<Verdict>,
+}
+
+impl Permit {
+    /// Waits until this process has its node id (protocol M13). Only a server with the right store may ask for it.
+    pub(crate) async fn claim(&self) -> Result<(), String> {
+        match self.claim.acquire().await {
+            true => Ok(()),
+            false => Err("it is shutting down".to_owned()),
+        }
+    }
 }
 
 /// Lets the roster of a shared store make this server stand by.

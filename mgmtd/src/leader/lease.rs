@@ -7,7 +7,7 @@
 //! | file | contents |
 //! | --- | --- |
 //! | `node` | what one node has reported |
-//! | `boots` | which process is that node |
+//! | `claims` | which process is that node |
 //! | `heard` | what all have reported |
 //! | `patience` | when a silent node is declared failed, and when one that returns is taken back |
 //! | `chains`, `last_serving` | which changes of chains follow |
@@ -40,20 +40,21 @@ use types::{
     node::{Node, NodeKind, NodeStatus},
     routing::RoutingInfo,
     rpc::mgmtd::{Heartbeat, StepDown},
-    status::{Status, StatusCode},
+    status::Status,
     version::RoutingVersion,
 };
 
 pub(crate) use self::heard::{Heard, LeaseTimes};
 use self::{
     chains::{ChainPlan, ChainTimers},
+    claims::Processes,
     node::NodeLease,
     patience::Patience,
 };
 use crate::state::{cluster::Cluster, command::Observation};
 
-mod boots;
 mod chains;
+mod claims;
 mod heard;
 mod last_serving;
 mod node;
@@ -75,6 +76,9 @@ pub(crate) struct LeaseTable {
     unheard: BTreeMap<NodeId, Instant>,
     /// The nodes that a plan has declared failed, until it is certain that the plan was applied.
     deciding: BTreeSet<NodeId>,
+    /// The silent nodes whose ids another process has claimed since the last plan. M11 does not delay their failure.
+    claimed: BTreeSet<NodeId>,
+    processes: BTreeMap<NodeId, Processes>,
     /// The nodes that report a successor that they cannot reach.
     complaining: BTreeSet<NodeId>,
     /// The nodes that are away, and without which a chain cannot continue.
@@ -167,6 +171,8 @@ impl LeaseTable {
             patience: Patience::new(times),
             unheard: BTreeMap::new(),
             deciding: BTreeSet::new(),
+            claimed: BTreeSet::new(),
+            processes: BTreeMap::new(),
             complaining: BTreeSet::new(),
             needed: BTreeSet::new(),
             has_settled: false,
@@ -185,38 +191,15 @@ impl LeaseTable {
     /// Checks that a heartbeat is not outdated. Renews no lease.
     ///
     /// # Errors
-    /// StaleHeartbeat for an old number or a replaced boot. Conflict if it omits targets that are unknown here, or if its boot
-    /// has to wait.
+    /// StaleHeartbeat for an old number or a replaced boot. Conflict if it omits targets that are unknown here.
     pub(crate) fn check_order(
-        &mut self,
-        now: Instant,
-        heartbeat: &Heartbeat,
-    ) -> Result<(), Status> {
-        let known = self.heard.nodes.get_mut(&heartbeat.node);
-        node::check_order(known, heartbeat, now, self.heard.times.lease)
-    }
-
-    /// Checks that the sender of a heartbeat may change what the map says about its node.
-    ///
-    /// # Errors
-    /// StaleHeartbeat if it was replaced before this leader has heard of it.
-    pub(crate) fn check_registration(
         &self,
+        now: Instant,
         heartbeat: &Heartbeat,
         routing: &RoutingInfo,
     ) -> Result<(), Status> {
-        let node = heartbeat.node;
-        let is_known = self
-            .heard
-            .nodes
-            .get(&node)
-            .is_some_and(|it| it.decides_about(heartbeat.boot));
-        if is_known || !boots::is_replaced_in(routing, heartbeat) {
-            return Ok(());
-        }
-        let message = format!("this process of node {node} was replaced by one at another address");
-        tracing::warn!(addresses = ?heartbeat.addresses, "{message}");
-        Err(Status::new(StatusCode::StaleHeartbeat, message))
+        self.check_holder(now, heartbeat, routing)?;
+        node::check_order(self.heard.nodes.get(&heartbeat.node), heartbeat)
     }
 
     /// Handles the heartbeat of a registered node.
@@ -229,8 +212,9 @@ impl LeaseTable {
         heartbeat: &Heartbeat,
         cluster: &Cluster,
     ) -> Result<Accepted, Status> {
-        self.check_order(now, heartbeat)?;
+        self.check_order(now, heartbeat, &cluster.routing)?;
         let (id, is_storage) = (heartbeat.node, heartbeat.kind == NodeKind::Storage);
+        self.processes.entry(id).or_default().note(heartbeat.boot);
         let deciding = self.deciding.contains(&id);
         let mut news = self.awaits_heartbeat || !self.heard.has_heard(id);
         let node = self.heard.nodes.entry(id);
@@ -293,6 +277,7 @@ impl LeaseTable {
                 plan.observation.nodes.push((node.id, NodeStatus::Alive));
             }
         }
+        self.claimed.clear();
         let is_known =
             |node: &Node| self.heard.has_heard(node.id) || self.deciding.contains(&node.id);
         self.has_settled = self.has_settled || cluster.alive_storage().all(is_known);
@@ -375,7 +360,10 @@ impl LeaseTable {
             None if self.has_settled => *self.unheard.entry(node.id).or_insert(now),
             None => *self.unheard.entry(node.id).or_insert(self.heard.began),
         };
-        Some(self.patience.deadline(now, node.id, last_heard))
+        Some(match self.claimed.contains(&node.id) {
+            true => last_heard + self.heard.times.timeout(),
+            false => self.patience.deadline(now, node.id, last_heard),
+        })
     }
 
     fn declare_failed(&mut self, node: NodeId) {

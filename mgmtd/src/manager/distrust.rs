@@ -33,6 +33,8 @@ pub(crate) enum Paced {
     Heartbeat,
     /// New addresses or tags. A server has them at most once per start.
     Registration,
+    /// A claim that is granted, once per start.
+    Claim,
     /// `TakeVersion`, and the records of the namespace. A server needs a few for a million files.
     Entry,
 }
@@ -42,7 +44,7 @@ impl Paced {
     fn limit(self) -> (u32, Duration) {
         match self {
             Self::Heartbeat => (100, Duration::from_millis(50)),
-            Self::Registration | Self::Entry => (16, Duration::from_secs(1)),
+            Self::Registration | Self::Claim | Self::Entry => (16, Duration::from_secs(1)),
         }
     }
 }

@@ -15,8 +15,8 @@ use types::{
         Caller, Rpc, Service, callers,
         mgmtd::{
             AddManager, AddPrincipal, AddStandingInvitation, AddTarget, AnnounceKey, AppendTable,
-            ChangeJobs, ChangeSetting, CreateChains, CreateGroups, EndClientSession, EnlistManager,
-            EnlistManagerRequest, ExtendClientSession, FinishUpgrade, FollowRouting,
+            ChangeJobs, ChangeSetting, ClaimNode, CreateChains, CreateGroups, EndClientSession,
+            EnlistManager, EnlistManagerRequest, ExtendClientSession, FinishUpgrade, FollowRouting,
             ForceLastServing, GetLevel, GetManagers, GetOverview, GetSpace, GetTop, Heartbeat,
             HeartbeatReply, Join, ListClientSessions, ListClients, ListDetails, ListEvents,
             ListKeyless, ListLeftovers, ListLosses, ListSettings, ManagersReply, PlanRebalance,
@@ -167,7 +167,16 @@ fn state_routes(manager: &Arc<Manager>) -> Router {
 
 fn report_routes(manager: &Arc<Manager>) -> Router {
     let (servers, clients, lists) = (manager.clone(), manager.clone(), manager.clone());
+    let claims = manager.clone();
     Router::new()
+        .on::<ClaimNode, _, _>(move |claim, incoming| {
+            let manager = claims.clone();
+            async move {
+                manager
+                    .claim(incoming.identified.as_deref(), claim, incoming.deadline)
+                    .await
+            }
+        })
         .on::<SendReport, _, _>(move |report, incoming| {
             let allowed = check_node(incoming.identified.as_deref(), report.node, report.kind);
             std::future::ready(allowed.and_then(|()| servers.report(report)))

@@ -6,6 +6,7 @@
 use types::{
     access::Admission,
     chain::{Chain, ChainTarget},
+    claim::{Claim, Holder},
     code::{Code, Group},
     extension::{Extensions, Tag},
     id::{ChainId, ChainTableId, ClusterId, NamespaceId, NodeId, TargetId},
@@ -39,6 +40,10 @@ fn carry_out(cluster: &mut Cluster, command: &Command) -> Outcome {
     let next = RoutingVersion(cluster.routing.version.0 + 1);
     let changed = match command {
         Command::RegisterNode(registration) => register(cluster, registration),
+        Command::Claim {
+            claim,
+            needs_failure,
+        } => Ok(grant(cluster, claim, *needs_failure, next)),
         Command::Observe(observation) => Ok(observe(cluster, observation, next)),
         Command::ForgetManager(node) => forget_manager(cluster, *node, next),
         Command::TakeVersion => Ok(true),
@@ -128,6 +133,19 @@ fn register(cluster: &mut Cluster, new: &Registration) -> Result<bool, Outcome> 
     }
     cluster.routing_mut().nodes.insert(new.id, node);
     Ok(true)
+}
+
+fn grant(cluster: &mut Cluster, claim: &Claim, needs_failure: bool, since: RoutingVersion) -> bool {
+    let Claim { boot, lock, .. } = *claim;
+    let node = cluster.routing_mut().nodes.get_mut(&claim.node);
+    node.is_some_and(|node| {
+        node.holder().map(|it| it.since) == claim.replaces
+            && (!needs_failure || node.status == NodeStatus::Failed)
+            && node
+                .extensions
+                .set(Tag::HOLDER, &Holder { boot, lock, since })
+                .is_ok()
+    })
 }
 
 fn observe(cluster: &mut Cluster, seen: &Observation, next: RoutingVersion) -> bool {

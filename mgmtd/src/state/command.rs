@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use types::{
     access::{Admission, Encryption, Principal, PublicKey},
     chain::Chain,
+    claim::Claim,
     code::Code,
     grant::Grant,
     id::{
@@ -79,6 +80,12 @@ pub(crate) enum Command {
         code: Code,
         groups: Vec<Vec<Location>>,
         asked: Asked,
+    },
+    /// Makes a process the holder of a node id, if the claim names the present one (protocol M13).
+    Claim {
+        claim: Claim,
+        /// The previous process may still run, so the node must have no lease.
+        needs_failure: bool,
     },
 }
 

@@ -18,7 +18,7 @@ use engine::{
 };
 use net::Gone;
 use storage::{OpenedDisk, StorageConfig};
-use types::id::{ChainId, DiskId, DiskIndex, TargetId};
+use types::id::{ChainId, DirectoryLockId, DiskId, DiskIndex, TargetId};
 
 use self::slow_device::SlowDevice;
 use crate::{context::Context, scenario::Scenario};
@@ -41,6 +41,8 @@ pub(crate) struct Host {
     context: Context,
     id: u32,
     starts: u32,
+    /// It changes when the machine starts again.
+    lock: DirectoryLockId,
     power: Arc<PowerSwitch>,
     /// That of the first disk. Faults and checks concern only that one.
     disk: DiskId,
@@ -69,6 +71,7 @@ impl Host {
         Self {
             id,
             starts: 0,
+            lock: DirectoryLockId(0),
             disk: DiskId(u128::from(id) << 32),
             disks: (0..scenario.disks)
                 .map(|_| empty_disk(&context.env, &power))
@@ -155,7 +158,14 @@ impl Host {
             engine: Ok(engine),
         });
         let (env, shutdown) = (self.context.env.clone(), Shutdown::new());
-        let served = storage::serve_on(config, env, endpoint, opened.collect(), shutdown.clone());
+        let served = storage::serve_on(
+            config,
+            env,
+            endpoint,
+            opened.collect(),
+            self.lock,
+            shutdown.clone(),
+        );
         let node = served
             .await
             .map_err(|error| format!("{name} does not start: {error}"))?;
@@ -226,6 +236,7 @@ impl Host {
         };
         self.context.network.remove(&running.name, gone);
         running.shutdown.trigger();
+        self.lock.0 += u128::from(how == End::PowerLost);
         self.power.cut();
         self.power = PowerSwitch::lasting();
         let env = &self.context.env;

@@ -178,6 +178,8 @@ impl Metadata {
                 Some(caches) => meta::Store::Chains(caches.clone()),
                 None => meta::Store::Direct(store.clone()),
             },
+            // Every fourth start is on another machine.
+            types::id::DirectoryLockId((self.starts / 4).into()),
             shutdown.clone(),
         );
         let running = served

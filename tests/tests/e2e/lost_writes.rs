@@ -4,11 +4,10 @@ use std::{
     fs::{self, File},
     io::Write as _,
     path::PathBuf,
-    process::Command,
 };
 
 use rustix::process::Signal;
-use tests::{binary, cluster::Cluster, process, run, wait};
+use tests::{cluster::Cluster, process, run, wait};
 
 use super::jobs::LIMIT;
 
@@ -134,65 +133,4 @@ fn a_resync_warns_when_the_good_disks_return_after_the_wait() {
         warnings.any(|line| line.contains("the resync undoes a committed version")),
         "{log}"
     );
-}
-
-/// Protocol M3. The first process follows the maps, in which its targets serve, but it gets no more writes.
-#[test]
-fn a_node_that_a_copy_has_replaced_does_not_return_with_its_old_data() {
-    replace_by_a_copy(false);
-}
-
-#[test]
-fn a_node_that_was_replaced_during_a_pause_is_refused_by_the_next_leader() {
-    replace_by_a_copy(true);
-}
-
-fn replace_by_a_copy(is_paused: bool) {
-    let cluster = Cluster::up(&SHAPE);
-    write_files(&cluster, 1);
-    let copy = OldCopy::of(&cluster, "storage-1", "data");
-    cluster.wait_all_serving();
-    let [own, other] = ["config.toml", "other.toml"].map(|name| copy.0.with_file_name(name));
-    let config = fs::read_to_string(own).expect("it has a configuration");
-    let lines = config.lines().map(|line| match line.split_once(" = ") {
-        Some((key @ ("listen" | "admin_listen"), _)) => format!("{key} = \"127.0.0.1:0\"\n"),
-        Some(("data", _)) => format!("data = {:?}\n", copy.0.with_extension("other")),
-        _ => format!("{line}\n"),
-    });
-    fs::write(&other, String::from_iter(lines)).expect("it can be written");
-    let first = cluster.pid("storage-1");
-    if is_paused {
-        process::signal(first, Signal::STOP);
-        cluster.wait_node_out(1);
-    }
-    let started = Command::new(binary::path())
-        .args(["storage", "--config"])
-        .arg(other)
-        .spawn();
-    let second = process::Killed(started.expect("it can be started"));
-    let until_refused = || {
-        wait::until("the reason", LIMIT, || {
-            let said = cluster.service("storage-1").reason.unwrap_or_default();
-            said.contains("another process has the id")
-                .then_some(())
-                .ok_or(said)
-        })
-    };
-    if !is_paused {
-        until_refused();
-    }
-    cluster.wait_all_serving();
-    write_files(&cluster, 2);
-    // The next leader has never heard of the second process.
-    cluster.kill("mgmtd-1");
-    drop(second);
-    process::signal(first, Signal::CONT);
-    cluster.start("mgmtd-1");
-    until_refused();
-    cluster.wait_node_out(1);
-    cluster.kill("storage-1");
-    cluster.start("storage-1");
-    cluster.wait_all_serving();
-    cluster.remount();
-    expect_files(&cluster, 2);
 }

@@ -61,8 +61,8 @@ impl Thief {
         let heartbeat = Heartbeat {
             node,
             kind,
-            boot: BootId::new(Duration::from_nanos(common::env::Env::real().wall().0), 7),
-            number: HeartbeatNumber(1),
+            boot: map.nodes[&node].holder().map_or(BootId(7), |it| it.boot),
+            number: HeartbeatNumber(1 << 32),
             addresses: map.nodes[&node].addresses.clone(),
             tags: map.nodes[&node].tags.clone(),
             disks: Vec::new(),

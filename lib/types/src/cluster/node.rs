@@ -3,7 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    extension::{Extensions, TooNew},
+    claim::Holder,
+    extension::{Extensions, Tag, TooNew},
     id::NodeId,
     key::without_key,
 };
@@ -72,6 +73,11 @@ impl Node {
     pub fn address(&self) -> Result<Option<&str>, TooNew> {
         self.extensions.check("node")?;
         Ok(self.addresses.first().map(String::as_str))
+    }
+
+    /// The process that holds its id, if one has claimed it.
+    pub fn holder(&self) -> Option<Holder> {
+        self.extensions.get(Tag::HOLDER).ok().flatten()
     }
 
     /// The addresses as people read them: without keys.

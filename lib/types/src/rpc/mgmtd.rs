@@ -6,6 +6,7 @@ use crate::{
     access::{Encryption, Principal, PublicKey},
     capability::Secret,
     cluster::{
+        claim::{Claim, ClaimReply},
         job::{Goal, JobChange, PlannedMove},
         node::NodeKind,
         routing::{MapDigest, RoutingInfo},
@@ -149,6 +150,8 @@ methods! { Mgmtd:
     ListLeftovers = 54, "mgmtd.list_leftovers", () => Vec<TargetId>, by VIEWERS;
     /// Takes the filesets that a metadata server finds most notable, at most `report::FILESETS_MAX`. They replace the earlier ones.
     SendFilesets = 56, "mgmtd.filesets", (NodeId, Vec<crate::fileset::FilesetInfo>) => (), by META;
+    /// Makes the caller the process whose heartbeats count for a node, unless another one may still serve (protocol M13).
+    ClaimNode = 58, "mgmtd.claim_node", Claim => ClaimReply, by SERVERS;
 }
 
 /// See `RecordStoredNamespace`.

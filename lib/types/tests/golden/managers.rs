@@ -1,7 +1,9 @@
 //! The map, and the messages of the managers.
 
 use types::{
+    claim::{Claim, ClaimReply, Holder},
     extension::Extensions,
+    id::DirectoryLockId,
     job::Goal,
     report::{Measurements, ServerReport, Traffic},
     setting::{Effect, Setting, SettingKey, SettingState},
@@ -67,6 +69,28 @@ fn routing() {
     );
     let converted = types::older::with_new_map(&older).unwrap();
     assert_eq!(decode_body(&converted), Ok((map, 7_u8)));
+}
+
+#[test]
+fn claims() {
+    let (boot, lock, since) = (BootId(3), DirectoryLockId(4), RoutingVersion(5));
+    let claim = Claim {
+        cluster: Some(ClusterId(7)),
+        node: NodeId(2),
+        kind: NodeKind::Meta,
+        boot,
+        lock,
+        replaces: Some(since),
+    };
+    on_the_wire(&claim, "0107020103040105");
+    let taken = ClaimReply::Taken {
+        holder: Some(Holder { boot, lock, since }),
+        heard: Some(HeartbeatNumber(6)),
+    };
+    on_the_wire(
+        &[ClaimReply::Granted(since), ClaimReply::Postponed, taken],
+        "00050102010304050106",
+    );
 }
 
 #[test]

@@ -3,7 +3,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
-    time::Duration,
 };
 
 use common::env::Instant;
@@ -18,13 +17,11 @@ use types::{
     version::{ChainVersion, HeartbeatNumber, RoutingVersion},
 };
 
-use super::boots::{Admission, Boots};
-
 /// Cheap to clone: the reports about targets and disks are shared.
 #[derive(Clone, Debug)]
 pub(super) struct NodeLease {
-    boots: Boots,
-    number: Option<HeartbeatNumber>,
+    pub(super) boot: BootId,
+    pub(super) number: Option<HeartbeatNumber>,
     /// When this start of the node was first heard from, or when it returned after a failure.
     pub(super) since: Instant,
     /// When the last heartbeat arrived.
@@ -64,41 +61,15 @@ pub(super) struct Known {
 }
 
 /// See `LeaseTable::check_order`.
-pub(super) fn check_order(
-    mut known: Option<&mut NodeLease>,
-    heartbeat: &Heartbeat,
-    now: Instant,
-    lease: Duration,
-) -> Result<(), Status> {
+pub(super) fn check_order(known: Option<&NodeLease>, heartbeat: &Heartbeat) -> Result<(), Status> {
     let Heartbeat {
         node, boot, number, ..
     } = *heartbeat;
-    let stale = |why: String| {
-        let message = format!("heartbeat of node {node} is stale: {why}");
-        Err(Status::new(StatusCode::StaleHeartbeat, message))
-    };
-    if let Some(known) = &mut known {
-        let (was_first, boots) = (known.has_just_begun(), &mut known.boots);
-        match boots.admit(boot, now, known.renewed, was_first, lease) {
-            Admission::Accepted => {}
-            Admission::Replaced => {
-                return stale(format!(
-                    "boot {boot} was replaced by boot {}",
-                    boots.present
-                ));
-            }
-            Admission::Waits => {
-                let message = format!(
-                    "another process of node {node} has sent a heartbeat; waiting to see whether it still runs"
-                );
-                return Err(Status::new(StatusCode::Conflict, message).refused());
-            }
-        }
-    }
-    let same_boot = known.filter(|it| it.boots.present == boot);
-    let last = same_boot.as_ref().and_then(|it| it.number);
+    let same_boot = known.filter(|it| it.boot == boot);
+    let last = same_boot.and_then(|it| it.number);
     if let Some(last) = last.filter(|last| number < *last) {
-        return stale(format!("number {number} came after {last}"));
+        let message = format!("heartbeat {number} of node {node} is stale: it came after {last}");
+        return Err(Status::new(StatusCode::StaleHeartbeat, message));
     }
     let since = heartbeat.extensions.get(Tag::CHANGES_SINCE);
     let since: Option<HeartbeatNumber> =
@@ -114,7 +85,7 @@ pub(super) fn check_order(
 impl NodeLease {
     pub(super) fn new(boot: BootId, now: Instant, lapsed: bool) -> Self {
         Self {
-            boots: Boots::new(boot),
+            boot,
             number: None,
             since: now,
             renewed: now,
@@ -131,28 +102,18 @@ impl NodeLease {
         }
     }
 
-    /// Whether only the first heartbeat of the present boot has arrived. It may be a late one of a dead process.
-    fn has_just_begun(&self) -> bool {
-        self.number == Some(HeartbeatNumber(1))
-    }
-
-    /// Whether `check_order` knows more about a boot than the addresses in the map say.
-    pub(super) fn decides_about(&self, boot: BootId) -> bool {
-        self.boots.knows(boot) || self.has_just_begun()
-    }
-
     /// Whether this is not the last heartbeat again.
     pub(super) fn is_new(&self, heartbeat: &Heartbeat) -> bool {
-        (self.boots.present, self.number) != (heartbeat.boot, Some(heartbeat.number))
+        (self.boot, self.number) != (heartbeat.boot, Some(heartbeat.number))
     }
 
     /// Returns whether the heartbeat is the first one of another start.
     pub(super) fn restart(&mut self, heartbeat: &Heartbeat, now: Instant) -> bool {
-        if self.boots.present == heartbeat.boot {
+        if self.boot == heartbeat.boot {
             return false;
         }
         tracing::info!(node = %heartbeat.node, boot = %heartbeat.boot, "a node was restarted");
-        self.boots.replace(heartbeat.boot);
+        self.boot = heartbeat.boot;
         self.since = now;
         self.forget_reports();
         true

@@ -1,6 +1,6 @@
 //! Leases and plans with an explicit clock: no test sleeps.
 
-mod boots;
+mod claims;
 mod overload;
 mod world;
 
