@@ -503,6 +503,7 @@ fn start_reports(
         routing,
         readiness: check.readiness.clone(),
         disk,
+        answered: None,
     };
     let heartbeats = starting.heartbeats(node, kind, Vec::new(), presence);
     starting.spawn("heartbeat", async move {

@@ -218,6 +218,7 @@ async fn start(
         routing: client.routing.clone(),
         readiness,
         disk: DataDisk::default(),
+        answered: None,
     };
     starting.claim(node, NodeKind::Mover, directory, mgmtd, &client.routing);
     let heartbeats = starting.heartbeats(node, NodeKind::Mover, Vec::new(), presence);

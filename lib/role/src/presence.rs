@@ -9,8 +9,10 @@ use common::{
 };
 use discovery::{MgmtdClient, RoutingCache};
 use types::{
+    extension::Tag,
     rpc::mgmtd::{Heartbeat, SendHeartbeat},
-    status::Status,
+    status::{Status, StatusCode},
+    version::HeartbeatNumber,
 };
 
 use crate::{data_disk::DataDisk, heartbeat::Reporter};
@@ -33,6 +35,8 @@ pub struct Presence {
     pub readiness: Readiness,
     /// The disk of the server's own data, if it has any.
     pub disk: DataDisk,
+    /// The last heartbeat that was answered; `None` at first.
+    pub answered: Option<HeartbeatNumber>,
 }
 
 impl Reporter for Presence {
@@ -40,6 +44,16 @@ impl Reporter for Presence {
         let map = self.routing.current();
         (heartbeat.routing_version, heartbeat.cluster) = (map.version, map.cluster);
         heartbeat.disks = self.disk.report();
+        // While the map names no holder, a leader needs this to tell a replaced process from a new one (ADR 0077).
+        let is_unclaimed = map
+            .nodes
+            .get(&heartbeat.node)
+            .is_some_and(|it| it.holder().is_none());
+        heartbeat.extensions.remove(Tag::CHANGES_SINCE);
+        if let Some(number) = self.answered.filter(|_| is_unclaimed) {
+            let set = heartbeat.extensions.set(Tag::CHANGES_SINCE, &number);
+            set.expect("a number fits into an empty list");
+        }
     }
 
     async fn send(&mut self, heartbeat: &Heartbeat, sent: Instant) -> Result<(), Status> {
@@ -48,6 +62,15 @@ impl Reporter for Presence {
             .mgmtd
             .call_within::<SendHeartbeat>(heartbeat, limit, ATTEMPT);
         let answer = call.await.map(|reply| self.mgmtd.learn_secret(&reply));
+        self.answered = match answer.as_ref().map_err(|status| status.code) {
+            Ok(()) => Some(heartbeat.number),
+            // This leader does not know that heartbeat.
+            Err(StatusCode::Conflict | StatusCode::Unsupported) if self.answered.is_some() => {
+                self.answered = None;
+                return answer;
+            }
+            Err(_) => self.answered,
+        };
         match &answer {
             Ok(()) if self.routing.current().version.0 == 0 => {
                 let reason = "there is no routing map yet";

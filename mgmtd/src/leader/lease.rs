@@ -193,7 +193,7 @@ impl LeaseTable {
     /// # Errors
     /// StaleHeartbeat for an old number or a replaced boot. Conflict if it omits targets that are unknown here.
     pub(crate) fn check_order(
-        &self,
+        &mut self,
         now: Instant,
         heartbeat: &Heartbeat,
         routing: &RoutingInfo,

@@ -30,6 +30,8 @@ const BOOTS_REMEMBERED: usize = 16;
 pub(super) struct Processes {
     /// The last ones, newest first by their first requests. This decides while the map names no holder.
     boots: VecDeque<BootId>,
+    /// The last one whose heartbeat was refused because it was replaced.
+    replaced: Option<BootId>,
     /// The last claim that went into the log, and when.
     proposed: Option<(Claim, Instant)>,
     /// The holder that a claim in the log replaces although it may still run, and until when it is refused.
@@ -118,7 +120,10 @@ impl LeaseTable {
         match claimed_node(claim, cluster).map(Node::holder) {
             None => ClaimReply::Postponed,
             Some(_) if cluster.level < HOLDERS_LEVEL => {
-                match self.has_successor(claim.node, claim.boot) && !self.has_just_begun(claim.node)
+                match self
+                    .processes
+                    .get(&claim.node)
+                    .is_some_and(|it| it.replaced == Some(claim.boot))
                 {
                     true => ClaimReply::Replaced,
                     false => ClaimReply::Postponed,
@@ -156,7 +161,7 @@ impl LeaseTable {
 
     /// Checks that no other process has the id of the sender, or is getting it.
     pub(super) fn check_holder(
-        &self,
+        &mut self,
         now: Instant,
         heartbeat: &Heartbeat,
         routing: &RoutingInfo,
@@ -168,6 +173,9 @@ impl LeaseTable {
             None if heartbeat.kind == NodeKind::Mgmtd || self.has_just_begun(node) => false,
             None => self.has_successor(node, boot) || has_lost_its_address(heartbeat, routing),
         };
+        if is_replaced {
+            self.processes.entry(node).or_default().replaced = Some(boot);
+        }
         // Its reports could let a target serve, and would then count for the data of the other process.
         let leaving = self.processes.get(&node).and_then(|it| it.leaving);
         let is_leaving = leaving.is_some_and(|(it, until)| it == holder && now < until);

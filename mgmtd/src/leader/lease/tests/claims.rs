@@ -179,6 +179,7 @@ async fn during_an_upgrade_a_new_leader_knows_a_replaced_node_by_its_address() {
         world.send(&heartbeat).unwrap_err().code,
         StatusCode::StaleHeartbeat
     );
+    assert_eq!(world.ask(&mut claimant(1, 1)), ClaimStep::End);
 }
 
 struct Process {
