@@ -87,8 +87,6 @@ fn every_planted_mistake_with_codes_is_found() {
 #[test]
 fn a_rebuild_reads_nine_shards_for_each_one_and_is_spread_over_the_nodes() {
     let cost = coded::rebuild(14).unwrap();
-    // Messages add a little, and shards that end with zeros are shorter.
-    let percent = 100 * cost.sent_bytes / cost.lost_bytes;
-    assert!((880..920).contains(&percent), "{cost:?}");
+    assert_eq!(cost.sent_bytes / cost.lost_bytes, 9, "{cost:?}");
     assert!(cost.senders == 13 && cost.receivers > 5, "{cost:?}");
 }

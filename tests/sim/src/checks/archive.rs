@@ -261,10 +261,14 @@ impl Archive {
 
     /// Returns the number of the new file.
     pub(crate) async fn create(&mut self, length: u64) -> Result<u64, Status> {
+        self.create_with(&content(&self.context.env, length)).await
+    }
+
+    pub(crate) async fn create_with(&mut self, bytes: &[u8]) -> Result<u64, Status> {
         self.next += 1;
-        let (path, bytes) = (path_of(self.next), content(&self.context.env, length));
+        let path = path_of(self.next);
         self.files.insert(path.clone(), Vec::new());
-        self.write(&path, 0, &bytes).await.map(|()| self.next)
+        self.write(&path, 0, bytes).await.map(|()| self.next)
     }
 
     pub(crate) async fn write(

@@ -383,11 +383,11 @@ pub fn rebuild(nodes: u32) -> Result<Rebuild, String> {
     let (groups, mut cost) = (default_count(nodes as usize, 11), Rebuild::default());
     let broken = with_groups(nodes, "8+3", groups, None, async |world, archive| {
         let (env, network) = (world.context.env.clone(), world.context.network.clone());
+        // Without zeros, because shards that end with them are shorter, and the traffic would depend on the seed.
+        let mut pattern = (1..=251_u8).cycle();
         for _ in 0..groups {
-            archive
-                .create(4 * 8 * u64::from(CHUNK_SIZE))
-                .await
-                .map_err(text)?;
+            let bytes = Vec::from_iter(pattern.by_ref().take(4 * 8 * CHUNK_SIZE as usize));
+            archive.create_with(&bytes).await.map_err(text)?;
         }
         archive.code_all().await.map_err(text)?;
         archive.until_coded(0).await?;
