@@ -21,7 +21,7 @@ use common::{
 };
 use fuse::{MountOptions, OptionError};
 
-use self::{holder::Holder, waiters::Waiter};
+use self::{holder::MountHolder, waiters::Waiter};
 use crate::{
     args::{MountArgs, UmountArgs},
     cluster,
@@ -73,7 +73,7 @@ pub(crate) async fn mount(env: &Env, args: MountArgs) -> anyhow::Result<()> {
     }
     if args.foreground {
         let cluster = std::path::absolute(cluster)?;
-        let mut holder = Holder::new(env, &args, &cluster)?;
+        let mut holder = MountHolder::new(env, &args, &cluster)?;
         return match &args.holders {
             Some(directory) => shared::run(env, &mut holder, directory, &cluster).await,
             None => holder.run(None).await.map(drop),

@@ -11,7 +11,7 @@ use meta::{
         dentry, directory_times,
         garbage::{Entry, Garbage},
         idempotency, inode, lock,
-        lock::Holder,
+        lock::LockHolder,
         server::counters::count_key,
         session, subdirectories, unreported, xattr,
     },
@@ -451,7 +451,7 @@ async fn setting_an_attribute_also_writes_the_inode() {
 async fn a_lock_reads_all_locks_of_the_file_and_an_unlock_its_own() {
     let world = World::new().await;
     let file = world.file(ROOT, "a").await.id;
-    let holder = Holder {
+    let holder = LockHolder {
         inode: file,
         client: ClientId(1),
         owner: LockOwner(5),

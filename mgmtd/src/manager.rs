@@ -42,7 +42,7 @@ use crate::{
         lease::{LeaseTable, LeaseTimes},
         view::View,
     },
-    raft::{Member, Peers, Term, leadership::Leadership, membership::Membership, not_leader},
+    raft::{Peers, RaftMember, Term, leadership::Leadership, membership::Membership, not_leader},
     state::{
         cluster::{Cluster, id_conflict, removed_conflict},
         command::{Action, Asked, Command, Outcome, Registration},
@@ -101,7 +101,7 @@ pub(crate) struct Manager {
     times: ManagerTimes,
     /// They begin as those in `times`, and can change.
     job_settings: Mutex<JobSettings>,
-    member: Arc<Member>,
+    member: Arc<RaftMember>,
     leadership: Leadership,
     peers: Arc<dyn Peers>,
     membership: Arc<Membership>,
@@ -159,7 +159,7 @@ impl Manager {
     pub(crate) fn new(
         env: &Env,
         times: ManagerTimes,
-        member: Arc<Member>,
+        member: Arc<RaftMember>,
         leadership: Leadership,
         peers: Arc<dyn Peers>,
         membership: Arc<Membership>,
@@ -285,7 +285,7 @@ impl Manager {
     /// Puts a command into the log.
     ///
     /// # Errors
-    /// As `Member::propose`, and Conflict if this leader is behind (RM2).
+    /// As `RaftMember::propose`, and Conflict if this leader is behind (RM2).
     pub(crate) async fn propose(
         &self,
         command: Command,

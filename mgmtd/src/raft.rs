@@ -98,7 +98,7 @@ pub enum RaftStartError {
 pub(crate) struct Term(pub(crate) u64);
 
 /// This process as a member of the group.
-pub(crate) struct Member {
+pub(crate) struct RaftMember {
     env: Env,
     id: NodeId,
     raft: Raft<TypeConfig>,
@@ -108,7 +108,7 @@ pub(crate) struct Member {
     history: Arc<Mutex<History>>,
 }
 
-impl Member {
+impl RaftMember {
     /// Opens the log in `dir` and joins the group that the log names. `initialize` creates a group.
     ///
     /// # Errors

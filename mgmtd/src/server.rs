@@ -39,7 +39,7 @@ use crate::{
     config::MgmtdConfig,
     manager::{Manager, ManagerTimes, bootstrap::Bootstrap, keeper},
     raft::{
-        Member, Peers, RaftStartError, leadership,
+        Peers, RaftMember, RaftStartError, leadership,
         leadership::Leadership,
         membership::{Membership, MembershipError},
     },
@@ -127,7 +127,7 @@ pub fn serve_on(
         );
         let peers: Arc<dyn Peers> = Arc::new(peers);
         let dir = membership.path();
-        let member = Member::start(&env, own, dir, peers.clone(), &config.raft).await?;
+        let member = RaftMember::start(&env, own, dir, peers.clone(), &config.raft).await?;
         let member = Arc::new(member);
         let times = ManagerTimes {
             leases: config.lease_times(),
@@ -222,7 +222,7 @@ struct Parts {
     env: Env,
     membership: Arc<Membership>,
     manager: Arc<Manager>,
-    member: Arc<Member>,
+    member: Arc<RaftMember>,
     peers: Arc<dyn Peers>,
     leadership: Leadership,
     shutdown: Shutdown,

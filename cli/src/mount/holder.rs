@@ -130,7 +130,7 @@ pub(super) struct Leading {
 }
 
 /// What outlives the serving processes.
-pub(super) struct Holder<'a> {
+pub(super) struct MountHolder<'a> {
     env: Env,
     args: &'a MountArgs,
     cluster: &'a Path,
@@ -152,7 +152,7 @@ pub(super) struct Holder<'a> {
     was_asked: bool,
 }
 
-impl<'a> Holder<'a> {
+impl<'a> MountHolder<'a> {
     pub(super) fn new(env: &Env, args: &'a MountArgs, cluster: &'a Path) -> anyhow::Result<Self> {
         descriptors::raise_limit();
         if let Some(file) = args.ready_file.as_ref().filter(|file| file.exists()) {

@@ -16,7 +16,7 @@ use rustix::io::Errno;
 use tokio::sync::mpsc;
 
 use super::{
-    holder::{Holder, Leading, Outcome},
+    holder::{Leading, MountHolder, Outcome},
     key, waiters,
 };
 use crate::{cluster, error, mount_table};
@@ -52,7 +52,7 @@ struct Standby<'a> {
 /// Serves the mount whenever it has the lock, until this process is asked to end or the mount has ended.
 pub(super) async fn run(
     env: &Env,
-    holder: &mut Holder<'_>,
+    holder: &mut MountHolder<'_>,
     directory: &Path,
     cluster: &Path,
 ) -> anyhow::Result<()> {

@@ -12,7 +12,7 @@ use types::{
 
 use crate::{
     context::Context,
-    tables::lock_table::{Holder, Unlocking},
+    tables::lock_table::{OwnerOnFile, Unlocking},
 };
 
 /// Everything that can be locked.
@@ -36,7 +36,7 @@ impl LockRequests {
     }
 
     /// Releases the lock that an append of a previous process has left, unless another append has taken it over.
-    pub(crate) async fn release_border(&self, holder: Holder) {
+    pub(crate) async fn release_border(&self, holder: OwnerOnFile) {
         if self.ctx.lock_table.begin_release(holder) {
             self.release(holder, ALL).await;
             self.ctx.lock_table.ended(holder);
@@ -44,7 +44,7 @@ impl LockRequests {
     }
 
     /// Repeated until it succeeds, because other clients wait for a lock that is not released until this client ends.
-    pub(crate) async fn release(&self, holder: Holder, change: LockChange) {
+    pub(crate) async fn release(&self, holder: OwnerOnFile, change: LockChange) {
         for _ in 0..RELEASES_MAX {
             let Err(status) = self
                 .change_lock(&Identity::of_client(), holder, change)
@@ -59,7 +59,7 @@ impl LockRequests {
     pub(crate) fn change_lock(
         &self,
         identity: &Identity,
-        holder: Holder,
+        holder: OwnerOnFile,
         change: LockChange,
     ) -> impl Future<Output = Result<(), Status>> {
         self.set_lock(identity, holder, change, false)
@@ -68,7 +68,7 @@ impl LockRequests {
     pub(crate) async fn set_lock(
         &self,
         identity: &Identity,
-        (inode, owner): Holder,
+        (inode, owner): OwnerOnFile,
         change: LockChange,
         is_last_attempt: bool,
     ) -> Result<(), Status> {

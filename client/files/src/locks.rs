@@ -28,7 +28,7 @@ use crate::{
     reports::Reports,
     tables::{
         handles::{FileHandle, HandleId},
-        lock_table::Holder,
+        lock_table::OwnerOnFile,
     },
     write::Writes,
 };
@@ -131,7 +131,7 @@ impl Locks {
     pub(crate) async fn until_ended(
         &self,
         handle: HandleId,
-        holder: Holder,
+        holder: OwnerOnFile,
         on_conflict: OnConflict<'_>,
     ) -> Result<(), Status> {
         let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
@@ -180,7 +180,7 @@ impl Locks {
         &self,
         id: HandleId,
         handle: &FileHandle,
-        (inode, owner): Holder,
+        (inode, owner): OwnerOnFile,
         lock: &FileLock,
         on_conflict: OnConflict<'_>,
     ) -> Result<(), Status> {
@@ -250,7 +250,7 @@ impl Locks {
     pub(crate) fn unlock_later(
         self: &Arc<Self>,
         handle: &Arc<FileHandle>,
-        holder: Holder,
+        holder: OwnerOnFile,
         change: LockChange,
     ) {
         let (this, handle) = (self.clone(), handle.clone());
@@ -267,7 +267,10 @@ impl Locks {
 
     /// Releases all locks that an owner may have on a file, because it has closed the file. If the first attempt fails,
     /// others follow in the background.
-    pub(crate) async fn release_locks_of(self: &Arc<Self>, holder: Holder) -> Result<(), Status> {
+    pub(crate) async fn release_locks_of(
+        self: &Arc<Self>,
+        holder: OwnerOnFile,
+    ) -> Result<(), Status> {
         if !self.ctx.lock_table.end(holder) {
             return Ok(());
         }
@@ -288,14 +291,14 @@ impl Locks {
     }
 
     /// Does the same in the background, once the data of the file is on the chains.
-    pub(crate) fn release_locks_when_written(self: &Arc<Self>, holder: Holder) {
+    pub(crate) fn release_locks_when_written(self: &Arc<Self>, holder: OwnerOnFile) {
         if self.ctx.lock_table.end(holder) {
             self.release_locks_later(vec![holder]);
         }
     }
 
     /// Releases all locks of these holders in the background. The lock table has marked them as ending.
-    pub(crate) fn release_locks_later(self: &Arc<Self>, holders: Vec<Holder>) {
+    pub(crate) fn release_locks_later(self: &Arc<Self>, holders: Vec<OwnerOnFile>) {
         for holder in holders {
             let this = self.clone();
             self.ctx.start_closing(holder.0, async move {
@@ -304,7 +307,7 @@ impl Locks {
         }
     }
 
-    async fn release_locks(&self, holder: Holder) {
+    async fn release_locks(&self, holder: OwnerOnFile) {
         let file = self.ctx.files.get(holder.0);
         if let Some(file) = &file {
             // What a previous process has written must be in the buffer.

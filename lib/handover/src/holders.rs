@@ -54,10 +54,10 @@ const BACKLOG: i32 = 16;
 
 /// This process as one of the holders. Its socket is removed when this is dropped.
 #[derive(Debug)]
-pub struct Holders(Arc<Member>);
+pub struct Holders(Arc<LocalHolder>);
 
 #[derive(Debug)]
-struct Member {
+struct LocalHolder {
     env: Env,
     directory: File,
     /// The name of its own socket.
@@ -76,12 +76,12 @@ pub struct Successor(OsString);
 /// The right to serve the mount, until it is dropped.
 #[derive(Debug)]
 pub struct Lead {
-    member: Arc<Member>,
+    member: Arc<LocalHolder>,
     /// `None` once it was given up. The mutex is held while the leader looks for holders.
     lock: Arc<Mutex<Option<File>>>,
 }
 
-impl Member {
+impl LocalHolder {
     /// The path of a socket must be short, and that of the directory may be long.
     fn path(&self, name: impl AsRef<Path>) -> PathBuf {
         Path::new("/proc/self/fd")
@@ -206,7 +206,7 @@ impl Holders {
     /// When the directory cannot be used.
     pub fn join(env: &Env, directory: &Path, kept: &Kept) -> io::Result<Self> {
         let stem = format!("{:016x}", env.random_u64());
-        let member = Arc::new(Member {
+        let member = Arc::new(LocalHolder {
             env: env.clone(),
             directory: private::make_directory(directory, private::OWNER_ONLY)?,
             name: format!("{stem}.{SUFFIX}").into(),
@@ -275,7 +275,7 @@ impl Holders {
     }
 }
 
-fn follow_all(member: &Member, socket: &OwnedFd) {
+fn follow_all(member: &LocalHolder, socket: &OwnedFd) {
     loop {
         match accept_with(socket, SocketFlags::CLOEXEC) {
             Ok(leader) => match member.follow(&Channel::from(leader)) {

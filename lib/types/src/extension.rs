@@ -96,7 +96,7 @@ impl Tag {
     pub const CODING: Self = Self::required(24);
     /// In a request to a metadata server: an earlier attempt of it may still be under way (protocol N2). It has no value.
     pub const REPEATED: Self = Self::optional(25);
-    /// In a node: its `Holder` (protocol M13).
+    /// In a node: its `NodeHolder` (protocol M13).
     pub const HOLDER: Self = Self::optional(26);
 
     /// All tags that this release knows, with their names in `docs/internals/format/extensions.md`.

@@ -24,7 +24,7 @@ use bytes::Bytes;
 use common::env::Env;
 use futures::future::BoxFuture;
 
-use self::round::{Member, Rounds};
+use self::round::{RoundMember, Rounds};
 pub use crate::batch::CommitRequest;
 use crate::{
     atomic::AtomicOp,
@@ -196,16 +196,16 @@ impl Kv for RemoteKv {
 }
 
 impl Backend for Lane {
-    type Snapshot = Member;
+    type Snapshot = RoundMember;
     const IS_REMOTE: bool = true;
 
-    fn snapshot(self: &Arc<Self>) -> Result<Member, KvError> {
-        Ok(Member::join(self))
+    fn snapshot(self: &Arc<Self>) -> Result<RoundMember, KvError> {
+        Ok(RoundMember::join(self))
     }
 
     async fn commit(
         &self,
-        member: Option<Member>,
+        member: Option<RoundMember>,
         request: CommitRequest,
     ) -> Result<CommitVersion, KvError> {
         let committed = match member {

@@ -35,7 +35,7 @@ use crate::{
         self,
         filesets::{
             fileset, past,
-            references::{self, Holder},
+            references::{self, ReferenceHolder},
             snapshot::{self, SnapshotId},
             tasks::{self, Lane, Task},
             trash,
@@ -225,7 +225,7 @@ impl Keeper {
         let due_ns = since_ns
             .saturating_add(u64::try_from(self.timing.delay.as_nanos()).unwrap_or(u64::MAX));
         let (namespace, until) = (&*self.namespace, self.namespace.env.now() + SLICE);
-        let (mut last, mut has_filled) = (Holder::present(InodeId(0)), false);
+        let (mut last, mut has_filled) = (ReferenceHolder::present(InodeId(0)), false);
         loop {
             let holders =
                 references::of_snapshot(&mut *namespace.kv.begin(), id.number, last, BATCH).await?;

@@ -24,7 +24,7 @@ use crate::{
     error::MetaError,
     metrics,
     service::{Namespace, duty},
-    store::{self, lock::Holder},
+    store::{self, lock::LockHolder},
 };
 
 /// How often sessions are compared with the manager's list of clients.
@@ -45,7 +45,7 @@ const CALL_TIME: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 enum SessionOrLocks {
     Session(FileSession),
-    Locks(Holder),
+    Locks(LockHolder),
 }
 
 impl SessionOrLocks {
@@ -132,7 +132,7 @@ impl SessionPruner {
         result
     }
 
-    async fn unlock(&self, holder: Holder) -> Result<(), MetaError> {
+    async fn unlock(&self, holder: LockHolder) -> Result<(), MetaError> {
         let namespace = &self.namespace;
         let deadline = namespace.env.now() + CALL_TIME;
         transact(&namespace.env, &namespace.kv, deadline, |txn| {
@@ -162,7 +162,7 @@ impl SessionPruner {
         let mut held = Vec::new();
         // Locks first: other clients wait for them, and releasing them needs no chains.
         self.scan(store::lock::range_of_all(), |key, _| {
-            held.push(SessionOrLocks::Locks(Holder::of(key)?));
+            held.push(SessionOrLocks::Locks(LockHolder::of(key)?));
             Ok(())
         })
         .await?;

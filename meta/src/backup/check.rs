@@ -15,7 +15,7 @@ use types::{
 };
 
 use super::references::{NamedLayer, References};
-use crate::store::{garbage::Garbage, limit, limit::Member, record, record::Record};
+use crate::store::{garbage::Garbage, limit, limit::LimitMember, record, record::Record};
 
 /// The most problems that are described. Further ones are only counted.
 const DESCRIBED_MAX: usize = 100;
@@ -232,7 +232,7 @@ impl Inodes {
         found.ok().and_then(|at| self.all.get(at))
     }
 
-    fn read_member(&mut self, inode: InodeId, member: &Member) {
+    fn read_member(&mut self, inode: InodeId, member: &LimitMember) {
         for id in LimitKind::ALL
             .into_iter()
             .filter_map(|kind| member.tops.get(kind))
@@ -314,7 +314,7 @@ impl Names {
                     name,
                     dentry,
                 }) => return self.read_name(directory, &name, dentry),
-                Ok(Record::Member(id, member)) => return inodes.read_member(id, &member),
+                Ok(Record::LimitMember(id, member)) => return inodes.read_member(id, &member),
                 Ok(Record::DirectoryTimes(id)) => (id, "the times of a directory", |known| {
                     known.kind == FileKind::Directory
                 }),

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use types::{id::InodeId, inode::Inode};
 
 use crate::store::{
-    filesets::{references::Holder, snapshot::Origin},
+    filesets::{references::ReferenceHolder, snapshot::Origin},
     record::Record,
 };
 
@@ -18,16 +18,16 @@ pub struct NamedLayer {
     pub is_top: bool,
     /// It has shards instead of replicas.
     pub is_coded: bool,
-    holders: BTreeSet<Holder>,
+    holders: BTreeSet<ReferenceHolder>,
 }
 
 /// What has been read so far.
 #[derive(Debug, Default)]
 pub(super) struct References {
     pub(super) layers: BTreeMap<InodeId, NamedLayer>,
-    to_layers: BTreeSet<(InodeId, Holder)>,
-    origins: BTreeSet<(u64, Holder)>,
-    to_snapshots: BTreeSet<(u64, Holder)>,
+    to_layers: BTreeSet<(InodeId, ReferenceHolder)>,
+    origins: BTreeSet<(u64, ReferenceHolder)>,
+    to_snapshots: BTreeSet<(u64, ReferenceHolder)>,
     snapshots: BTreeSet<u64>,
     /// The tops of the clones that have no name yet.
     pub(super) cloning: BTreeSet<InodeId>,
@@ -36,7 +36,9 @@ pub(super) struct References {
 impl References {
     pub(super) fn read(&mut self, record: &Record) {
         match record {
-            Record::Inode(inode) => self.read_inode(inode, Holder::present(inode.id), true),
+            Record::Inode(inode) => {
+                self.read_inode(inode, ReferenceHolder::present(inode.id), true)
+            }
             Record::Kept(inode, holder) => self.read_inode(inode, *holder, false),
             Record::LayerReference(layer, holder) => _ = self.to_layers.insert((*layer, *holder)),
             Record::SnapshotReference(number, holder) => {
@@ -48,7 +50,7 @@ impl References {
         }
     }
 
-    fn read_inode(&mut self, inode: &Inode, holder: Holder, is_present: bool) {
+    fn read_inode(&mut self, inode: &Inode, holder: ReferenceHolder, is_present: bool) {
         if let Some(layout) = inode.layout().filter(|_| inode.has_layers()) {
             let stack = inode.stack();
             for (id, layout) in stack.all(layout) {
@@ -98,7 +100,7 @@ impl References {
                 .is_some_and(|it| it.holders.contains(holder))
         };
         for (layer, holder) in self.to_layers.iter().filter(|(layer, holder)| {
-            !is_named(layer, holder) && *holder != Holder::merge(holder.inode)
+            !is_named(layer, holder) && *holder != ReferenceHolder::merge(holder.inode)
         }) {
             found.push((
                 holder.inode,

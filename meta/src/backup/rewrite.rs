@@ -14,7 +14,7 @@ use super::{
     losses::{Change, Changes},
     paths::Paths,
 };
-use crate::store::filesets::references::Holder;
+use crate::store::filesets::references::ReferenceHolder;
 use crate::store::{
     self,
     garbage::Garbage,
@@ -26,7 +26,7 @@ use crate::store::{
 pub(super) struct Rewriter {
     changes: BTreeMap<InodeId, Change>,
     /// The references that files do not need any more. Their keys follow those of the inodes.
-    cut_off: BTreeSet<(InodeId, Holder)>,
+    cut_off: BTreeSet<(InodeId, ReferenceHolder)>,
     paths: Paths,
     lacking: Vec<Vec<u8>>,
     changed: u64,
@@ -71,7 +71,7 @@ impl Rewriter {
                 self.paths.note(directory, &name, dentry, is_wanted);
                 txn.set(key, value);
             }
-            Ok(Record::Member(inode, old)) => {
+            Ok(Record::LimitMember(inode, old)) => {
                 txn.set(key, value);
                 if let Some(Change::Length { length, held }) = self.changes.get(&inode) {
                     let mut new = old.clone();
@@ -95,7 +95,7 @@ impl Rewriter {
             stack.cut(now);
             let cut_off = before.into_iter().filter(|layer| !stack.has(*layer));
             self.cut_off
-                .extend(cut_off.map(|layer| (layer, Holder::present(id))));
+                .extend(cut_off.map(|layer| (layer, ReferenceHolder::present(id))));
             // It is no longer than before.
             let _fits = inode.extensions.set(Tag::LAYERS, &stack).is_ok();
         }

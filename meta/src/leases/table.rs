@@ -20,7 +20,7 @@ use types::{
 };
 
 pub(crate) use self::holders::Granted;
-use self::holders::Holder;
+use self::holders::LeaseHolder;
 use super::{
     busy::Busy,
     earlier::Earlier,
@@ -136,7 +136,7 @@ pub(super) struct Table {
     terms: BTreeMap<TermId, Term>,
     /// The last term of each client.
     current: BTreeMap<ClientId, TermId>,
-    holders: HashMap<Fact, BTreeMap<TermId, Holder>>,
+    holders: HashMap<Fact, BTreeMap<TermId, LeaseHolder>>,
     held: usize,
     /// On a shared store: the leases on files whose holders have let their terms run out, and until when removals wait for these clients to
     /// ask another server (protocol LE5).
@@ -304,7 +304,7 @@ impl Table {
     pub(super) fn go_on(&mut self, term: TermId, inode: InodeId) {
         let holders = self.holders.get_mut(&Fact::Inode(inode).lease());
         if let Some(holder) = holders.and_then(|holders| holders.get_mut(&term)) {
-            *holder = Holder::default();
+            *holder = LeaseHolder::default();
         }
     }
 

@@ -15,7 +15,7 @@ use crate::{
     limiters::Growth,
     store::{
         self,
-        limit::{self, Counter, Member, Removal},
+        limit::{self, Counter, LimitMember, Removal},
     },
 };
 
@@ -76,8 +76,8 @@ async fn admit(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
     kind: LimitKind,
-    old: &Member,
-    new: &Member,
+    old: &LimitMember,
+    new: &LimitMember,
 ) -> Result<(), MetaError> {
     let id = new.tops.get(kind);
     let needed = match old.tops.get(kind) == id {
@@ -103,7 +103,7 @@ pub(super) async fn check_quota(
 pub(super) async fn touch(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
-    member: &mut Member,
+    member: &mut LimitMember,
 ) -> Result<(), MetaError> {
     if let Some(id) = member.tops.get(LimitKind::Cache)
         && member.turn_ns().is_some()
@@ -116,7 +116,12 @@ pub(super) async fn touch(
 }
 
 /// Makes an inode count for another quota or cache, or for none. Only one of its names is known to be there.
-pub(super) fn set_top(member: &mut Member, inode: &Inode, kind: LimitKind, top: Option<InodeId>) {
+pub(super) fn set_top(
+    member: &mut LimitMember,
+    inode: &Inode,
+    kind: LimitKind,
+    top: Option<InodeId>,
+) {
     if std::mem::replace(member.tops.top_mut(kind), top) == top {
         return;
     }
@@ -134,7 +139,7 @@ pub(super) fn set_top(member: &mut Member, inode: &Inode, kind: LimitKind, top: 
 async fn count_cached(
     txn: &mut dyn Transaction,
     inode: &Inode,
-    member: &mut Member,
+    member: &mut LimitMember,
 ) -> Result<(), MetaError> {
     let Some(id) = member.tops.get(LimitKind::Cache) else {
         return Ok(());
@@ -156,7 +161,7 @@ pub(super) async fn add_cached_name(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
     inode: &Inode,
-    member: &mut Member,
+    member: &mut LimitMember,
     Name { directory, name }: Name<'_>,
 ) -> Result<(), MetaError> {
     let name = (directory, name.to_vec());
@@ -173,7 +178,7 @@ pub(super) async fn add_cached_name(
 }
 
 /// Forgets a name that an inode had in its cache. With the last one, it stops counting for the cache.
-pub(super) fn forget_cached_name(member: &mut Member, inode: &Inode, name: Name<'_>) {
+pub(super) fn forget_cached_name(member: &mut LimitMember, inode: &Inode, name: Name<'_>) {
     let count = member.names.len();
     member.names.retain(|it| Name::new(it.0, &it.1) != name);
     if count > 0 && member.names.is_empty() {
@@ -185,8 +190,8 @@ pub(super) fn forget_cached_name(member: &mut Member, inode: &Inode, name: Name<
 pub(super) async fn save(
     txn: &mut dyn Transaction,
     inode: &mut Inode,
-    old: &Member,
-    new: &Member,
+    old: &LimitMember,
+    new: &LimitMember,
 ) -> Result<(), MetaError> {
     if old.is_counted() || new.is_counted() {
         limit::replace(txn, inode.id, old, new);
@@ -247,7 +252,7 @@ pub(super) async fn adopt(
     inode: &mut Inode,
     directory: &Inode,
 ) -> Result<(), MetaError> {
-    let mut new = Member::default();
+    let mut new = LimitMember::default();
     set_top(
         &mut new,
         inode,
@@ -256,7 +261,7 @@ pub(super) async fn adopt(
     );
     store::server::counters::count(txn, ctx.node, 1);
     store::inode::store(txn, inode);
-    save(txn, inode, &Member::default(), &new).await
+    save(txn, inode, &LimitMember::default(), &new).await
 }
 
 /// Notes that a directory gets a name in a cache. Returns whether the cache has lately removed one with the same path.
@@ -280,7 +285,7 @@ async fn name_directory(
 async fn linked(
     txn: &mut dyn Transaction,
     inode: &Inode,
-    member: &mut Member,
+    member: &mut LimitMember,
     quota: Option<InodeId>,
 ) -> Result<(), MetaError> {
     match (member.tops.quota, quota) {

@@ -32,7 +32,7 @@ use types::{
 use super::Namespace;
 use crate::{
     error::MetaError,
-    store::{self, lock::Holder},
+    store::{self, lock::LockHolder},
 };
 
 /// The longest time that a request waits. Clients repeat it.
@@ -149,7 +149,7 @@ impl Namespace {
     ) -> Result<bool, MetaError> {
         let until = (self.env.now() + MANAGER_WAIT).min(deadline);
         let waiter = self.lock_waits.enter(inode);
-        let manager = Holder {
+        let manager = LockHolder {
             inode,
             client,
             owner: MANAGER,

@@ -2,7 +2,7 @@
 //!
 //! - `LIMS` + top directory + kind -> `Limits`.
 //! - `LNUM` + top directory + kind + counter -> a number. Changes of counters conflict with no other change.
-//! - `MEMB` + inode id -> `Member`, for each inode that `is_counted`.
+//! - `MEMB` + inode id -> `LimitMember`, for each inode that `is_counted`.
 //! - `LRUS` + top directory + time of the last use + inode id -> nothing, for the files and whole directories that a cache may remove.
 //! - `LHLD` + top directory + inode id -> nothing, for each file of a quota for which its clients may hold more than they need.
 //! - `LEMP` + top directory + checksum of the path below it + name -> time and perhaps a whole directory, for each directory that a cache has removed lately.
@@ -99,7 +99,7 @@ pub type OwnedName = (InodeId, Vec<u8>);
 
 /// How an inode is counted. An inode that counts for nothing has the default value, which is not stored.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Member {
+pub struct LimitMember {
     /// What it counts for.
     pub tops: Tops,
     /// What `data_of` returns for the inode, or more, up to its length: version 1 of this record had the length.
@@ -125,7 +125,7 @@ pub struct Member {
     pub turnover: u64,
 }
 
-impl Versioned for Member {
+impl Versioned for LimitMember {
     const VERSION: u16 = 2;
 
     fn from_older(version: u16, body: &[u8]) -> Option<Result<Self, DecodeError>> {
@@ -147,7 +147,7 @@ impl Versioned for Member {
     }
 }
 
-impl Member {
+impl LimitMember {
     /// What the inode adds to the counters of this kind.
     pub fn amount(&self, kind: LimitKind) -> Amount {
         let bytes = match kind {
@@ -320,22 +320,25 @@ pub fn keys_of(tops: Tops) -> Vec<Vec<u8>> {
 }
 
 /// The record of an inode, by its id.
-pub async fn load_member(txn: &mut dyn Transaction, inode: InodeId) -> Result<Member, MetaError> {
+pub async fn load_member(
+    txn: &mut dyn Transaction,
+    inode: InodeId,
+) -> Result<LimitMember, MetaError> {
     let key = inode_key(MEMBER, inode);
     let value = txn.get(&key, ReadMode::Serializable).await?;
-    value.map_or(Ok(Member::default()), |value| decode(&key, &value))
+    value.map_or(Ok(LimitMember::default()), |value| decode(&key, &value))
 }
 
 /// The record of an inode. Reads nothing for an inode that is not counted.
-pub async fn member(txn: &mut dyn Transaction, inode: &Inode) -> Result<Member, MetaError> {
+pub async fn member(txn: &mut dyn Transaction, inode: &Inode) -> Result<LimitMember, MetaError> {
     match inode.is_counted() {
         true => load_member(txn, inode.id).await,
-        false => Ok(Member::default()),
+        false => Ok(LimitMember::default()),
     }
 }
 
 /// Changes the record of an inode from `old` to `new`, together with the counters and the order of uses.
-pub fn replace(txn: &mut dyn Transaction, inode: InodeId, old: &Member, new: &Member) {
+pub fn replace(txn: &mut dyn Transaction, inode: InodeId, old: &LimitMember, new: &LimitMember) {
     if old == new {
         return;
     }
@@ -388,7 +391,7 @@ pub(super) async fn forget(txn: &mut dyn Transaction, inode: &Inode) -> Result<(
     for id in own.into_iter().flatten().filter(|id| id.top == inode.id) {
         store(txn, id, None);
     }
-    replace(txn, inode.id, &old, &Member::default());
+    replace(txn, inode.id, &old, &LimitMember::default());
     clear_unused(txn, old.tops).await
 }
 
@@ -424,7 +427,7 @@ pub async fn held(
         .collect()
 }
 
-/// Up to `limit` inodes of a cache whose `Member::turn_ns` lies in a range, with these times. The oldest one comes first. Conflicts with
+/// Up to `limit` inodes of a cache whose `LimitMember::turn_ns` lies in a range, with these times. The oldest one comes first. Conflicts with
 /// nothing.
 pub async fn oldest(
     txn: &mut dyn Transaction,
@@ -456,7 +459,7 @@ pub fn clear_use(txn: &mut dyn Transaction, top: InodeId, used_ns: u64, inode: I
 }
 
 /// Puts an inode back into the order of uses after `clear_use`.
-pub fn restore_use(txn: &mut dyn Transaction, inode: InodeId, member: &Member) {
+pub fn restore_use(txn: &mut dyn Transaction, inode: InodeId, member: &LimitMember) {
     if let Some(key) = member.use_key(inode) {
         txn.set(&key, b"");
     }
@@ -469,7 +472,7 @@ pub struct CachedPath {
     /// one checksum, a rename fails once that could have succeeded.
     key: Vec<u8>,
     /// The outermost whole directory above it (protocol TR15).
-    pub whole: Option<(InodeId, Member)>,
+    pub whole: Option<(InodeId, LimitMember)>,
 }
 
 impl CachedPath {
@@ -565,7 +568,7 @@ mod tests {
     fn a_record_of_version_1_counts_as_it_did() {
         // Quota 5, cache 6, length 300, 400 bytes reserved, the name `a` in directory 7, used at 8, turnover 9.
         let first = b"\x01\x00\x01\x05\x01\x06\xac\x02\x90\x03\x01\x07\x01a\x08\x09";
-        let member: Member = codec::decode(first).unwrap();
+        let member: LimitMember = codec::decode(first).unwrap();
         assert_eq!(LimitKind::ALL.map(|it| member.amount(it).bytes), [400, 300]);
         assert_eq!(member.names, [(InodeId(7), b"a".to_vec())]);
         assert_eq!((member.turn_ns(), member.turnover), (Some(8), 9));

@@ -14,7 +14,7 @@ pub(super) const PREFIX: [u8; 4] = *b"LOCK";
 
 /// The owner of locks on a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Holder {
+pub struct LockHolder {
     /// The file.
     pub inode: InodeId,
     /// The client.
@@ -23,7 +23,7 @@ pub struct Holder {
     pub owner: LockOwner,
 }
 
-impl Holder {
+impl LockHolder {
     /// The key of its locks.
     pub fn key(&self) -> Vec<u8> {
         let mut key = inode_key(PREFIX, self.inode).to_vec();
@@ -58,7 +58,7 @@ pub fn range_of_all() -> KeyRange {
 }
 
 /// The locks of one holder.
-pub async fn load(txn: &mut dyn Transaction, holder: Holder) -> Result<OwnedLocks, MetaError> {
+pub async fn load(txn: &mut dyn Transaction, holder: LockHolder) -> Result<OwnedLocks, MetaError> {
     let key = holder.key();
     let value = txn.get(&key, ReadMode::Serializable).await?;
     value.map_or_else(|| Ok(OwnedLocks::default()), |value| decode(&key, &value))
@@ -75,7 +75,7 @@ pub async fn any(txn: &mut dyn Transaction, inode: InodeId) -> Result<bool, Meta
 }
 
 /// Stores the locks of a holder, and removes the key when there are none.
-pub fn store(txn: &mut dyn Transaction, holder: Holder, locks: &OwnedLocks) {
+pub fn store(txn: &mut dyn Transaction, holder: LockHolder, locks: &OwnedLocks) {
     match locks.ranges() {
         [] => txn.clear(&holder.key()),
         [..] => txn.set(&holder.key(), &codec::encode(locks)),
@@ -86,16 +86,16 @@ pub fn store(txn: &mut dyn Transaction, holder: Holder, locks: &OwnedLocks) {
 /// conflict with itself.
 pub async fn in_the_way(
     txn: &mut dyn Transaction,
-    holder: Holder,
+    holder: LockHolder,
     lock: &FileLock,
     mode: ReadMode,
-) -> Result<Option<(Holder, FileLock)>, MetaError> {
+) -> Result<Option<(LockHolder, FileLock)>, MetaError> {
     let mut left = Some(range(holder.inode));
     while let Some(range) = left {
         let page = txn.get_range(range.clone(), RangeOptions::default(), mode);
         let page = page.await?;
         for (key, value) in &page.items {
-            let other = Holder::of(key)?;
+            let other = LockHolder::of(key)?;
             let manages = other.owner == MANAGER || holder.owner == MANAGER;
             if other == holder || manages && other.client == holder.client {
                 continue;

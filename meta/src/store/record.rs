@@ -15,14 +15,14 @@ use super::{
     filesets::{self, cloning, past, references, snapshot, trash},
     garbage::{self, Entry},
     idempotency, inode, lacking,
-    limit::{self, Member},
+    limit::{self, LimitMember},
     lock, object, printable, protected,
     server::{counters, format, id_block, last_backup, leased, mark, process},
     session, split_inode_key, subdirectories, unreported, upload, xattr,
 };
 use crate::{
     error::MetaError,
-    store::filesets::{past::Saved, references::Holder, snapshot::SnapshotId},
+    store::filesets::{past::Saved, references::ReferenceHolder, snapshot::SnapshotId},
 };
 
 /// The decoded content of a record.
@@ -58,15 +58,15 @@ pub enum Record {
     /// One part of the number of inodes.
     Count(u64),
     /// How an inode counts for a quota or cache.
-    Member(InodeId, Member),
+    LimitMember(InodeId, LimitMember),
     /// A part of what a quota or cache contains.
     Used(LimitId, Amount),
     /// An inode in a snapshot or in the trash.
-    Kept(Box<Inode>, Holder),
+    Kept(Box<Inode>, ReferenceHolder),
     /// A reference to a layer.
-    LayerReference(InodeId, Holder),
+    LayerReference(InodeId, ReferenceHolder),
     /// A reference to the snapshot with this number.
-    SnapshotReference(u64, Holder),
+    SnapshotReference(u64, ReferenceHolder),
     /// A snapshot.
     Snapshot(SnapshotId),
     /// A full clone with this top is under way.
@@ -121,7 +121,7 @@ pub fn read(key: &[u8], value: &[u8]) -> Result<Record, MetaError> {
         garbage::PREFIX => Record::Garbage(garbage::read(key)?),
         data_set::PREFIX => Record::DataSet(Box::new(decode(key, value)?)),
         counters::INODE_COUNT => Record::Count(counters::number(key, value)?),
-        limit::MEMBER => Record::Member(inode()?, decode(key, value)?),
+        limit::MEMBER => Record::LimitMember(inode()?, decode(key, value)?),
         limit::COUNTER => {
             limit::read_counter(key, value).map(|(id, part)| Record::Used(id, part))?
         }
@@ -155,7 +155,7 @@ fn read_of_fileset(prefix: [u8; 4], key: &[u8], value: &[u8]) -> Result<Record, 
             let holder = if prefix == past::INODES {
                 saved.holder()?
             } else {
-                Holder::present(saved.inode.id)
+                ReferenceHolder::present(saved.inode.id)
             };
             Record::Kept(Box::new(saved.inode), holder)
         }

@@ -15,7 +15,7 @@ use types::{
     rpc::mgmtd::{EnlistManagerRequest, ManagersReply},
 };
 
-use crate::raft::{Member, Peer, Peers, membership::Membership};
+use crate::raft::{Peer, Peers, RaftMember, membership::Membership};
 
 /// How long another manager may take to answer.
 const ANSWER_TIME: Duration = Duration::from_secs(1);
@@ -26,7 +26,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(100);
 pub(crate) struct Bootstrap {
     pub(crate) env: Env,
     pub(crate) membership: Arc<Membership>,
-    pub(crate) member: Arc<Member>,
+    pub(crate) member: Arc<RaftMember>,
     pub(crate) peers: Arc<dyn Peers>,
     /// The addresses of all managers, with this one.
     pub(crate) members: BTreeMap<NodeId, String>,

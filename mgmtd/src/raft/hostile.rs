@@ -124,7 +124,7 @@ impl Peers for Made {
 
 struct Fixture {
     env: Env,
-    member: Member,
+    member: RaftMember,
     peers: Arc<Made>,
     hostile: Hostile,
     _dir: tempfile::TempDir,
@@ -145,7 +145,7 @@ impl Fixture {
             snapshot_entries: 16,
             ..RaftTimes::default()
         };
-        let started = Member::start(&env, OWN, dir.path(), peers.clone(), &times).await;
+        let started = RaftMember::start(&env, OWN, dir.path(), peers.clone(), &times).await;
         let member = started.unwrap();
         let addresses = (1..=3).map(|id| (NodeId(id), format!("m:{id}")));
         let addresses: BTreeMap<NodeId, String> = addresses.collect();

@@ -19,7 +19,7 @@ use common::{
 };
 use tokio::sync::watch;
 
-use super::{Member, Term};
+use super::{RaftMember, Term};
 
 /// The pause after a question that was not confirmed.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
@@ -85,7 +85,7 @@ impl Leadership {
 /// Asks for confirmation while this member believes that it leads, until shutdown.
 pub(crate) async fn keep(
     env: Env,
-    member: Arc<Member>,
+    member: Arc<RaftMember>,
     leadership: Leadership,
     mut shutdown: ShutdownSignal,
 ) {

@@ -18,7 +18,7 @@ use types::{
     status::{Status, StatusCode},
 };
 
-use super::{Member, TypeConfig, network::stopped, not_leader};
+use super::{RaftMember, TypeConfig, network::stopped, not_leader};
 
 type Changed =
     Result<ClientWriteResponse<TypeConfig>, RaftError<u64, ClientWriteError<u64, BasicNode>>>;
@@ -55,7 +55,7 @@ fn node_id(raw: u64) -> Option<NodeId> {
     u32::try_from(raw).ok().map(NodeId)
 }
 
-impl Member {
+impl RaftMember {
     /// Returns the members that this member knows.
     pub(crate) fn members(&self) -> Members {
         let metrics = self.raft.metrics();

@@ -26,7 +26,7 @@ const STEPS_PER_ROUND: u32 = 100;
 /// The network between the members. Messages from the first to the second member of a cut pair are lost.
 #[derive(Default)]
 struct Wires {
-    members: Mutex<BTreeMap<NodeId, Arc<Member>>>,
+    members: Mutex<BTreeMap<NodeId, Arc<RaftMember>>>,
     cut: Mutex<BTreeSet<(NodeId, NodeId)>>,
 }
 
@@ -94,7 +94,7 @@ impl Peers for Wired {
 }
 
 struct Running {
-    member: Arc<Member>,
+    member: Arc<RaftMember>,
     leadership: Leadership,
     _dir: TempDir,
 }
@@ -110,7 +110,7 @@ async fn start(env: &Env, id: NodeId, wires: &Arc<Wires>, shutdown: ShutdownSign
         snapshot_entries: 16,
         ..RaftTimes::default()
     };
-    let member = Member::start(env, id, dir.path(), peers, &times)
+    let member = RaftMember::start(env, id, dir.path(), peers, &times)
         .await
         .unwrap();
     let member = Arc::new(member);

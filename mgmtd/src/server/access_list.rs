@@ -23,7 +23,7 @@ use types::{
 };
 
 use crate::{
-    raft::{Member, Peer, Peers},
+    raft::{Peer, Peers, RaftMember},
     state::{access::manager_entry, cluster::Cluster},
 };
 
@@ -40,7 +40,7 @@ pub(crate) struct AccessList {
     pub(crate) first: Principals,
     /// The addresses of managers in the configuration.
     pub(crate) configured: BTreeMap<NodeId, String>,
-    pub(crate) member: Arc<Member>,
+    pub(crate) member: Arc<RaftMember>,
     pub(crate) peers: Arc<dyn Peers>,
     pub(crate) keys: KeyStore,
     /// See `Heartbeats`.

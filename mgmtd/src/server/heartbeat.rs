@@ -15,7 +15,7 @@ use types::{
 
 use crate::{
     manager::Manager,
-    raft::{Member, Peer, Peers, Term},
+    raft::{Peer, Peers, RaftMember, Term},
 };
 
 /// The timeout of one heartbeat. When it is over, the next one is due.
@@ -25,7 +25,7 @@ const LIMIT: Duration = Duration::from_millis(500);
 pub(crate) struct Heartbeats {
     pub(crate) env: Env,
     pub(crate) manager: Arc<Manager>,
-    pub(crate) member: Arc<Member>,
+    pub(crate) member: Arc<RaftMember>,
     pub(crate) peers: Arc<dyn Peers>,
     /// The term in which this manager leads.
     pub(crate) terms: watch::Receiver<Option<Term>>,

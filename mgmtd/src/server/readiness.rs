@@ -8,7 +8,7 @@ use types::id::NodeId;
 use crate::{
     manager::Manager,
     metrics,
-    raft::{Member, Members, leadership::Leadership},
+    raft::{Members, RaftMember, leadership::Leadership},
 };
 
 /// How often readiness and metrics are updated when nothing changes.
@@ -18,7 +18,7 @@ const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) async fn update(
     env: Env,
     manager: Arc<Manager>,
-    member: Arc<Member>,
+    member: Arc<RaftMember>,
     leadership: Leadership,
     readiness: Readiness,
     mut shutdown: ShutdownSignal,
@@ -50,7 +50,7 @@ pub(crate) async fn update(
 }
 
 /// Returns why this manager cannot serve yet.
-fn obstacle(manager: &Manager, member: &Member, leads: bool) -> Option<String> {
+fn obstacle(manager: &Manager, member: &RaftMember, leads: bool) -> Option<String> {
     if let Some(failure) = member.failure() {
         return Some(format!("stopped: {failure}"));
     }

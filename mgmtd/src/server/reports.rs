@@ -28,7 +28,7 @@ use types::{
     user::Identity,
 };
 
-use crate::{leader::events::Events, manager::Manager, raft::Member};
+use crate::{leader::events::Events, manager::Manager, raft::RaftMember};
 
 /// The file in the data directory.
 const EVENTS_FILE: &str = "EVENTS";
@@ -37,7 +37,7 @@ const EVENTS_FILE: &str = "EVENTS";
 pub(super) struct ToLeader {
     env: Env,
     manager: Arc<Manager>,
-    member: Arc<Member>,
+    member: Arc<RaftMember>,
     endpoint: Endpoint,
     caller: Caller,
     dir: PathBuf,
@@ -50,7 +50,7 @@ impl ToLeader {
     pub(super) fn new(
         env: &Env,
         manager: &Arc<Manager>,
-        member: &Arc<Member>,
+        member: &Arc<RaftMember>,
         endpoint: &Endpoint,
         dir: PathBuf,
     ) -> Self {

@@ -33,7 +33,7 @@ use types::{
 use super::audit;
 use crate::{
     manager::{Manager, Paced, check_node, check_sender},
-    raft::{Member, Peer, Peers, RaftMethod, membership::Membership},
+    raft::{Peer, Peers, RaftMember, RaftMethod, membership::Membership},
     state::command::Asked,
 };
 
@@ -52,7 +52,7 @@ macro_rules! raft_methods {
         }
     )*
 
-        fn raft_routes(member: &Arc<Member>, membership: &Arc<Membership>) -> Router {
+        fn raft_routes(member: &Arc<RaftMember>, membership: &Arc<Membership>) -> Router {
             let router = Router::new();
             $(
                 let answering = (member.clone(), membership.clone());
@@ -78,7 +78,7 @@ raft_methods! {
 /// Routes all requests to this manager.
 pub(crate) fn routes(
     manager: &Arc<Manager>,
-    member: &Arc<Member>,
+    member: &Arc<RaftMember>,
     membership: &Arc<Membership>,
 ) -> Router {
     state_routes(manager)

@@ -6,7 +6,7 @@
 use types::{
     access::Admission,
     chain::{Chain, ChainTarget},
-    claim::{Claim, Holder},
+    claim::{Claim, NodeHolder},
     code::{Code, Group},
     extension::{Extensions, Tag},
     id::{ChainId, ChainTableId, ClusterId, NamespaceId, NodeId, TargetId},
@@ -143,7 +143,7 @@ fn grant(cluster: &mut Cluster, claim: &Claim, needs_failure: bool, since: Routi
             && (!needs_failure || node.status == NodeStatus::Failed)
             && node
                 .extensions
-                .set(Tag::HOLDER, &Holder { boot, lock, since })
+                .set(Tag::HOLDER, &NodeHolder { boot, lock, since })
                 .is_ok()
     })
 }

@@ -22,7 +22,7 @@ use types::{
     version::ChunkVersion,
 };
 
-use super::{repair, shards::Member};
+use super::{repair, shards::GroupMember};
 use crate::{
     metrics,
     node::{Damage, Node},
@@ -57,7 +57,7 @@ pub(crate) async fn run(
     mut end: ShutdownSignal,
 ) {
     let mut views = target.subscribe();
-    let member = Member {
+    let member = GroupMember {
         node: &node,
         group,
         chain: target.chain,
@@ -99,7 +99,7 @@ pub(crate) async fn run(
 
 /// The work for one view of the target.
 struct Pass<'a> {
-    member: Member<'a>,
+    member: GroupMember<'a>,
     target: &'a Target,
     view: &'a View,
 }

@@ -26,7 +26,7 @@ use types::{
     version::ChunkVersion,
 };
 
-use super::shards::{self, Member};
+use super::shards::{self, GroupMember};
 use crate::{
     metrics,
     node::{Damage, Node},
@@ -146,7 +146,7 @@ async fn try_once(node: &Node, target: &Target, chunk: ChunkId) -> Result<(), St
             Err(status) => last = status,
         }
     }
-    let Some(member) = Member::of(node, &view.chain) else {
+    let Some(member) = GroupMember::of(node, &view.chain) else {
         return Err(last);
     };
     // The checksum shows whether the result is right.
@@ -176,7 +176,7 @@ async fn is_inconsistent(node: &Node, target: &Target, chunk: ChunkId) -> bool {
         .ok()
         .and_then(|engine| engine.get(target.key(chunk)).ok()?);
     let Some((member, meta)) =
-        Member::of(node, &target.view().chain).zip(meta.filter(|it| it.exists))
+        GroupMember::of(node, &target.view().chain).zip(meta.filter(|it| it.exists))
     else {
         return false;
     };

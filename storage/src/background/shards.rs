@@ -90,7 +90,7 @@ pub(super) async fn read(
 
 /// A member of a group.
 #[derive(Clone, Copy)]
-pub(super) struct Member<'a> {
+pub(super) struct GroupMember<'a> {
     pub(super) node: &'a Node,
     pub(super) group: Group,
     pub(super) chain: ChainId,
@@ -99,7 +99,7 @@ pub(super) struct Member<'a> {
 /// The stripes that enough of the other members have, each with the length of its longest shard, and where the next page begins.
 pub(super) type Stripes = (Vec<(ChunkId, u32)>, Option<ChunkId>);
 
-impl<'a> Member<'a> {
+impl<'a> GroupMember<'a> {
     /// `None` for a chain with replicas.
     pub(super) fn of(node: &'a Node, chain: &Chain) -> Option<Self> {
         Some(Self {

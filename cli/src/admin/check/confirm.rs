@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use client::{Client, Layers};
-use meta::{backup::check::Subject, store::filesets::references::Holder};
+use meta::{backup::check::Subject, store::filesets::references::ReferenceHolder};
 use types::{
     chunk::ChunkId,
     code::Coding,
@@ -101,7 +101,7 @@ pub(super) async fn check(
 }
 
 /// A chunk has the id of its layer. Its finding gets a file with that layer instead, if possible a present one.
-fn name_files(layered: &BTreeMap<Holder, Layered>, report: &mut Report) {
+fn name_files(layered: &BTreeMap<ReferenceHolder, Layered>, report: &mut Report) {
     let is_of_chunk =
         |it: &&mut Problem| matches!(it.kind, Kind::DamagedChunk | Kind::ReplicasDiffer);
     for problem in report.problems.iter_mut().filter(is_of_chunk) {
@@ -222,11 +222,11 @@ async fn of_files(
 /// The same for the files with layers. Returns the suspects in snapshots and in the trash.
 async fn of_layered(
     client: &Client,
-    layered: &BTreeMap<Holder, Layered>,
+    layered: &BTreeMap<ReferenceHolder, Layered>,
     layers: &BTreeMap<InodeId, File>,
     found: &Found,
     report: &mut Report,
-) -> Result<Vec<Holder>, Status> {
+) -> Result<Vec<ReferenceHolder>, Status> {
     let (map, mut short) = (client.routing.current(), Vec::new());
     for (holder, file) in layered {
         if !file
@@ -307,11 +307,11 @@ async fn of_coded(
 }
 
 /// Those of these suspects that were the same before and after their chunks were listed.
-fn of_kept(short: &[Holder], first: &Scan, second: &Scan) -> Vec<Problem> {
+fn of_kept(short: &[ReferenceHolder], first: &Scan, second: &Scan) -> Vec<Problem> {
     let lasting = short
         .iter()
         .filter(|it| first.layered.get(it) == second.layered.get(it));
-    let problem = |holder: &Holder| {
+    let problem = |holder: &ReferenceHolder| {
         let holding = if holder.copy == 0 {
             "the trash"
         } else {

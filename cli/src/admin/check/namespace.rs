@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Context as _;
 use client::Client;
-use meta::store::filesets::references::Holder;
+use meta::store::filesets::references::ReferenceHolder;
 use meta::{
     backup::{
         check::{Inodes, Problems},
@@ -70,7 +70,7 @@ pub(super) struct Scan {
     pub(super) began_ns: u64,
     /// The ordinary files and the layers, by the ids of their chunks.
     pub(super) files: BTreeMap<InodeId, File>,
-    pub(super) layered: BTreeMap<Holder, Layered>,
+    pub(super) layered: BTreeMap<ReferenceHolder, Layered>,
     /// The inodes and layers whose chunks are about to be removed, or are being written by a merge.
     pub(super) garbage: BTreeSet<InodeId>,
     /// The files without a name that are open, with their sizes and clients.
@@ -94,7 +94,7 @@ impl Scan {
             match record::read(key, value) {
                 Ok(Record::Inode(inode)) => {
                     match inode.has_layers() {
-                        true => scan.note_layers(&inode, Holder::present(inode.id), true),
+                        true => scan.note_layers(&inode, ReferenceHolder::present(inode.id), true),
                         false => scan
                             .files
                             .extend(File::of(&inode).map(|file| (inode.id, file))),
@@ -155,7 +155,7 @@ impl Scan {
             .chain(layered.map(|(holder, _)| holder.inode))
     }
 
-    fn note_layers(&mut self, inode: &Inode, holder: Holder, is_present: bool) {
+    fn note_layers(&mut self, inode: &Inode, holder: ReferenceHolder, is_present: bool) {
         let (Some(File { layout, data, .. }), stack) = (File::of(inode), inode.stack()) else {
             return;
         };

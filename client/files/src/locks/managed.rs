@@ -18,7 +18,7 @@ use crate::{
     operation,
     tables::{
         handles::{FileHandle, HandleId},
-        lock_table::{Holder, LocalLock, Return, Right, Wanted},
+        lock_table::{LocalLock, OwnerOnFile, Return, Right, Wanted},
         open_file::OpenFile,
     },
     write::settling::REPORT_PAUSE_MAX,
@@ -40,7 +40,7 @@ impl Locks {
         self: &Arc<Self>,
         id: HandleId,
         handle: &FileHandle,
-        holder: Holder,
+        holder: OwnerOnFile,
         lock: FileLock,
         on_conflict: OnConflict<'_>,
     ) -> Result<bool, Status> {

@@ -22,7 +22,7 @@ use self::{managed::Managed, unanswered::Unanswered};
 use super::handles::HandleId;
 
 /// An owner of locks on a file.
-pub(crate) type Holder = (InodeId, LockOwner);
+pub(crate) type OwnerOnFile = (InodeId, LockOwner);
 
 /// See the module documentation.
 #[derive(Debug, Default)]
@@ -36,7 +36,7 @@ pub(crate) struct LockTable {
 struct Table {
     handover: Handover,
     /// An entry of a holder that has no locks is harmless.
-    holders: BTreeMap<Holder, HeldLocks>,
+    holders: BTreeMap<OwnerOnFile, HeldLocks>,
     /// The files whose locks this client manages by itself (`managed`).
     managed: BTreeMap<InodeId, Managed>,
     /// When another client has last used locks of these files, so that the server manages them.
@@ -47,9 +47,9 @@ struct Table {
     requests: u64,
     /// Holders whose locks are being released. The kernel uses the number of an owner again, possibly at once for the
     /// next open file.
-    ending: BTreeMap<Holder, HandoverRecord>,
+    ending: BTreeMap<OwnerOnFile, HandoverRecord>,
     /// Those of them that `take_ending` must not return any more.
-    releasing: BTreeSet<Holder>,
+    releasing: BTreeSet<OwnerOnFile>,
     /// How many of them have ended.
     ended: u64,
 }
@@ -66,7 +66,7 @@ pub(crate) struct Right {
 /// The locks of a holder as the next process finds them.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct LocksRecord {
-    holder: Holder,
+    holder: OwnerOnFile,
     handles: Vec<HandleId>,
     held: Held,
     is_stored: bool,
@@ -113,7 +113,7 @@ impl HeldLocks {
     }
 
     /// Keeps the locks for the next process.
-    fn keep(&mut self, handover: &Handover, holder: Holder) {
+    fn keep(&mut self, handover: &Handover, holder: OwnerOnFile) {
         if handover.is_kept() {
             let locks = LocksRecord {
                 holder,
@@ -175,15 +175,15 @@ impl LockTable {
         &self,
         is_open: impl Fn(HandleId) -> bool,
         is_used: impl Fn(InodeId) -> bool,
-    ) -> Vec<Holder> {
+    ) -> Vec<OwnerOnFile> {
         let table = &mut *self.table.lock();
         let is_over = |held: &HeldLocks| {
             held.kept.get(LocksRecord::IS_ENDING)
                 || !held.handles.iter().any(|handle| is_open(*handle))
         };
         let left = table.holders.iter().filter(|(_, held)| is_over(held));
-        let left: Vec<Holder> = left.map(|(holder, _)| *holder).collect();
-        let mut left: Vec<Holder> = left
+        let left: Vec<OwnerOnFile> = left.map(|(holder, _)| *holder).collect();
+        let mut left: Vec<OwnerOnFile> = left
             .into_iter()
             .filter(|holder| table.end(*holder))
             .collect();
@@ -200,7 +200,7 @@ impl LockTable {
 
     /// Keeps a lock that this client takes for itself, so that the next process releases it. The lock counts until the result is
     /// dropped.
-    pub(crate) fn keep_own(&self, holder: Holder) -> HandoverRecord {
+    pub(crate) fn keep_own(&self, holder: OwnerOnFile) -> HandoverRecord {
         let locks = LocksRecord {
             holder,
             handles: Vec::new(),
@@ -215,7 +215,7 @@ impl LockTable {
     /// client decides about the lock.
     pub(crate) fn request(
         &self,
-        holder: Holder,
+        holder: OwnerOnFile,
         handle: HandleId,
         lock: FileLock,
         losses: u64,
@@ -233,7 +233,7 @@ impl LockTable {
     /// Notes that the server has given a lock to a holder, which may have closed another handle of the file since its request.
     pub(crate) fn taken(
         &self,
-        holder: Holder,
+        holder: OwnerOnFile,
         handle: HandleId,
         request: LockRequest,
         losses: u64,
@@ -247,7 +247,7 @@ impl LockTable {
     }
 
     /// Notes that the server has refused a lock.
-    pub(crate) fn refused(&self, holder: Holder, request: LockRequest) {
+    pub(crate) fn refused(&self, holder: OwnerOnFile, request: LockRequest) {
         let table = &mut *self.table.lock();
         if let Some(held) = table.holders.get_mut(&holder) {
             held.unanswered.end(request);
@@ -257,7 +257,7 @@ impl LockTable {
     }
 
     /// Notes that a holder has released its locks from one byte to another.
-    pub(crate) fn released(&self, holder: Holder, first: u64, last: u64) {
+    pub(crate) fn released(&self, holder: OwnerOnFile, first: u64, last: u64) {
         let table = &mut *self.table.lock();
         if let Some(held) = table.holders.get_mut(&holder) {
             held.held.locks.unlock(first, last);
@@ -289,21 +289,21 @@ impl LockTable {
     }
 
     /// Whether the server may know locks of this holder, or soon does.
-    pub(crate) fn has_stored(&self, holder: Holder) -> bool {
+    pub(crate) fn has_stored(&self, holder: OwnerOnFile) -> bool {
         let table = self.table.lock();
         let held = table.holders.get(&holder);
         held.is_some_and(|held| held.is_stored || table.is_returning(holder.0))
     }
 
     /// The number of the holder's last request; `None` if it has no locks.
-    pub(crate) fn last_request(&self, holder: Holder) -> Option<u64> {
+    pub(crate) fn last_request(&self, holder: OwnerOnFile) -> Option<u64> {
         let table = self.table.lock();
         table.holders.get(&holder).map(|held| held.last_request)
     }
 
     /// Notes that a holder has closed the file. Returns true if it may have locks: then the caller releases them and
     /// calls `ended`.
-    pub(crate) fn end(&self, holder: Holder) -> bool {
+    pub(crate) fn end(&self, holder: OwnerOnFile) -> bool {
         let must_release = self.table.lock().end(holder);
         self.released.notify_waiters();
         must_release
@@ -311,7 +311,7 @@ impl LockTable {
 
     /// Notes that a handle is closed. Returns the holders that locked through no other handle: the caller releases
     /// their locks.
-    pub(crate) fn end_handle(&self, handle: HandleId) -> Vec<Holder> {
+    pub(crate) fn end_handle(&self, handle: HandleId) -> Vec<OwnerOnFile> {
         let table = &mut *self.table.lock();
         let mut left = Vec::new();
         for (holder, held) in &mut table.holders {
@@ -329,10 +329,10 @@ impl LockTable {
     }
 
     /// Returns all holders, at the end of the file system: the caller releases their locks.
-    pub(crate) fn end_all(&self) -> Vec<Holder> {
+    pub(crate) fn end_all(&self) -> Vec<OwnerOnFile> {
         let table = &mut *self.table.lock();
-        let holders: Vec<Holder> = table.holders.keys().copied().collect();
-        let mut left: Vec<Holder> = holders
+        let holders: Vec<OwnerOnFile> = table.holders.keys().copied().collect();
+        let mut left: Vec<OwnerOnFile> = holders
             .into_iter()
             .filter(|holder| table.end(*holder))
             .collect();
@@ -346,7 +346,7 @@ impl LockTable {
     }
 
     /// The locks of a holder are released.
-    pub(crate) fn ended(&self, holder: Holder) {
+    pub(crate) fn ended(&self, holder: OwnerOnFile) {
         let table = &mut *self.table.lock();
         table.ending.remove(&holder);
         table.releasing.remove(&holder);
@@ -363,7 +363,7 @@ impl LockTable {
 
     /// Takes over the locks of this holder that are still to be released, with the duty to release them. Returns nothing if there are
     /// none, or if their release has begun.
-    pub(crate) fn take_ending(&self, holder: Holder) -> Option<HandoverRecord> {
+    pub(crate) fn take_ending(&self, holder: OwnerOnFile) -> Option<HandoverRecord> {
         let table = &mut *self.table.lock();
         match table.releasing.contains(&holder) {
             true => None,
@@ -373,20 +373,20 @@ impl LockTable {
 
     /// Notes that the locks of this holder are being released, and that `take_ending` cannot return them any more. Returns false if that has
     /// happened already. The caller releases them and calls `ended`.
-    pub(crate) fn begin_release(&self, holder: Holder) -> bool {
+    pub(crate) fn begin_release(&self, holder: OwnerOnFile) -> bool {
         let table = &mut *self.table.lock();
         table.ending.contains_key(&holder) && table.releasing.insert(holder)
     }
 
     /// Whether older locks of this holder are still being released.
-    pub(crate) fn is_ending(&self, holder: Holder) -> bool {
+    pub(crate) fn is_ending(&self, holder: OwnerOnFile) -> bool {
         self.table.lock().ending.contains_key(&holder)
     }
 }
 
 impl Table {
     /// Returns whether the caller has to release the locks of a holder. The next process finds them until they are released.
-    fn end(&mut self, holder: Holder) -> bool {
+    fn end(&mut self, holder: OwnerOnFile) -> bool {
         let Some(held) = self.holders.remove(&holder) else {
             return false;
         };
@@ -404,7 +404,7 @@ impl Table {
         holders.map(|(_, held)| &held.held)
     }
 
-    fn holders_of(&self, inode: InodeId) -> impl Iterator<Item = (&Holder, &HeldLocks)> {
+    fn holders_of(&self, inode: InodeId) -> impl Iterator<Item = (&OwnerOnFile, &HeldLocks)> {
         let all = (inode, LockOwner(0))..=(inode, LockOwner(u64::MAX));
         self.holders.range(all)
     }
@@ -412,7 +412,7 @@ impl Table {
     /// Lets `add` add a lock or a request to a holder.
     fn change<T>(
         &mut self,
-        holder: Holder,
+        holder: OwnerOnFile,
         handle: HandleId,
         losses: u64,
         add: impl FnOnce(&mut HeldLocks) -> T,

@@ -18,7 +18,7 @@ use types::{
 
 use crate::{
     lock_requests::{BORDER_OWNER, LockRequests},
-    tables::{lock_table::Holder, open_file::OpenFile},
+    tables::{lock_table::OwnerOnFile, open_file::OpenFile},
 };
 
 /// The byte that is locked.
@@ -95,7 +95,7 @@ impl<'a> Border<'a> {
         }
     }
 
-    fn holder(&self) -> Holder {
+    fn holder(&self) -> OwnerOnFile {
         (self.file.inode, BORDER_OWNER)
     }
 }

@@ -10,7 +10,7 @@ use crate::{
 
 /// The process whose heartbeats count for a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Holder {
+pub struct NodeHolder {
     /// The process.
     pub boot: BootId,
     /// The lock that it has until it ends.
@@ -32,7 +32,7 @@ pub struct Claim {
     pub boot: BootId,
     /// The lock that it has.
     pub lock: DirectoryLockId,
-    /// `Holder::since` of the present holder. A dead process cannot name a later one, so its late claim does nothing.
+    /// `NodeHolder::since` of the present holder. A dead process cannot name a later one, so its late claim does nothing.
     pub replaces: Option<RoutingVersion>,
 }
 
@@ -46,7 +46,7 @@ pub enum ClaimReply {
     /// The claim has not named the present holder, or another process may still serve.
     Taken {
         /// The present holder.
-        holder: Option<Holder>,
+        holder: Option<NodeHolder>,
         /// The last heartbeat of the node that this leader has accepted, unless it was of the caller.
         heard: Option<HeartbeatNumber>,
     },

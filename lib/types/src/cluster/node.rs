@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    claim::Holder,
+    claim::NodeHolder,
     extension::{Extensions, Tag, TooNew},
     id::NodeId,
     key::without_key,
@@ -76,7 +76,7 @@ impl Node {
     }
 
     /// The process that holds its id, if one has claimed it.
-    pub fn holder(&self) -> Option<Holder> {
+    pub fn holder(&self) -> Option<NodeHolder> {
         self.extensions.get(Tag::HOLDER).ok().flatten()
     }
 

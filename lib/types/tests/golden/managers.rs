@@ -1,7 +1,7 @@
 //! The map, and the messages of the managers.
 
 use types::{
-    claim::{Claim, ClaimReply, Holder},
+    claim::{Claim, ClaimReply, NodeHolder},
     extension::Extensions,
     id::DirectoryLockId,
     job::Goal,
@@ -84,7 +84,7 @@ fn claims() {
     };
     on_the_wire(&claim, "0107020103040105");
     let taken = ClaimReply::Taken {
-        holder: Some(Holder { boot, lock, since }),
+        holder: Some(NodeHolder { boot, lock, since }),
         heard: Some(HeartbeatNumber(6)),
     };
     on_the_wire(

@@ -95,7 +95,7 @@ impl fmt::Debug for Round {
 }
 
 /// A transaction in a round.
-pub(super) struct Member {
+pub(super) struct RoundMember {
     round: Arc<Round>,
     /// The shared commit waits for this transaction.
     is_awaited: bool,
@@ -103,7 +103,7 @@ pub(super) struct Member {
     is_batch: bool,
 }
 
-impl Member {
+impl RoundMember {
     /// Joins the round that has not begun yet, or makes one.
     pub(super) fn join(lane: &Arc<Lane>) -> Self {
         let mut latest = lane.rounds.latest.lock();
@@ -186,7 +186,7 @@ impl Member {
     }
 }
 
-impl Drop for Member {
+impl Drop for RoundMember {
     fn drop(&mut self) {
         if self.is_awaited {
             self.round.commits.leave();
@@ -208,7 +208,7 @@ impl Drop for Member {
     }
 }
 
-impl Snapshot for Member {
+impl Snapshot for RoundMember {
     async fn version(&self) -> Result<CommitVersion, KvError> {
         Ok(self.read_version().await?.number())
     }

@@ -28,7 +28,7 @@ use crate::{
         history::{membership, writers},
     },
     rules::merging::{self, Measured, Sharer},
-    store::filesets::references::{self, Holder},
+    store::filesets::references::{self, ReferenceHolder},
 };
 
 /// The data in one request to a mover.
@@ -196,7 +196,7 @@ impl Keeper {
         file: InodeId,
         layers: &[Measured],
         table: ChainTableId,
-    ) -> Result<Option<Vec<(Holder, Sharer)>>, MetaError> {
+    ) -> Result<Option<Vec<(ReferenceHolder, Sharer)>>, MetaError> {
         let (kv, mut holders, mut found) = (&self.namespace.kv, BTreeSet::new(), Vec::new());
         for it in layers.iter().filter(|it| it.is_shared) {
             holders.extend(
@@ -214,7 +214,7 @@ impl Keeper {
         }
         for holder in holders
             .into_iter()
-            .filter(|it| *it != Holder::present(file))
+            .filter(|it| *it != ReferenceHolder::present(file))
         {
             let txn = &mut *kv.begin();
             let Some(mut held) = Held::load(txn, holder).await? else {

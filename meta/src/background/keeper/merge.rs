@@ -32,7 +32,7 @@ use crate::{
         self,
         filesets::{
             past::{self, Saved},
-            references::{self, Holder, Merging, Release},
+            references::{self, Merging, ReferenceHolder, Release},
             tasks::{self, Task},
             trash,
         },
@@ -61,7 +61,7 @@ pub(super) struct Plan {
     /// That of the new layer. `None` if the first one hides the others, and stays.
     pub(super) layout: Option<Layout>,
     /// The other records that get it.
-    pub(super) others: Vec<Holder>,
+    pub(super) others: Vec<ReferenceHolder>,
 }
 
 impl Keeper {
@@ -131,9 +131,9 @@ impl Keeper {
         };
         let change = Arc::new((Vec::from_iter(run.iter().map(|it| it.layer.clone())), new));
         // The file comes last, because its swap ends the reference of the merge.
-        let own = [Holder::present(id)];
+        let own = [ReferenceHolder::present(id)];
         for holders in plan.others.chunks(SWAPPED_AT_ONCE).chain([&own[..]]) {
-            let (change, holders) = (change.clone(), Arc::<[Holder]>::from(holders));
+            let (change, holders) = (change.clone(), Arc::<[ReferenceHolder]>::from(holders));
             let swapped = namespace.run_own(self.deadline(), move |txn, ctx| {
                 let (change, holders) = (change.clone(), holders.clone());
                 Box::pin(async move { swap(txn, ctx, id, &holders, &change.0, &change.1).await })
@@ -358,7 +358,7 @@ impl Held {
     /// Conflicts when the record changes.
     pub(super) async fn load(
         txn: &mut dyn Transaction,
-        holder: Holder,
+        holder: ReferenceHolder,
     ) -> Result<Option<Self>, MetaError> {
         if holder.copy > 0 {
             return Ok(past::of_holder(txn, holder)
@@ -394,7 +394,7 @@ async fn swap(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
     id: InodeId,
-    holders: &[Holder],
+    holders: &[ReferenceHolder],
     old: &[Layer],
     new: &Layer,
 ) -> Result<(), MetaError> {
@@ -429,7 +429,7 @@ async fn swap(
         }
     }
     ctx.queued.store(true, Ordering::Relaxed);
-    match is_built && holders.contains(&Holder::present(id)) {
+    match is_built && holders.contains(&ReferenceHolder::present(id)) {
         true => end(txn, ctx, id, new.id, &new.layout).await,
         false => Ok(()),
     }
@@ -448,7 +448,7 @@ async fn end(
         txn,
         layer,
         layout,
-        Holder::merge(file),
+        ReferenceHolder::merge(file),
         Release::at(ctx.now_ns),
     )
     .await

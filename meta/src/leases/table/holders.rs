@@ -25,7 +25,7 @@ const ENDED_MAX: usize = 4096;
 
 /// A client that may know something that belongs to a lease.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Holder {
+pub(super) struct LeaseHolder {
     /// How many notices it got.
     notified: u32,
     /// The notice that ended its lease. Once this is confirmed, it is no holder any more.
@@ -89,7 +89,7 @@ impl Table {
 
     fn hold(&mut self, id: TermId, lease: Fact) {
         let holders = self.holders.entry(lease).or_default();
-        if holders.insert(id, Holder::default()).is_none() {
+        if holders.insert(id, LeaseHolder::default()).is_none() {
             self.terms.entry(id).and_modify(|term| term.held += 1);
             self.held += 1;
         }
@@ -222,7 +222,7 @@ impl Table {
     ) -> Vec<Unit> {
         self.forget_ended(now);
         let is_missed = |lease| self.missed.get(&lease).is_some_and(|end| *end > now);
-        let holds = |(id, holder): (&TermId, &Holder)| {
+        let holds = |(id, holder): (&TermId, &LeaseHolder)| {
             let term = self.terms.get(id).filter(|term| term.until > now);
             term.is_some_and(|term| {
                 holder
@@ -281,7 +281,7 @@ impl Table {
 fn end_lease(
     terms: &mut BTreeMap<TermId, Term>,
     id: TermId,
-    holder: &mut Holder,
+    holder: &mut LeaseHolder,
     lease: &Fact,
     now: Instant,
 ) {

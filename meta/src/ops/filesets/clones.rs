@@ -35,7 +35,7 @@ use crate::{
         filesets::{
             cloning::{self, Cloning, Part},
             past::Saved,
-            references::{self, Holder},
+            references::{self, ReferenceHolder},
             set_extension,
             snapshot::{Origin, SnapshotId},
             tasks::{self, Task},
@@ -412,7 +412,7 @@ impl Operation for ProvideClone {
         let mut top = store::inode::require(txn, made.top, ReadMode::Serializable).await?;
         (top.uid, top.gid, top.mode, top.acls) = (source.uid, source.gid, source.mode, source.acls);
         set_extension(&mut top, Tag::ORIGIN, &origin)?;
-        references::add_all(txn, &top, Holder::present(top.id))?;
+        references::add_all(txn, &top, ReferenceHolder::present(top.id))?;
         store::inode::store(txn, &top);
         Ok(made)
     }

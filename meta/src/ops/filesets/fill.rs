@@ -29,7 +29,7 @@ use crate::{
         filesets::{
             cloning::{self, Part},
             past::Saved,
-            references::{self, Holder},
+            references::{self, ReferenceHolder},
             set_extension,
             snapshot::Origin,
         },
@@ -106,7 +106,7 @@ pub(crate) async fn step(
         origin.filled = next;
         set_extension(&mut directory, Tag::ORIGIN, &origin)?;
     } else {
-        references::release_all(txn, &directory, Holder::present(id), ctx.now_ns).await?;
+        references::release_all(txn, &directory, ReferenceHolder::present(id), ctx.now_ns).await?;
         directory.extensions.remove(Tag::ORIGIN);
         origin
             .whole

@@ -14,7 +14,7 @@ use crate::{
         self,
         filesets::{
             past::{self, Saved},
-            references::{self, Holder},
+            references::{self, ReferenceHolder},
             set_extension,
             snapshot::Origin,
         },
@@ -80,7 +80,7 @@ pub(crate) fn make(
     if !stack.frozen.is_empty() {
         set_extension(copy, Tag::LAYERS, &stack)?;
     }
-    references::add_all(txn, copy, Holder::present(id))?;
+    references::add_all(txn, copy, ReferenceHolder::present(id))?;
     Ok(saved.unpack(txn))
 }
 

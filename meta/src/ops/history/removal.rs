@@ -20,7 +20,7 @@ use crate::{
             cloning, extension,
             fileset::{self, Fileset, Membership},
             past::Saved,
-            references::{self, Holder, Release},
+            references::{self, ReferenceHolder, Release},
             set_extension,
             snapshot::SnapshotTop,
             tasks::{self, Task},
@@ -155,7 +155,7 @@ async fn release(
     inode: &Inode,
 ) -> Result<(), MetaError> {
     if inode.has_layers() || inode.extensions.has(Tag::ORIGIN) {
-        references::release_all(txn, inode, Holder::present(inode.id), ctx.now_ns).await?;
+        references::release_all(txn, inode, ReferenceHolder::present(inode.id), ctx.now_ns).await?;
         ctx.queued.store(true, Ordering::Relaxed);
     }
     if let Some(id) = fileset::of_top(inode)? {

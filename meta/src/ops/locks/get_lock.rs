@@ -11,7 +11,7 @@ use super::set_lock::in_the_way;
 use crate::{
     error::MetaError,
     ops::{Context, Operation},
-    store::lock::Holder,
+    store::lock::LockHolder,
 };
 
 #[async_trait]
@@ -23,7 +23,7 @@ impl Operation for GetLock {
         ctx: &Context<'_>,
         request: &GetLockRequest,
     ) -> Result<Option<FileLock>, MetaError> {
-        let holder = Holder {
+        let holder = LockHolder {
             inode: request.inode,
             client: ctx.caller.client,
             owner: request.owner,

@@ -21,7 +21,7 @@ use crate::{
     ops::{Context, Operation},
     rules::{permission, permission::Access},
     store,
-    store::lock::Holder,
+    store::lock::LockHolder,
 };
 
 #[async_trait]
@@ -33,7 +33,7 @@ impl Operation for SetLock {
         ctx: &Context<'_>,
         request: &SetLockRequest,
     ) -> Result<(), MetaError> {
-        let holder = Holder {
+        let holder = LockHolder {
             inode: request.inode,
             client: ctx.caller.client,
             owner: request.owner,
@@ -79,17 +79,17 @@ impl Operation for SetLock {
 pub(crate) async fn in_the_way(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
-    holder: Holder,
+    holder: LockHolder,
     lock: &FileLock,
     mode: ReadMode,
-) -> Result<Option<(Holder, FileLock)>, MetaError> {
+) -> Result<Option<(LockHolder, FileLock)>, MetaError> {
     let found = store::lock::in_the_way(txn, holder, lock, mode).await?;
     if let Some((other, _)) = &found
         && other.client != holder.client
         && !ctx.locks_are_kept
     {
         // The stored lock of a program may be older than those that its client manages.
-        let manager = Holder {
+        let manager = LockHolder {
             owner: MANAGER,
             ..*other
         };

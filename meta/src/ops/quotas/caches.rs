@@ -13,7 +13,7 @@ use crate::{
     ops::{Context, Operation, counting},
     store::{
         limit,
-        limit::{Counter, Member},
+        limit::{Counter, LimitMember},
     },
 };
 
@@ -78,7 +78,7 @@ async fn note(
     Ok(())
 }
 
-fn is_worth_noting(limits: &Limits, member: &Member, turnover: u64, now_ns: u64) -> bool {
+fn is_worth_noting(limits: &Limits, member: &LimitMember, turnover: u64, now_ns: u64) -> bool {
     let seconds = now_ns.saturating_sub(member.used_ns) / SECOND_NS;
     let is_due = |limit: Option<u64>, gone| limit.is_some_and(|limit| gone >= limit / NOTED_SHARE);
     seconds >= NOTED_SECONDS

@@ -27,7 +27,7 @@ use crate::{
     store,
     store::{
         limit,
-        limit::{AT_ONCE_NS, Counter, Member, Removal},
+        limit::{AT_ONCE_NS, Counter, LimitMember, Removal},
     },
 };
 
@@ -78,7 +78,7 @@ impl Search {
 struct Walk {
     whole: InodeId,
     /// The record of the directory. The walk ends if that changes.
-    member: Member,
+    member: LimitMember,
     /// The entry of the order of uses that has caused the walk: the directory, or a file in it that is larger than the cache.
     cause: InodeId,
     /// The last use of anything that the walk has found.
@@ -320,7 +320,11 @@ impl<'a> Eviction<'a> {
 
     /// Whether an inode is in use, is protected by its flags or those of its directory, does not belong to the cache, or has settings of an
     /// operator.
-    async fn has_to_stay(&mut self, inode: &Inode, member: &Member) -> Result<bool, MetaError> {
+    async fn has_to_stay(
+        &mut self,
+        inode: &Inode,
+        member: &LimitMember,
+    ) -> Result<bool, MetaError> {
         let (txn, id) = (&mut *self.txn, inode.id);
         for (parent, _) in &member.names {
             let parent = store::inode::load(txn, *parent, MODE).await?;
@@ -361,7 +365,7 @@ impl<'a> Eviction<'a> {
     async fn remove_file(
         &mut self,
         inode: Inode,
-        member: &Member,
+        member: &LimitMember,
         Name {
             directory: parent,
             name,
@@ -577,7 +581,7 @@ impl<'a> Eviction<'a> {
 }
 
 impl Walk {
-    fn new(whole: InodeId, member: Member, cause: InodeId) -> Self {
+    fn new(whole: InodeId, member: LimitMember, cause: InodeId) -> Self {
         Self {
             whole,
             member,

@@ -20,7 +20,7 @@ use crate::{
     store::{
         self,
         filesets::fileset::{self, Membership},
-        limit::{self, AT_ONCE_NS, Counter, Member},
+        limit::{self, AT_ONCE_NS, Counter, LimitMember},
     },
 };
 
@@ -209,7 +209,7 @@ async fn recount(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
     inode: &mut Inode,
-    old: &Member,
+    old: &LimitMember,
     kind: LimitKind,
     above: Option<LimitId>,
     name: Name<'_>,

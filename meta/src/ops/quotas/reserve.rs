@@ -13,7 +13,7 @@ use crate::{
     limiters::Growth,
     ops::{Context, Operation, counting},
     store,
-    store::{limit, limit::Member},
+    store::{limit, limit::LimitMember},
 };
 
 /// A file gets space to double its data, but at least and at most this much.
@@ -57,7 +57,7 @@ impl Operation for Reserve {
         };
         let bytes = has + counting::grow(txn, ctx, growth).await?.bytes;
         if is_open && bytes > has {
-            let new = Member {
+            let new = LimitMember {
                 reserved: bytes,
                 ..old.clone()
             };
@@ -84,7 +84,7 @@ impl Operation for Unreserve {
         let old = limit::load_member(txn, request.inode).await?;
         let session = ctx.session(txn, request.inode, request.session).await?;
         if session.is_some() && request.bytes < old.reserved {
-            let new = Member {
+            let new = LimitMember {
                 reserved: request.bytes,
                 ..old.clone()
             };

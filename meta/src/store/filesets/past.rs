@@ -22,7 +22,7 @@ use types::{
 use super::{
     fileset::{self, Membership},
     keys::{after, first, key_of, name_in, name_key, names_after, range_of, set_extension, split},
-    references::{self, Holder, Release},
+    references::{self, ReferenceHolder, Release},
     snapshot,
 };
 use crate::{
@@ -99,9 +99,9 @@ impl Saved {
     }
 
     /// The holder of its references, if it is in `PSTI`.
-    pub fn holder(&self) -> Result<Holder, MetaError> {
+    pub fn holder(&self) -> Result<ReferenceHolder, MetaError> {
         let copy = Membership::of(&self.inode)?.stamp.saturating_add(1);
-        Ok(Holder {
+        Ok(ReferenceHolder {
             inode: self.inode.id,
             copy,
         })
@@ -241,7 +241,7 @@ async fn inode_with_key(
 /// The saved record that has these references, and its key.
 pub async fn of_holder(
     txn: &mut dyn Transaction,
-    holder: Holder,
+    holder: ReferenceHolder,
 ) -> Result<Option<(Vec<u8>, Saved)>, MetaError> {
     let found = inode_with_key(txn, holder.inode, holder.copy).await?;
     Ok(found.filter(|(_, saved)| saved.holder().is_ok_and(|it| it == holder)))

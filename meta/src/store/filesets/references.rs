@@ -34,14 +34,14 @@ pub(in crate::store) const SNAPSHOTS: [u8; 4] = *b"SREF";
 
 /// One record of an inode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Holder {
+pub struct ReferenceHolder {
     /// The inode.
     pub inode: InodeId,
     /// 0 for the present record, also in the trash. For a saved one, its stamp + 1.
     pub copy: u64,
 }
 
-impl Holder {
+impl ReferenceHolder {
     /// The present record of an inode.
     pub fn present(inode: InodeId) -> Self {
         Self { inode, copy: 0 }
@@ -93,7 +93,11 @@ impl Release {
 }
 
 /// Adds all references of a record.
-pub fn add_all(txn: &mut dyn Transaction, inode: &Inode, holder: Holder) -> Result<(), MetaError> {
+pub fn add_all(
+    txn: &mut dyn Transaction,
+    inode: &Inode,
+    holder: ReferenceHolder,
+) -> Result<(), MetaError> {
     if let Some(layout) = inode.layout().filter(|_| inode.has_layers()) {
         inode
             .stack()
@@ -110,7 +114,7 @@ pub fn add_all(txn: &mut dyn Transaction, inode: &Inode, holder: Holder) -> Resu
 pub async fn release_all(
     txn: &mut dyn Transaction,
     inode: &Inode,
-    holder: Holder,
+    holder: ReferenceHolder,
     now_ns: u64,
 ) -> Result<(), MetaError> {
     if let Some(layout) = inode.layout() {
@@ -142,7 +146,7 @@ pub async fn release(
     txn: &mut dyn Transaction,
     layer: InodeId,
     layout: &Layout,
-    holder: Holder,
+    holder: ReferenceHolder,
     why: Release,
 ) -> Result<(), MetaError> {
     txn.clear(&holder.key(LAYERS, layer.0));
@@ -155,7 +159,7 @@ pub async fn release(
             };
             garbage::store_removed(txn, entry, layout);
         }
-        [Holder { inode, copy: 0 }] => queue_merge(txn, inode, why.now_ns),
+        [ReferenceHolder { inode, copy: 0 }] => queue_merge(txn, inode, why.now_ns),
         _ => {}
     }
     Ok(())
@@ -177,13 +181,13 @@ pub async fn restack(
     stack: Stack,
     why: Release,
 ) -> Result<(), MetaError> {
-    restack_as(txn, Holder::present(file.id), file, stack, why).await
+    restack_as(txn, ReferenceHolder::present(file.id), file, stack, why).await
 }
 
 /// The same for any record.
 pub async fn restack_as(
     txn: &mut dyn Transaction,
-    holder: Holder,
+    holder: ReferenceHolder,
     file: &mut Inode,
     mut stack: Stack,
     why: Release,
@@ -210,7 +214,7 @@ pub async fn restack_as(
 pub fn simplify(txn: &mut dyn Transaction, file: &mut Inode) {
     let stack = file.stack();
     if stack.top == Some(file.id) && stack.frozen.is_empty() {
-        txn.clear(&Holder::present(file.id).key(LAYERS, file.id.0));
+        txn.clear(&ReferenceHolder::present(file.id).key(LAYERS, file.id.0));
         file.extensions.remove(Tag::LAYERS);
     }
 }
@@ -220,7 +224,7 @@ pub async fn holders(
     txn: &mut dyn Transaction,
     layer: InodeId,
     mode: ReadMode,
-) -> Result<Vec<Holder>, MetaError> {
+) -> Result<Vec<ReferenceHolder>, MetaError> {
     holders_up_to(txn, layer, 2, mode).await
 }
 
@@ -230,7 +234,7 @@ pub async fn holders_up_to(
     layer: InodeId,
     limit: usize,
     mode: ReadMode,
-) -> Result<Vec<Holder>, MetaError> {
+) -> Result<Vec<ReferenceHolder>, MetaError> {
     let items = first(txn, range_of(LAYERS, &[layer.0]), limit, mode).await?;
     items.iter().map(|(key, _)| Ok(read(key)?.1)).collect()
 }
@@ -239,9 +243,9 @@ pub async fn holders_up_to(
 pub async fn of_snapshot(
     txn: &mut dyn Transaction,
     number: u64,
-    last: Holder,
+    last: ReferenceHolder,
     limit: usize,
-) -> Result<Vec<Holder>, MetaError> {
+) -> Result<Vec<ReferenceHolder>, MetaError> {
     let range = after(range_of(SNAPSHOTS, &[number]), &last.key(SNAPSHOTS, number));
     let items = first(txn, range, limit, ReadMode::Snapshot).await?;
     items.iter().map(|(key, _)| Ok(read(key)?.1)).collect()
@@ -255,7 +259,7 @@ pub async fn merging(
 ) -> Result<Option<Merging>, MetaError> {
     keys::load(
         txn,
-        &Holder::merge(file).key(LAYERS, layer.0),
+        &ReferenceHolder::merge(file).key(LAYERS, layer.0),
         ReadMode::Serializable,
     )
     .await
@@ -264,17 +268,17 @@ pub async fn merging(
 /// Writes the reference of a merge.
 pub fn store_merging(txn: &mut dyn Transaction, file: InodeId, layer: InodeId, merging: &Merging) {
     txn.set(
-        &Holder::merge(file).key(LAYERS, layer.0),
+        &ReferenceHolder::merge(file).key(LAYERS, layer.0),
         &codec::encode(merging),
     );
 }
 
 /// Decodes a key: the layer or the number of the snapshot, and its holder.
-pub fn read(key: &[u8]) -> Result<(u64, Holder), MetaError> {
+pub fn read(key: &[u8]) -> Result<(u64, ReferenceHolder), MetaError> {
     let ([held, inode, copy], _) = split(key)?;
     Ok((
         held,
-        Holder {
+        ReferenceHolder {
             inode: InodeId(inode),
             copy,
         },

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use common::env::Instant;
 use types::{
     access::without_key,
-    claim::{Claim, ClaimReply, Holder},
+    claim::{Claim, ClaimReply, NodeHolder},
     extension::Tag,
     id::{BootId, NodeId},
     node::{Node, NodeKind, NodeStatus},
@@ -35,7 +35,7 @@ pub(super) struct Processes {
     /// The last claim that went into the log, and when.
     proposed: Option<(Claim, Instant)>,
     /// The holder that a claim in the log replaces although it may still run, and until when it is refused.
-    leaving: Option<(Option<Holder>, Instant)>,
+    leaving: Option<(Option<NodeHolder>, Instant)>,
 }
 
 impl Processes {

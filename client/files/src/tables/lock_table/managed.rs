@@ -10,7 +10,7 @@ use types::{
     lock::{FileLock, MANAGER, RANGES_MAX},
 };
 
-use super::{Held, Holder, LockTable, LocksRecord, Table};
+use super::{Held, LockTable, LocksRecord, OwnerOnFile, Table};
 use crate::tables::{handles::HandleId, lock_table::Right};
 
 /// After another client has used locks of a file, the server manages them for this long.
@@ -155,7 +155,7 @@ impl Table {
     }
 
     /// Whether the server decides about a lock even if this client manages the file, because it may have granted it already.
-    pub(super) fn must_ask(&self, holder: Holder, lock: &FileLock) -> bool {
+    pub(super) fn must_ask(&self, holder: OwnerOnFile, lock: &FileLock) -> bool {
         let held = self.holders.get(&holder);
         held.is_some_and(|held| held.unanswered.has(lock)) && !self.is_returning(holder.0)
     }
@@ -177,7 +177,7 @@ impl Table {
     }
 
     /// A lock of another holder that conflicts with this one.
-    fn in_the_way(&self, holder: Holder, lock: &FileLock) -> Option<FileLock> {
+    fn in_the_way(&self, holder: OwnerOnFile, lock: &FileLock) -> Option<FileLock> {
         let others = self
             .holders_of(holder.0)
             .filter(|(other, _)| **other != holder);
@@ -196,7 +196,7 @@ impl Table {
     }
 
     /// The lock at the server has to be released. Returns its holder, whose release the caller begins.
-    pub(super) fn end_managed(&mut self, inode: InodeId) -> Option<Holder> {
+    pub(super) fn end_managed(&mut self, inode: InodeId) -> Option<OwnerOnFile> {
         let managed = self.managed.remove(&inode)?;
         managed.kept.set(LocksRecord::IS_ENDING, true);
         let manager = (inode, MANAGER);
@@ -280,14 +280,14 @@ impl LockTable {
     }
 
     /// This client does not manage the locks of a file any more. Returns the holder that the caller has to release.
-    pub(crate) fn end_managed(&self, inode: InodeId) -> Option<Holder> {
+    pub(crate) fn end_managed(&self, inode: InodeId) -> Option<OwnerOnFile> {
         let ended = self.table.lock().end_managed(inode);
         self.released.notify_waiters();
         ended
     }
 
     /// The same if no program has locks of the file.
-    pub(crate) fn end_unused(&self, inode: InodeId) -> Option<Holder> {
+    pub(crate) fn end_unused(&self, inode: InodeId) -> Option<OwnerOnFile> {
         let table = &mut *self.table.lock();
         let is_used = table.holders_of(inode).next().is_some();
         let is_managed = table.managed.get(&inode).is_some_and(Managed::is_granted);
@@ -311,7 +311,7 @@ impl LockTable {
     /// Takes a lock without asking the server, if this client manages the locks of the file.
     pub(crate) fn lock_locally(
         &self,
-        holder: Holder,
+        holder: OwnerOnFile,
         handle: HandleId,
         lock: FileLock,
         Right { losses, term }: Right,
@@ -337,7 +337,7 @@ impl LockTable {
     }
 
     /// Releases locks without asking the server, if it does not know them.
-    pub(crate) fn unlock_locally(&self, holder: Holder, first: u64, last: u64) -> LocalLock {
+    pub(crate) fn unlock_locally(&self, holder: OwnerOnFile, first: u64, last: u64) -> LocalLock {
         let table = &mut *self.table.lock();
         if table.is_returning(holder.0) {
             return LocalLock::Returning;
@@ -360,7 +360,7 @@ impl LockTable {
     /// A lock of another program that conflicts with this one. `Err` if the server has to be asked.
     pub(crate) fn find_locally(
         &self,
-        holder: Holder,
+        holder: OwnerOnFile,
         lock: &FileLock,
         Right { losses, term }: Right,
     ) -> Result<Option<FileLock>, LocalLock> {
@@ -438,7 +438,7 @@ impl LockTable {
     }
 
     /// All locks of a file.
-    pub(crate) fn all(&self, inode: InodeId) -> Vec<(Holder, FileLock)> {
+    pub(crate) fn all(&self, inode: InodeId) -> Vec<(OwnerOnFile, FileLock)> {
         let table = self.table.lock();
         let holders = table.holders_of(inode);
         let locks = holders.flat_map(|(holder, held)| {
@@ -449,7 +449,7 @@ impl LockTable {
     }
 
     /// The server knows the locks of a holder now.
-    pub(crate) fn stored(&self, holder: Holder) {
+    pub(crate) fn stored(&self, holder: OwnerOnFile) {
         let table = &mut *self.table.lock();
         if let Some(held) = table.holders.get_mut(&holder) {
             held.is_stored = true;
