@@ -17,6 +17,7 @@ use std::{
 
 use common::{
     env::{Env, Instant},
+    mistake::Mistake,
     shutdown::ShutdownSignal,
     sync::Mutex,
     trace,
@@ -286,13 +287,14 @@ impl MetaLeases {
                 valid.saturating_sub(now.saturating_duration_since(since.asked))
             }
             Validity::Leased(until) => {
-                let is_deaf = matches!(fact, Fact::Name(..)) && self.env.makes_mistake("keep-name");
+                let is_deaf =
+                    matches!(fact, Fact::Name(..)) && self.env.makes_mistake(Mistake::KeepName);
                 let notice = if is_deaf {
                     0
                 } else {
                     state.notices[own].max(state.notices[lease])
                 };
-                let last = match self.env.makes_mistake("keep-other-term") {
+                let last = match self.env.makes_mistake(Mistake::KeepOtherTerm) {
                     true => notice,
                     false => notice.max(state.term_began),
                 };

@@ -10,6 +10,7 @@ use std::{borrow::Cow, pin::pin, sync::Arc};
 use bytes::Bytes;
 use common::{
     env::{Env, Instant},
+    mistake::Mistake,
     trace,
 };
 use discovery::{OPERATION_LIMIT, Retries, RoutingCache, is_silence};
@@ -258,7 +259,7 @@ impl MetaClient {
         let response = self
             .call_encoded(identity, Body::Encoded(&request), term, deadline)
             .await;
-        if self.shared.env.makes_mistake("keep-overtaken-reply") {
+        if self.shared.env.makes_mistake(Mistake::KeepOvertakenReply) {
             since = leases.asks();
         }
         let value = match response.and_then(|it| EncodedRequest::decode_reply::<M>(&it)) {

@@ -33,6 +33,7 @@ use std::{
 
 use common::{
     env::{Env, Instant},
+    mistake::Mistake,
     shutdown::Shutdown,
     sync::Mutex,
 };
@@ -150,7 +151,7 @@ impl Drop for Announced<'_> {
             // It may not get a reply that says what has changed.
             let _heard = table.notify_client(client, &self.facts, leases.env.now());
         }
-        if self.ending == Ending::Unknown && !leases.env.makes_mistake("keep-doubted-mark") {
+        if self.ending == Ending::Unknown && !leases.env.makes_mistake(Mistake::KeepDoubtedMark) {
             for marks in table.marks.iter_mut() {
                 self.facts.iter().for_each(|fact| marks.doubt(fact.unit()));
             }
@@ -207,7 +208,7 @@ impl LeaseServer {
 
     /// Grants no terms after this time, because another server may serve then (protocol NL3).
     pub(crate) fn set_valid_until(&self, until: Instant) {
-        if !self.env.makes_mistake("read-without-log") {
+        if !self.env.makes_mistake(Mistake::ReadWithoutLog) {
             self.table.lock().renew(until, self.env.now());
         }
     }
@@ -327,12 +328,12 @@ impl LeaseServer {
             mut ticket,
             ..
         } = asking;
-        if self.env.makes_mistake("mark-after-read") {
+        if self.env.makes_mistake(Mistake::MarkAfterRead) {
             ticket = table.recent.ticket();
         }
         let marks = table
             .marks
-            .take_if(|_| self.env.makes_mistake("grant-without-mark"));
+            .take_if(|_| self.env.makes_mistake(Mistake::GrantWithoutMark));
         let granted = table.grant(client, term, ticket, facts, now);
         if marks.is_some() {
             table.marks = marks;
@@ -444,7 +445,7 @@ impl LeaseServer {
         if now != began || !notified.is_empty() {
             announced.waited_since.get_or_insert(began);
         }
-        if !(is_foreign && self.env.makes_mistake("answer-tell-early")) {
+        if !(is_foreign && self.env.makes_mistake(Mistake::AnswerTellEarly)) {
             self.until_confirmed(&mut notified).await;
         }
         let missed = self.table.lock().missed_until(facts, || self.env.now());

@@ -9,6 +9,7 @@ mod walks;
 use std::{path::Path, time::Duration};
 
 use client::CloneOptions;
+use common::mistake::Mistake;
 use types::{
     fileset::Schedule,
     rpc::meta::{Difference, FilesetChange, Mkdir, MkdirRequest, Rmdir},
@@ -28,7 +29,7 @@ async fn lab() -> Real {
     lab_with(None).await
 }
 
-async fn lab_with(mistake: Option<&'static str>) -> Real {
+async fn lab_with(mistake: Option<Mistake>) -> Real {
     let real = Real::new(mistake).await;
     let top = real.world.mkdir_as(&real.who, ROOT, "lab", 0o777).await;
     let change = types::rpc::meta::AttrChange {

@@ -12,6 +12,7 @@ use std::{
 use async_trait::async_trait;
 use common::{
     env::{Env, Instant},
+    mistake::Mistake,
     shutdown::Shutdown,
     sync::Mutex,
 };
@@ -213,7 +214,7 @@ impl World {
     }
 
     /// The same with a planted mistake (`Env::makes_mistake`).
-    pub(crate) async fn mistaken(kv: Arc<dyn Kv>, mistake: Option<&'static str>) -> Self {
+    pub(crate) async fn mistaken(kv: Arc<dyn Kv>, mistake: Option<Mistake>) -> Self {
         let cluster = Arc::new(FakeCluster::default());
         *cluster.routing.lock() = Arc::new(routing());
         Self::with(Env::seeded_with(1, mistake), kv, Arc::default(), cluster).await

@@ -38,7 +38,6 @@ use crate::{
         client_sessions::ClientSessions,
         events::Events,
         facts::{Deletions, JobSettings, Timers},
-        lease,
         lease::{LeaseTable, LeaseTimes},
         view::View,
     },
@@ -253,28 +252,20 @@ impl Manager {
             return Err(Status::new(StatusCode::NotReady, message));
         }
         let current = memory.take().filter(|memory| memory.term == term);
-        let memory = memory.insert(current.unwrap_or_else(|| {
-            Memory {
-                term,
-                leases: LeaseTable::new(
-                    self.times.leases,
-                    now,
-                    lease::MISTAKES
-                        .into_iter()
-                        .find(|name| self.env.makes_mistake(name)),
-                ),
-                sessions: ClientSessions::new(self.times.client_session, now),
-                paces: distrust::Paces::default(),
-                confirmed: BTreeMap::new(),
-                invitations: BTreeMap::new(),
-                secret: None,
-                compared: BTreeSet::new(),
-                behind: None,
-                timers: Arc::default(),
-                deletions: Deletions::default(),
-                view: Arc::default(),
-                watched_until: None,
-            }
+        let memory = memory.insert(current.unwrap_or_else(|| Memory {
+            term,
+            leases: LeaseTable::new(self.times.leases, now, self.env.mistake()),
+            sessions: ClientSessions::new(self.times.client_session, now),
+            paces: distrust::Paces::default(),
+            confirmed: BTreeMap::new(),
+            invitations: BTreeMap::new(),
+            secret: None,
+            compared: BTreeSet::new(),
+            behind: None,
+            timers: Arc::default(),
+            deletions: Deletions::default(),
+            view: Arc::default(),
+            watched_until: None,
         }));
         // Read while the memory is locked: a node that was declared failed gets a lease again only after
         // `LeaseTable::decided`, and then its fence is in this state.

@@ -14,6 +14,7 @@ use common::{
     env::{Env, Instant, Polling},
     http::Readiness,
     line_limit::{LineDecision, LineLimit},
+    mistake::Mistake,
     sync::{Mutex, RwLock},
 };
 use discovery::RoutingCache;
@@ -260,7 +261,7 @@ impl Node {
             target: target.id,
             chain: &view.chain,
             local: view.local,
-            lease_valid: self.lease.is_valid(now) || self.env.makes_mistake("skip-lease"),
+            lease_valid: self.lease.is_valid(now) || self.env.makes_mistake(Mistake::SkipLease),
         };
         check(&standing).map_err(|refusal| refusal.status(view.routing))
     }

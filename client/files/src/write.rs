@@ -28,7 +28,7 @@ use std::{
 };
 
 use client::{Origin, check_end};
-use common::{buf::RegisteredBuf, sync::Mutex, trace, trace::Subject};
+use common::{buf::RegisteredBuf, mistake::Mistake, sync::Mutex, trace, trace::Subject};
 use types::{
     id::InodeId,
     inode::Modified,
@@ -171,7 +171,7 @@ impl Writes {
         // A snapshot waits for buffered data only if the server knows that the file is written (protocol LY6).
         if check_end(&file.layout, offset, bytes).is_err()
             || !file.layout.is_valid()
-            || file.top().is_none() && !self.ctx.env().makes_mistake("buffer-without-top")
+            || file.top().is_none() && !self.ctx.env().makes_mistake(Mistake::BufferWithoutTop)
         {
             return Err(source);
         }

@@ -9,6 +9,7 @@ use std::{
 
 use common::{
     buf::{ProgramBuf, RegisteredBuf, SharedBuf},
+    mistake::Mistake,
     sync::Mutex,
 };
 use futures::{StreamExt as _, TryStreamExt as _, future::join_all, stream};
@@ -390,7 +391,7 @@ impl StorageClient {
                 data,
             ),
         };
-        if !self.shared.env.makes_mistake("copy-up-again") {
+        if !self.shared.env.makes_mistake(Mistake::CopyUpAgain) {
             job.guard = Guard::Until(ChunkVersion(0));
         }
         match self.shared.update(&job, None, None, self.deadline()).await {

@@ -38,7 +38,7 @@ pub use self::{
     io_threads::{IoThreads, PerThread},
     polling::Polling,
 };
-use crate::{counts::Count, line_limit::LineLimit, sync::Mutex};
+use crate::{counts::Count, line_limit::LineLimit, mistake::Mistake, sync::Mutex};
 
 /// Nanoseconds since 1970-01-01 UTC. For display, never for decisions between processes.
 #[derive(
@@ -177,7 +177,7 @@ struct Sources {
     /// Tasks that threads outside of the runtime have spawned, and that have not begun.
     not_begun: Arc<AtomicUsize>,
     wall: WallClock,
-    mistake: Option<&'static str>,
+    mistake: Option<Mistake>,
 }
 
 enum WallClock {
@@ -215,7 +215,7 @@ impl Env {
 
     /// Like `seeded`, but the code contains a deliberate mistake, which it asks for with `makes_mistake`. A simulation
     /// uses this to prove that it would find the mistake. `real` never has mistakes.
-    pub fn seeded_with(seed: u64, mistake: Option<&'static str>) -> Self {
+    pub fn seeded_with(seed: u64, mistake: Option<Mistake>) -> Self {
         Self::build(
             SmallRng::seed_from_u64(seed),
             WallClock::Simulated {
@@ -225,7 +225,7 @@ impl Env {
         )
     }
 
-    fn build(rng: SmallRng, wall: WallClock, mistake: Option<&'static str>) -> Self {
+    fn build(rng: SmallRng, wall: WallClock, mistake: Option<Mistake>) -> Self {
         Self {
             shared: Arc::new(Sources {
                 trace_numbers: AtomicU64::new(rng.clone().next_u64()),
@@ -271,8 +271,13 @@ impl Env {
     }
 
     /// Whether the code should make this deliberate mistake, see `seeded_with`.
-    pub fn makes_mistake(&self, name: &str) -> bool {
-        self.shared.mistake.is_some_and(|mistake| mistake == name)
+    pub fn makes_mistake(&self, mistake: Mistake) -> bool {
+        self.shared.mistake == Some(mistake)
+    }
+
+    /// The planted mistake, for state machines that have no `Env`.
+    pub fn mistake(&self) -> Option<Mistake> {
+        self.shared.mistake
     }
 
     /// Monotonic time.

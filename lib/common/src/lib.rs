@@ -14,6 +14,7 @@ pub mod http;
 pub mod line_limit;
 pub mod logging;
 pub mod metrics;
+pub mod mistake;
 pub mod panics;
 pub mod private;
 pub mod shutdown;

@@ -11,6 +11,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use common::{
     env::{Env, Instant},
+    mistake::Mistake,
     sync::Mutex,
 };
 use tokio::sync::{mpsc, oneshot};
@@ -164,7 +165,9 @@ impl<B: Cacheable> AnyServed for Served<B> {
         if self.jobs.is_closed() {
             return Err(KvError::Closed);
         }
-        if self.env.now() < *self.valid_until.lock() || self.env.makes_mistake("read-without-log") {
+        if self.env.now() < *self.valid_until.lock()
+            || self.env.makes_mistake(Mistake::ReadWithoutLog)
+        {
             return Ok(());
         }
         Err(KvError::Unavailable {

@@ -8,6 +8,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use common::{
     env::Instant,
+    mistake::Mistake,
     worker::{Next, Worker},
 };
 use kv::{Kv, ReadMode, Transaction, transact_urgently};
@@ -173,7 +174,7 @@ impl LeaseServer {
                 },
             )
         }));
-        if !self.env.makes_mistake("forget-terms") {
+        if !self.env.makes_mistake(Mistake::ForgetTerms) {
             let clients = records
                 .iter()
                 .map(|(client, home)| (*client, home.has_ended));
@@ -263,7 +264,7 @@ impl LeaseServer {
             client: *client,
             home: known.home,
             is_silent: table.is_silent(*client)
-                || self.env.makes_mistake("end-lease-of-retired")
+                || self.env.makes_mistake(Mistake::EndLeaseOfRetired)
                     && Some(known.home.process) != table.process,
         });
         // Only other servers can change a record.

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use common::env::Instant;
+use common::{env::Instant, mistake::Mistake};
 use kv::KvError;
 use types::{
     id::{ClientId, InodeId, SessionId},
@@ -186,10 +186,10 @@ impl LeaseServer {
                 return Ok(None);
             }
             for inode in files {
-                if !self.env.makes_mistake("lend-after-recall") {
+                if !self.env.makes_mistake(Mistake::LendAfterRecall) {
                     table.writers.contend(*inode, now);
                 }
-                if !self.env.makes_mistake("forget-moved-leases") {
+                if !self.env.makes_mistake(Mistake::ForgetMovedLeases) {
                     table.assume_earlier(*writer, *inode, SessionId(self.env.random_u128()));
                 }
             }
@@ -247,7 +247,8 @@ impl LeaseServer {
                     begun + RECALL_LIMIT.min(deadline.saturating_duration_since(begun) / 2)
                 }
             };
-            if self.env.makes_mistake("end-lease-early") && now >= awaited.since + RECALL_LIMIT {
+            if self.env.makes_mistake(Mistake::EndLeaseEarly) && now >= awaited.since + RECALL_LIMIT
+            {
                 let writers = &mut self.table.lock().writers;
                 writers.end_all(|writer| writer == awaited.client);
                 continue;

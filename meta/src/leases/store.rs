@@ -19,7 +19,7 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use common::{env::Instant, sync::Mutex};
+use common::{env::Instant, mistake::Mistake, sync::Mutex};
 use kv::{
     CommitVersion, ConflictSets, Frozen, KeyRange, Kv, KvError, RangeOptions, RangePage, Read,
     ReadMode, Reads, Transaction,
@@ -299,7 +299,7 @@ impl LeasedTransaction {
             && removes(&announced.facts)
             && (announced.waited_since).is_some_and(|since| since + LONG_WAIT <= env.now())
             && !scope.has_asked_again.swap(true, Relaxed)
-            && !env.makes_mistake("ask-once")
+            && !env.makes_mistake(Mistake::AskOnce)
         {
             return Err(KvError::Conflict);
         }
@@ -310,7 +310,7 @@ impl LeasedTransaction {
         end(Ending::Unknown);
         let committed = self.inner.commit().await;
         end(match (&committed, author) {
-            (Err(KvError::CommitUnknown), _) if !env.makes_mistake("done-after-unknown") => {
+            (Err(KvError::CommitUnknown), _) if !env.makes_mistake(Mistake::DoneAfterUnknown) => {
                 Ending::Unknown
             }
             (_, Some(author)) if author.deadline <= env.now() => Ending::Late,
@@ -324,7 +324,7 @@ impl LeasedTransaction {
         let Some(author) = self
             .scope
             .author
-            .filter(|_| !leases.env.makes_mistake("skip-recall"))
+            .filter(|_| !leases.env.makes_mistake(Mistake::SkipRecall))
         else {
             return self.commit_announced().await;
         };

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use client::{Found, StorageClient, WriteRange};
-use common::{buf::BufPool, env::Env};
+use common::{buf::BufPool, env::Env, mistake::Mistake};
 use discovery::{MgmtdClient, RoutingCache};
 use kv::{Frozen, KeyRange, logged::entry_of_records};
 use types::{
@@ -168,7 +168,7 @@ impl Files {
                 data: data.slice(done..data.len()),
             };
             has_created |= range.offset.is_multiple_of(size.into());
-            done += match self.env.makes_mistake("append-anywhere") {
+            done += match self.env.makes_mistake(Mistake::AppendAnywhere) {
                 true => self
                     .storage
                     .write(log.id, &log.layout, range.offset, range.data)

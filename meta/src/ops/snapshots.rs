@@ -2,6 +2,7 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
+use common::mistake::Mistake;
 use kv::{ReadMode, Transaction};
 use types::{
     acl::Acls,
@@ -64,8 +65,8 @@ pub(crate) async fn take(
     }
     let is_overlooked = |work| {
         ctx.env.makes_mistake(match work {
-            Work::Walk | Work::Sweep => "snapshot-during-walk",
-            Work::Freeze => "snapshot-with-writers",
+            Work::Walk | Work::Sweep => Mistake::SnapshotDuringWalk,
+            Work::Freeze => Mistake::SnapshotWithWriters,
         })
     };
     if work::any(txn, id)

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use common::env::Env;
+use common::{env::Env, mistake::Mistake};
 use futures::StreamExt as _;
 use futures::TryStreamExt as _;
 use futures::stream;
@@ -172,7 +172,7 @@ impl Freezer {
 
     fn kv_for(&self, author: Option<Author>) -> LeasedKv {
         let author = author
-            .filter(|_| !self.env.makes_mistake("freeze-without-recall"))
+            .filter(|_| !self.env.makes_mistake(Mistake::FreezeWithoutRecall))
             .map(|it| Author {
                 reading: Reading::Content,
                 fresh: InodeId(0),
@@ -225,7 +225,7 @@ impl Freezer {
                 held: 0,
             });
         }
-        if self.env.makes_mistake("freeze-without-seal") {
+        if self.env.makes_mistake(Mistake::FreezeWithoutSeal) {
             return Ok(sealed);
         }
         let calls = by_chain.into_iter().map(|(chain, layers)| async move {
@@ -241,7 +241,7 @@ impl Freezer {
             let it = &mut sealed[position];
             let end = last
                 .zip(it.file.layout())
-                .filter(|_| !self.env.makes_mistake("length-from-reports"))
+                .filter(|_| !self.env.makes_mistake(Mistake::LengthFromReports))
                 .map_or(0, |(last, layout)| last.file_length(layout));
             it.end = it.end.max(end.min(FILE_LENGTH_MAX));
         }
@@ -260,8 +260,8 @@ pub(super) fn needed_seal(
 ) -> Result<Option<(InodeId, BTreeSet<ChainId>)>, MetaError> {
     let stack = file.stack();
     let (layer, layout, end) = match (stack.top.zip(file.layout()), stack.frozen.first()) {
-        (Some((top, layout)), _) if env.makes_mistake("seal-one-chain") => (top, layout, 1),
-        (Some((top, layout)), _) if env.makes_mistake("seal-below-length") => {
+        (Some((top, layout)), _) if env.makes_mistake(Mistake::SealOneChain) => (top, layout, 1),
+        (Some((top, layout)), _) if env.makes_mistake(Mistake::SealBelowLength) => {
             (top, layout, file.length())
         }
         (Some((top, layout)), _) => (top, layout, u64::MAX),

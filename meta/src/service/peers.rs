@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use common::env::Instant;
+use common::{env::Instant, mistake::Mistake};
 use futures::future::join_all;
 use kv::{Kv as _, ReadMode};
 use net::Router;
@@ -64,7 +64,7 @@ impl Namespace {
             let readers = open.answers();
             let has_readers = !readers.is_empty();
             let _is_gone = reply.send(readers).is_err();
-            if !self.env.makes_mistake("grant-before-done") {
+            if !self.env.makes_mistake(Mistake::GrantBeforeDone) {
                 announced.ending = awaited.done(DONE_LIMIT).await.unwrap_or(Ending::Unknown);
             }
             drop(announced);

@@ -21,7 +21,7 @@ use std::{
     time::Duration,
 };
 
-use common::{env::Instant, sync::Mutex};
+use common::{env::Instant, mistake::Mistake, sync::Mutex};
 use kv::{Kv as _, KvError, ReadMode, Transaction, transact};
 use tokio::sync::OwnedMutexGuard;
 use types::{id::InodeId, inode::Inode, status::StatusCode};
@@ -127,7 +127,7 @@ impl Truncates {
             let (length, stack) = (wanted.length, found.stack());
             let Some(top) = stack
                 .top
-                .filter(|_| length >= stack.limit() || env.makes_mistake("cut-only-top"))
+                .filter(|_| length >= stack.limit() || env.makes_mistake(Mistake::CutOnlyTop))
             else {
                 return Ok(Cut::NeedsFreeze);
             };

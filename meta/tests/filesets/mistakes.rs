@@ -4,6 +4,7 @@
 use std::{panic::AssertUnwindSafe, path::Path, time::Duration};
 
 use client::CloneOptions;
+use common::mistake::Mistake;
 use futures::{FutureExt as _, join};
 use kv::ReadMode;
 use meta::{
@@ -24,35 +25,55 @@ use crate::support::{CHUNK_SIZE, ROOT};
 
 const FILE: &str = "/lab/file";
 
-/// A name in capitals is a kind of keys that the store loses after each step of the model.
-const MISTAKES: [&str; 21] = [
+/// A mistake that the servers make, or whose effect the model produces in their store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Planted {
+    InServer(Mistake),
+    /// The store loses this kind of keys after each step of the model.
+    LostKeys(&'static str),
+    /// A file is opened for writing, and its record is not saved.
+    OpenWithoutSave,
+    /// A file is moved, and its record is not saved.
+    LeaveBeforeSave,
+}
+
+impl Planted {
+    pub(super) fn in_server(self) -> Option<Mistake> {
+        match self {
+            Self::InServer(mistake) => Some(mistake),
+            Self::LostKeys(_) | Self::OpenWithoutSave | Self::LeaveBeforeSave => None,
+        }
+    }
+}
+
+const MISTAKES: [Planted; 21] = [
     // A snapshot does not wait for all of the work of its fileset (SN1, SN2).
-    "snapshot-during-walk",
-    "snapshot-with-writers",
-    "forget-lost-session",
-    "WORK",
+    Planted::InServer(Mistake::SnapshotDuringWalk),
+    Planted::InServer(Mistake::SnapshotWithWriters),
+    Planted::InServer(Mistake::ForgetLostSession),
+    Planted::LostKeys("WORK"),
     // A file or directory is not in all of its filesets (VO2, VO3).
-    "link-forgets-filesets",
-    "directory-leaves",
-    "rename-without-walk",
+    Planted::InServer(Mistake::LinkForgetsFilesets),
+    Planted::InServer(Mistake::DirectoryLeaves),
+    Planted::InServer(Mistake::RenameWithoutWalk),
     // Records are not saved, or not for long enough (SN5, SN7).
-    "open-without-save",
-    "leave-before-save",
-    "drop-history",
-    "PSTI",
-    "PSTN",
-    "PSTL",
+    Planted::OpenWithoutSave,
+    Planted::LeaveBeforeSave,
+    Planted::InServer(Mistake::DropHistory),
+    Planted::LostKeys("PSTI"),
+    Planted::LostKeys("PSTN"),
+    Planted::LostKeys("PSTL"),
     // A frozen file has a wrong length, or is not frozen in both records (LY5, LY8).
-    "length-from-reports",
-    "fill-leaves-source",
+    Planted::InServer(Mistake::LengthFromReports),
+    Planted::InServer(Mistake::FillLeavesSource),
     // A merge overlooks what has happened meanwhile (RW4).
-    "swap-forgets-limit",
-    "swap-without-reference",
+    Planted::InServer(Mistake::SwapForgetsLimit),
+    Planted::InServer(Mistake::SwapWithoutReference),
     // Copies and the trash keep nothing alive, or for ever (LY8, CL1, TS1).
-    "REFS",
-    "SREF",
-    "TRSI",
-    "TASK",
+    Planted::LostKeys("REFS"),
+    Planted::LostKeys("SREF"),
+    Planted::LostKeys("TRSI"),
+    Planted::LostKeys("TASK"),
 ];
 
 /// Makes the next change of a file take it for saved. No operation of the servers can forget that by itself.
@@ -188,7 +209,7 @@ async fn stalled_merge(real: Real) {
     assert_eq!(chunks(&real, FILE).await, [10; 11]);
 }
 
-async fn races(mistake: Option<&'static str>) {
+async fn races(mistake: Option<Mistake>) {
     late_update(lab_with(mistake).await).await;
     overwritten_source(lab_with(mistake).await).await;
     moved_directory(lab_with(mistake).await).await;
@@ -206,7 +227,7 @@ async fn planted_mistakes_are_found() {
     let mut missed = Vec::new();
     for mistake in MISTAKES {
         let search = async {
-            races(Some(mistake)).await;
+            races(mistake.in_server()).await;
             for seed in 1..=50 {
                 model::run(seed, Some(mistake)).await;
             }
@@ -219,5 +240,5 @@ async fn planted_mistakes_are_found() {
                 .map(|()| mistake),
         );
     }
-    assert_eq!(missed, [""; 0]);
+    assert!(missed.is_empty(), "not found: {missed:?}");
 }

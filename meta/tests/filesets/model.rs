@@ -10,7 +10,7 @@ use types::{
 };
 
 use super::{
-    mistakes::skip_saving,
+    mistakes::{Planted, skip_saving},
     plain::{Plain, Shown, Tree, below, part},
     real::{DELAY, Real},
 };
@@ -33,8 +33,7 @@ struct Run {
     real: Real,
     filesets: Filesets,
     plain: Plain,
-    /// See the module `mistakes`.
-    mistake: Option<&'static str>,
+    mistake: Option<Planted>,
     step: u32,
 }
 
@@ -142,7 +141,7 @@ impl Run {
             .and_modify(|it| *it += more)
             .or_insert(more);
         eprintln!("write {file}, chunk {index} to {length}");
-        if self.mistake == Some("open-without-save") {
+        if self.mistake == Some(Planted::OpenWithoutSave) {
             skip_saving(&self.real, &file).await;
         }
         let (session, inode, end) = self.real.write(&file, index, length).await;
@@ -240,7 +239,7 @@ impl Run {
             return None;
         }
         eprintln!("rename {old} to {new}, {mode:?}");
-        if self.mistake == Some("leave-before-save") && !self.plain.at(&old).is_directory {
+        if self.mistake == Some(Planted::LeaveBeforeSave) && !self.plain.at(&old).is_directory {
             skip_saving(&self.real, &old).await;
         }
         let renamed = self
@@ -479,9 +478,9 @@ impl Run {
     }
 }
 
-pub(super) async fn run(seed: u64, mistake: Option<&'static str>) {
+pub(super) async fn run(seed: u64, mistake: Option<Planted>) {
     eprintln!("seed {seed}");
-    let real = Real::new(mistake).await;
+    let real = Real::new(mistake.and_then(Planted::in_server)).await;
     let mut run = Run {
         dice: Env::seeded(seed),
         filesets: real.filesets(),
@@ -494,7 +493,7 @@ pub(super) async fn run(seed: u64, mistake: Option<&'static str>) {
     for step in 0..STEPS {
         run.step = step;
         run.step().await;
-        if let Some(kind) = mistake.filter(|it| KEYS.contains(it)) {
+        if let Some(Planted::LostKeys(kind)) = mistake {
             run.real
                 .world
                 .write(|txn| txn.clear_range(kv::KeyRange::prefix(kind.as_bytes())))

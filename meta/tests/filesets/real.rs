@@ -3,7 +3,7 @@
 use std::{path::Path, sync::Arc, time::Duration};
 
 use client::{FilesetRequest, FilesetTransport, Filesets};
-use common::shutdown::Shutdown;
+use common::{mistake::Mistake, shutdown::Shutdown};
 use futures::future::BoxFuture;
 use meta::{
     background::keeper::{Keeper, KeeperTiming},
@@ -58,7 +58,7 @@ impl FilesetTransport for Real {
 }
 
 impl Real {
-    pub(super) async fn new(mistake: Option<&'static str>) -> Self {
+    pub(super) async fn new(mistake: Option<Mistake>) -> Self {
         let world = Arc::new(World::mistaken(crate::store::open(), mistake).await);
         let chain = |id| Chain {
             id: ChainId(id),

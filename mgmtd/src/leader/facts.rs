@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use common::env::Instant;
+use common::{env::Instant, mistake::Mistake};
 use documented::DocumentedFields;
 use serde::{Deserialize, Serialize};
 use types::{
@@ -67,8 +67,6 @@ impl Default for JobSettings {
 pub(crate) const FULL_PERCENT: u64 = 95;
 /// A disk that stays above this percentage gives targets away (protocol OP7).
 pub(crate) const RELIEF_PERCENT: u64 = 90;
-/// The mistakes that the simulation can plant in the scheduler.
-pub(crate) const MISTAKES: [&str; 3] = ["hand-over-early", "second-move", "share-space"];
 /// A disk or link is slow if its operations take this many times as long as those of the others,
 const SLOW_FACTOR: u64 = 5;
 /// and longer than this,
@@ -123,8 +121,8 @@ pub(crate) struct Facts {
     pub(crate) upgrading: Option<Duration>,
     /// A node has a map that this leader does not know.
     pub(crate) behind: Option<Behind>,
-    /// One of the `MISTAKES`.
-    pub(crate) mistake: Option<&'static str>,
+    /// The mistake that the simulation has planted.
+    pub(crate) mistake: Option<Mistake>,
 }
 
 /// The typical one of some times, and the time from which on one is slow in comparison, in microseconds.

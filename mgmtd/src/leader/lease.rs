@@ -34,7 +34,7 @@ use std::{
     time::Duration,
 };
 
-use common::{env::Instant, sync::Mutex};
+use common::{env::Instant, mistake::Mistake, sync::Mutex};
 use types::{
     id::NodeId,
     node::{Node, NodeKind, NodeStatus},
@@ -63,9 +63,6 @@ mod patience;
 mod tests;
 
 pub(crate) use patience::ROUND_INTERVAL;
-
-/// The mistakes that the simulation can plant here.
-pub(crate) const MISTAKES: [&str; 3] = ["skip-heartbeat", "trust-first-disk", "resync-old-target"];
 
 /// What a leader knows in one term.
 #[derive(Debug)]
@@ -164,8 +161,8 @@ impl Round {
 }
 
 impl LeaseTable {
-    /// The table of a leader whose term begins now. `mistake` is one of the `MISTAKES`.
-    pub(crate) fn new(times: LeaseTimes, now: Instant, mistake: Option<&'static str>) -> Self {
+    /// The table of a leader whose term begins now. Only the simulation gives a `mistake`.
+    pub(crate) fn new(times: LeaseTimes, now: Instant, mistake: Option<Mistake>) -> Self {
         Self {
             heard: Heard::new(times, now),
             patience: Patience::new(times),

@@ -16,6 +16,7 @@ use std::{
     time::Duration,
 };
 
+use common::mistake::Mistake;
 use types::{
     chain::Chain,
     id::{ChainId, JobId, NodeId, TargetId},
@@ -463,7 +464,7 @@ impl<'a> Planner<'a> {
             find(false).or_else(|obstacle| if may_stay { find(true) } else { Err(obstacle) });
         self.lacks_space |= class.is_repair() && found == Err(Obstacle::NoRoom);
         let shift = found.map_err(|obstacle| explain(obstacle, id, only, percent))?;
-        let is_shared = self.facts.mistake == Some("share-space");
+        let is_shared = self.facts.mistake == Some(Mistake::ShareSpace);
         self.reserve(shift, if is_shared { 0 } else { bytes });
         self.taken.insert(id);
         Ok(shift)
@@ -500,7 +501,8 @@ impl<'a> Planner<'a> {
     ) -> Result<(), Wait> {
         let source = source_of(self.cluster, &self.cluster.routing.chains[&chain]);
         let receives = self.copies.iter().filter(|copy| copy.1 == to).count();
-        let is_receiving = receives >= RECEIVES_MAX && self.facts.mistake != Some("share-space");
+        let is_receiving =
+            receives >= RECEIVES_MAX && self.facts.mistake != Some(Mistake::ShareSpace);
         let sends = self
             .copies
             .iter()

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use common::env::Instant;
+use common::{env::Instant, mistake::Mistake};
 use net::protection::{Identified, KeyError, new_secret};
 use types::{
     access::{Principal, PublicKey, Role, split_address},
@@ -290,7 +290,7 @@ impl Manager {
                 rest.filter(|node| may_accept(memory, cluster, *node, version))
                     .collect::<Vec<_>>()
             })?;
-            if self.env.makes_mistake("skip-confirmation") {
+            if self.env.makes_mistake(Mistake::SkipConfirmation) {
                 return Ok(Vec::new());
             }
             if unconfirmed.is_empty() || self.env.now() >= until {

@@ -15,7 +15,7 @@ use types::{
 use super::{Manager, operate::unexpected};
 use crate::{
     leader::{
-        facts::{Deletions, Facts, MISTAKES},
+        facts::{Deletions, Facts},
         health, schedule,
         view::View,
     },
@@ -51,9 +51,7 @@ impl Manager {
         // Heartbeats do not wait for this (protocol M10).
         let mut facts = timers.lock().facts(now, &heard, &cluster, settings);
         facts.behind = behind;
-        facts.mistake = MISTAKES
-            .into_iter()
-            .find(|name| self.env.makes_mistake(name));
+        facts.mistake = self.env.mistake();
         Ok((cluster, facts))
     }
 

@@ -20,6 +20,7 @@ use std::{
 use common::{
     buf::SharedBuf,
     env::{Env, Instant, Task},
+    mistake::Mistake,
     sync::Mutex,
 };
 use futures::future::join_all;
@@ -186,7 +187,7 @@ impl Committer {
 
     /// Queues a change. Changes take effect in the order of calls.
     pub(crate) fn enqueue(&self, mut entry: Entry, urgency: Urgency) -> Durability {
-        if self.shared.env.makes_mistake("reuse-early") {
+        if self.shared.env.makes_mistake(Mistake::ReuseEarly) {
             entry.replaced = None;
         }
         self.shared.push(Some(entry), urgency == Urgency::Awaited)

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use common::{env::Env, testing::by_effort};
+use common::{env::Env, mistake::Mistake, testing::by_effort};
 use engine::{Change, Engine, EngineConfig, EngineError, device::mem::PowerSwitch};
 use types::id::ChainId;
 
@@ -105,11 +105,11 @@ fn after_a_loss_of_power_at_any_time_acknowledged_updates_are_there() {
 #[test]
 fn a_slot_that_is_reused_too_early_is_found_within_100_disks() {
     let breaks = |seed: &u64| {
-        let disk = || run_disk_with(*seed, Some("reuse-early"));
+        let disk = || run_disk_with(*seed, Some(Mistake::ReuseEarly));
         std::panic::catch_unwind(disk).is_err()
     };
     let found = (0..100).find(breaks);
-    say!("reuse-early: found on disk {found:?}");
+    say!("ReuseEarly: found on disk {found:?}");
     assert!(found.is_some());
 }
 
@@ -263,7 +263,7 @@ fn run_disk(seed: u64) -> Tally {
     run_disk_with(seed, None)
 }
 
-fn run_disk_with(seed: u64, mistake: Option<&'static str>) -> Tally {
+fn run_disk_with(seed: u64, mistake: Option<Mistake>) -> Tally {
     on_a_runtime(async {
         let env = Env::seeded_with(seed, mistake);
         let mut disk = TestDisk::start(&env, CHUNKS).await;

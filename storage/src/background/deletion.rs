@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use common::shutdown::ShutdownSignal;
+use common::{mistake::Mistake, shutdown::ShutdownSignal};
 use engine::Engine;
 use types::id::TargetId;
 
@@ -14,7 +14,7 @@ use crate::node::Node;
 /// The named targets that this node does not use any more, each with the engine of its disk if that works.
 fn named(node: &Node) -> Vec<(TargetId, Engine)> {
     let ((version, mut named), map) = (node.unwanted.borrow().clone(), node.routing.current());
-    if node.env.makes_mistake("delete-unlisted") {
+    if node.env.makes_mistake(Mistake::DeleteUnlisted) {
         for disk in node.disks().iter() {
             let stored = disk.engine().map(Engine::targets).unwrap_or_default();
             named.extend(stored.into_iter().map(|id| (id, disk.index)));
@@ -37,7 +37,7 @@ fn named(node: &Node) -> Vec<(TargetId, Engine)> {
 pub(crate) fn deleted(node: &Node) -> Vec<TargetId> {
     // A target is gone from the engine before that is durable. If the node died then, it would keep the target for ever.
     let idle = node.deleting.try_lock();
-    if idle.is_err() && !node.env.makes_mistake("report-deletion-early") {
+    if idle.is_err() && !node.env.makes_mistake(Mistake::ReportDeletionEarly) {
         return Vec::new();
     }
     let gone = named(node)

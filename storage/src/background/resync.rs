@@ -26,7 +26,7 @@ mod walk;
 
 use std::{sync::Arc, time::Duration};
 
-use common::{backoff::Backoff, shutdown::ShutdownSignal};
+use common::{backoff::Backoff, mistake::Mistake, shutdown::ShutdownSignal};
 use engine::ReadVersion;
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream};
 use net::Bulk;
@@ -203,7 +203,7 @@ async fn is_equal(node: &Node, target: &Target, walk: &Walk) -> Result<bool, Sta
         from = next_page(&page, PAGE);
         tokio::task::yield_now().await;
     }
-    Ok(mine.finish() == Some(theirs) || node.env.makes_mistake("trust-any-digest"))
+    Ok(mine.finish() == Some(theirs) || node.env.makes_mistake(Mistake::TrustAnyDigest))
 }
 
 fn naming(target: &Target, walk: &Walk) -> FinishSyncRequest {

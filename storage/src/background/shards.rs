@@ -3,7 +3,10 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use common::buf::{RegisteredBuf, SharedBuf};
+use common::{
+    buf::{RegisteredBuf, SharedBuf},
+    mistake::Mistake,
+};
 use futures::future::{join_all, try_join_all};
 use net::Bulk;
 use types::{
@@ -124,7 +127,7 @@ impl<'a> GroupMember<'a> {
     /// When too few others serve, or one of them does not answer.
     pub(super) async fn list(self, from: ChunkId) -> Result<Stripes, Status> {
         let (node, others, needed) = (self.node, self.others(), usize::from(self.group.code.data));
-        if others.len() < needed && !node.env.makes_mistake("rebuild-from-stale-member") {
+        if others.len() < needed && !node.env.makes_mistake(Mistake::RebuildFromStaleMember) {
             let why = format!(
                 "only {} other members of group {} serve",
                 others.len(),

@@ -1,7 +1,7 @@
 //! Makes one version of one chunk, here and at every replica behind this one, and commits it (protocol W6 to W11).
 //! `replica::version` decides which steps are necessary, and this module performs them.
 
-use common::env::Instant;
+use common::{env::Instant, mistake::Mistake};
 use engine::{EngineError, Hashed, UpdateRequest};
 use types::{
     chunk::{ChunkId, ChunkMeta, Update},
@@ -191,7 +191,7 @@ async fn commit(node: &Node, target: &Target, new: &NewVersion) -> Result<Update
         .commit(target.key(new.chunk), new.update_version, version)
         .await;
     let meta = committed.inspect_err(|error| fail_disk(node, target, error))?;
-    if !meta.exists && node.env.makes_mistake("forget-floors") {
+    if !meta.exists && node.env.makes_mistake(Mistake::ForgetFloors) {
         engine.drop_chunk(target.key(new.chunk)).await?;
     }
     let done = update::done(&meta);

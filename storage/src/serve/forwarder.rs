@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use common::{backoff::Backoff, buf::SharedBuf, env::Instant};
+use common::{backoff::Backoff, buf::SharedBuf, env::Instant, mistake::Mistake};
 use engine::{Hashed, ReadVersion};
 use types::{
     chain::ChainTarget,
@@ -117,7 +117,7 @@ impl<'a> Forwarder<'a> {
                 {
                     reach::give_up(self.node, self.target, to.id, status);
                 }
-                if self.node.env.makes_mistake("acknowledge-early") && is_pending_here {
+                if self.node.env.makes_mistake(Mistake::AcknowledgeEarly) && is_pending_here {
                     return Forwarded::Tail;
                 }
             }

@@ -3,7 +3,7 @@
 //! The marker of a layer is the record of a removed chunk, whose version says what the layer is. Such a record needs no space on the
 //! disk, is kept for ever (W12), and is copied by a resync like any other.
 
-use common::env::Instant;
+use common::{env::Instant, mistake::Mistake};
 use futures::future::join_all;
 use types::{
     checksum::Checksum,
@@ -62,7 +62,7 @@ impl Sealing<'_> {
             return Ok(None);
         }
         // An update that has not seen the marker holds the lock of its chunk until its version is committed or pending.
-        if !self.node.env.makes_mistake("seal-without-waiting") {
+        if !self.node.env.makes_mistake(Mistake::SealWithoutWaiting) {
             for chunk in self.target.locked_chunks(layer) {
                 self.settle(chunk).await?;
             }

@@ -4,7 +4,7 @@ mod batch;
 
 use std::time::Duration;
 
-use common::env::Instant;
+use common::{env::Instant, mistake::Mistake};
 use engine::{EngineError, ReadVersion};
 use net::{Incoming, Push, SharedBuf};
 use types::{
@@ -78,19 +78,22 @@ fn check_layer(
     }
     let layer = item.chunk.inode;
     match node.target_of(item.chain)?.marker(layer)? {
-        Some(_) if !is_frozen && !node.env.makes_mistake("read-sealed") => Err(Status::new(
+        Some(_) if !is_frozen && !node.env.makes_mistake(Mistake::ReadSealed) => Err(Status::new(
             StatusCode::Sealed,
             format!("layer {layer} is sealed"),
         )),
-        Some(Marker::Retired) if is_missing && !node.env.makes_mistake("retired-is-hole") => Err(
-            Status::new(StatusCode::LayerGone, format!("layer {layer} was removed")),
-        ),
+        Some(Marker::Retired) if is_missing && !node.env.makes_mistake(Mistake::RetiredIsHole) => {
+            Err(Status::new(
+                StatusCode::LayerGone,
+                format!("layer {layer} was removed"),
+            ))
+        }
         _ => read,
     }
 }
 
 fn check_capability(node: &Node, item: &ReadItem, incoming: &Incoming) -> Result<(), Status> {
-    match node.env.makes_mistake("skip-capability") {
+    match node.env.makes_mistake(Mistake::SkipCapability) {
         true => Ok(()),
         false => incoming.check_capability(item.capability.as_ref(), item.chunk.inode, Right::Read),
     }
@@ -115,7 +118,7 @@ async fn read_range(
     let (version, deadline) = (item.chain_version, incoming.deadline);
     let view = node.catch_up(&target, version, deadline).await;
     let serving = |standing: &Standing<'_>| standing.check_serving(version);
-    let mode = if node.env.makes_mistake("serve-pending") {
+    let mode = if node.env.makes_mistake(Mistake::ServePending) {
         ReadMode::Uncommitted
     } else {
         mode

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use common::{buf::SharedBuf, env::Instant};
+use common::{buf::SharedBuf, env::Instant, mistake::Mistake};
 use engine::Hashed;
 use types::rpc::storage::Marker;
 use types::{
@@ -46,7 +46,7 @@ async fn admit(
     payload: Option<SharedBuf>,
     deadline: Instant,
 ) -> Result<UpdateDone, Status> {
-    if node.env.makes_mistake("forget-channels") {
+    if node.env.makes_mistake(Mistake::ForgetChannels) {
         item.tag.client = ClientId(node.env.random_u128());
     }
     let target = node.target_of(item.chain)?;
@@ -115,7 +115,7 @@ fn check_chunk(node: &Node, target: &Target, chunk: ChunkId) -> Result<(), Statu
         let why = "no file has a chunk with the highest index";
         return Err(Status::new(StatusCode::InvalidArgument, why).refused());
     }
-    if node.env.makes_mistake("seal-before-tags")
+    if node.env.makes_mistake(Mistake::SealBeforeTags)
         && target.marker(chunk.inode)? == Some(Marker::Sealed)
     {
         return Err(Status::new(StatusCode::Sealed, "the layer is sealed").refused());
@@ -136,8 +136,8 @@ async fn run(
     let head = |standing: &Standing<'_>| standing.check_head(item.chain_version);
     node.check(target, &target.view(), head)?;
     let marker = target.marker(item.chunk.inode)?;
-    let mut at_head =
-        AtHead::new(item).with_marker(marker.filter(|_| !node.env.makes_mistake("write-sealed")));
+    let mut at_head = AtHead::new(item)
+        .with_marker(marker.filter(|_| !node.env.makes_mistake(Mistake::WriteSealed)));
     let mut next = look(target, item, &mut at_head)?;
     let (update_version, had_pending) = loop {
         next = match next {

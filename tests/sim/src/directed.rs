@@ -6,7 +6,7 @@ pub mod layers;
 use std::time::Duration;
 
 use client::Client;
-use common::env::Env;
+use common::{env::Env, mistake::Mistake};
 use files::{Access, HandleId};
 use futures::future::{try_join, try_join_all};
 use net::Gone;
@@ -42,7 +42,7 @@ const HELD_UP: Duration = Duration::from_millis(300);
 ///
 /// # Errors
 /// What else has failed.
-pub fn lost_open_files(seed: u64, mistake: Option<&'static str>) -> Result<[usize; 3], String> {
+pub fn lost_open_files(seed: u64, mistake: Option<Mistake>) -> Result<[usize; 3], String> {
     let env = || Env::seeded_with(seed, mistake);
     on_servers(3, env, async |world| {
         let (context, text) = (world.context.clone(), |status: Status| status.to_string());
@@ -109,7 +109,7 @@ pub fn pause_in_a_partition() -> Result<Duration, String> {
 ///
 /// # Errors
 /// What else has failed.
-pub fn old_lengths(mistake: Option<&'static str>) -> Result<usize, String> {
+pub fn old_lengths(mistake: Option<Mistake>) -> Result<usize, String> {
     let env = || Env::seeded_with(1, mistake);
     on_servers(2, env, async |world| {
         let (context, root, mut old) = (&world.context, Identity::root(), 0);

@@ -19,6 +19,7 @@ use std::{
 use common::{
     env::{Env, Instant, pause_thread},
     logging::{self, LogFormat},
+    mistake::Mistake,
     sync::Mutex,
 };
 use sim::{Load, Report};
@@ -51,7 +52,7 @@ penstock-sim [OPTIONS]
   --help       this text
 ";
 
-fn all_mistakes() -> impl Iterator<Item = &'static str> {
+fn all_mistakes() -> impl Iterator<Item = Mistake> {
     sim::MISTAKES
         .into_iter()
         .chain(sim::FILE_MISTAKES)
@@ -66,7 +67,7 @@ fn all_mistakes() -> impl Iterator<Item = &'static str> {
 
 fn help() -> String {
     let mistakes: Vec<_> = all_mistakes()
-        .map(|mistake| format!("                 {mistake}"))
+        .map(|mistake| format!("                 {mistake:?}"))
         .collect();
     HELP.replace("{mistakes}", &mistakes.join("\n"))
 }
@@ -83,7 +84,7 @@ struct Options {
     first: u64,
     seeds: u64,
     threads: u64,
-    mistake: Option<&'static str>,
+    mistake: Option<Mistake>,
     load: Load,
     log: bool,
     trace: bool,
@@ -132,7 +133,7 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Option<Options>,
             }
             "--mistake" => {
                 let name = arguments.next().unwrap_or_default();
-                let known = all_mistakes().find(|known| *known == name);
+                let known = all_mistakes().find(|known| format!("{known:?}") == name);
                 options.mistake =
                     Some(known.ok_or(format!("there is no mistake {name:?}; see --help"))?);
                 continue;

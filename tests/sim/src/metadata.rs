@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use common::{shutdown::Shutdown, sync::Mutex};
+use common::{mistake::Mistake, shutdown::Shutdown, sync::Mutex};
 use kv::{
     Kv,
     embedded::SyncPolicy,
@@ -23,7 +23,7 @@ use net::Gone;
 
 use crate::context::Context;
 
-/// The interval of syncs with the mistake `sync-later`.
+/// The interval of syncs with `Mistake::SyncLater`.
 const SYNC_INTERVAL_MS: u64 = 10;
 /// How many such intervals a loss of power waits for a commit.
 const INTERVALS_MAX: u32 = 100;
@@ -211,7 +211,7 @@ impl Metadata {
             return self.end(gone);
         }
         let env = self.context.env.clone();
-        let policy = match env.makes_mistake("sync-later") {
+        let policy = match env.makes_mistake(Mistake::SyncLater) {
             true => SyncPolicy::Interval(SYNC_INTERVAL_MS),
             false => SyncPolicy::Always,
         };

@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 use common::{
     backoff::Backoff,
     env::{Env, Task},
+    mistake::Mistake,
     panics,
     shutdown::Shutdown,
 };
@@ -35,159 +36,98 @@ const RUN_LIMIT: Duration = Duration::from_secs(30 * 60);
 /// Many more versions of the map than the faults of a run can cause.
 const MAPS_MAX: u32 = 2000;
 
-/// Mistakes that a run can plant to test the checks. Search for the name to find the code.
-///
-/// - `skip-lease`: a node keeps answering when its lease has expired (M4).
-/// - `acknowledge-early`: an update that the successor did not accept is committed as if there were no successor (W11).
-/// - `serve-pending`: a read returns a pending version (D2).
-/// - `forget-channels`: a retry runs again (W2).
-/// - `forget-floors`: the version number of a removed chunk is forgotten, so a late message about the chunk is accepted
-///   (W12).
-/// - `hand-over-early`: a move takes the old target out of service before the new one serves (OP3).
-/// - `second-move`: a chain gets another move before its first one has ended (OP1).
-/// - `delete-unlisted`: a node deletes the targets that the map lacks (OP4).
-/// - `share-space`: two copies to one disk begin together, and their space is counted once (OP9).
-/// - `skip-heartbeat`: a chain continues without a target that has left, before another one was heard from (OP16).
-///
-/// With files also:
-/// - `skip-recall`: a file is used although another client has its write lease (LE10).
-/// - `return-early`: a client gives a write lease, or the right to manage locks, back before others can see what it has written (LE9, LE10).
-/// - `forget-terms`: a new metadata server does not wait for the terms of its predecessor (LE7).
-/// - `unlock-early`: a client releases a lock before others can see what it has written (N9).
-/// - `sync-later`: the metadata server answers before it has synced a commit (DU7).
-/// - `skip-capability`: a storage node serves reads without checking their capabilities (AU14).
-/// - `skip-confirmation`: the removal of a key returns before the servers have confirmed it (AU4).
-///
-/// The crash tests of the engine use one more, `reuse-early` (E5).
-pub const MISTAKES: [&str; 12] = [
-    "skip-lease",
-    "acknowledge-early",
-    "serve-pending",
-    "forget-channels",
-    "forget-floors",
-    "hand-over-early",
-    "second-move",
-    "delete-unlisted",
-    "share-space",
-    "skip-heartbeat",
-    "trust-first-disk",
-    "trust-any-digest",
+/// The mistakes that runs with chunks must find, which shows that their checks work.
+pub const MISTAKES: [Mistake; 12] = [
+    Mistake::SkipLease,
+    Mistake::AcknowledgeEarly,
+    Mistake::ServePending,
+    Mistake::ForgetChannels,
+    Mistake::ForgetFloors,
+    Mistake::HandOverEarly,
+    Mistake::SecondMove,
+    Mistake::DeleteUnlisted,
+    Mistake::ShareSpace,
+    Mistake::SkipHeartbeat,
+    Mistake::TrustFirstDisk,
+    Mistake::TrustAnyDigest,
 ];
 
-/// The same for clients that use files.
-///
-/// - `keep-name`: a client uses a cached name after a notice about it (LE4).
-pub const FILE_MISTAKES: [&str; 8] = [
-    "keep-name",
-    "skip-recall",
-    "return-early",
-    "forget-terms",
-    "unlock-early",
-    "sync-later",
-    "skip-capability",
-    "skip-confirmation",
+/// The mistakes that runs with files must find.
+pub const FILE_MISTAKES: [Mistake; 8] = [
+    Mistake::KeepName,
+    Mistake::SkipRecall,
+    Mistake::ReturnEarly,
+    Mistake::ForgetTerms,
+    Mistake::UnlockEarly,
+    Mistake::SyncLater,
+    Mistake::SkipCapability,
+    Mistake::SkipConfirmation,
 ];
 
-/// The same for writers that pause.
-///
-/// - `end-lease-early`: a write lease ends when others have waited for it for 5 s (DU1).
-/// - `send-old-data`: a client that was cut off does not check whether others have written since (DU3).
-pub const PAUSE_MISTAKES: [&str; 2] = ["end-lease-early", "send-old-data"];
+/// The mistakes that show when writers pause with unsent data.
+pub const PAUSE_MISTAKES: [Mistake; 2] = [Mistake::EndLeaseEarly, Mistake::SendOldData];
 
-/// The same for several servers on FoundationDB. Most of them are those of the model in `tests/suites/model`.
-///
-/// - `grant-without-mark`, `mark-after-read`: a lease is granted although the mark was not stored before the request read (MS2).
-/// - `reuse-snapshot`: a transaction joins a round whose version was requested before it began (RO1).
-/// - `marks-without-conflict`: a change does not conflict with a new mark (MS3).
-/// - `tell-first-unit`, `answer-tell-early`, `grant-before-done`: clients are not told, not waited for, or get a lease too early (MS4).
-/// - `done-after-unknown`, `keep-doubted-mark`: a commit can take effect after leases were granted again (MS5).
-/// - `clear-held-mark`, `clear-without-conflict`: a mark is removed that is in use (MS6).
-/// - `renew-when-retired`, `remove-record-early`: a record is gone while its server's clients have terms (MS7, MS8).
-/// - `keep-other-term`: a client keeps answers of an earlier term (UN4).
-/// - `keep-overtaken-reply`: it caches a reply although a notice has arrived since the request (LE4).
-///
-/// `directed` uses one more, `ask-once`: a removal that has waited for long does not ask again who has the file open (LE5).
-pub const MARK_MISTAKES: [&str; 15] = [
-    "grant-without-mark",
-    "mark-after-read",
-    "reuse-snapshot",
-    "marks-without-conflict",
-    "tell-first-unit",
-    "answer-tell-early",
-    "grant-before-done",
-    "done-after-unknown",
-    "keep-doubted-mark",
-    "clear-held-mark",
-    "clear-without-conflict",
-    "renew-when-retired",
-    "remove-record-early",
-    "keep-other-term",
-    "keep-overtaken-reply",
+/// The mistakes with the marks of several servers on FoundationDB. The model in `tests/suites/model`
+/// has most of them too.
+pub const MARK_MISTAKES: [Mistake; 15] = [
+    Mistake::GrantWithoutMark,
+    Mistake::MarkAfterRead,
+    Mistake::ReuseSnapshot,
+    Mistake::MarksWithoutConflict,
+    Mistake::TellFirstUnit,
+    Mistake::AnswerTellEarly,
+    Mistake::GrantBeforeDone,
+    Mistake::DoneAfterUnknown,
+    Mistake::KeepDoubtedMark,
+    Mistake::ClearHeldMark,
+    Mistake::ClearWithoutConflict,
+    Mistake::RenewWhenRetired,
+    Mistake::RemoveRecordEarly,
+    Mistake::KeepOtherTerm,
+    Mistake::KeepOvertakenReply,
 ];
 
-/// The same for their write leases (MS9).
-///
-/// - `lend-despite-marks`, `lend-without-conflict`, `lend-after-recall`: a write lease is given although another client uses the file.
-/// - `skip-second-read`, `forget-moved-leases`, `end-lease-of-retired`: a file is used without what was written under its lease.
-pub const LENDING_MISTAKES: [&str; 6] = [
-    "lend-despite-marks",
-    "lend-without-conflict",
-    "lend-after-recall",
-    "skip-second-read",
-    "forget-moved-leases",
-    "end-lease-of-retired",
+/// The mistakes with write leases of several servers on FoundationDB (MS9).
+pub const LENDING_MISTAKES: [Mistake; 6] = [
+    Mistake::LendDespiteMarks,
+    Mistake::LendWithoutConflict,
+    Mistake::LendAfterRecall,
+    Mistake::SkipSecondRead,
+    Mistake::ForgetMovedLeases,
+    Mistake::EndLeaseOfRetired,
 ];
 
-/// The same for the namespace on the chains.
-///
-/// - `append-anywhere`: an entry is written although the log does not end there (NL4).
-/// - `read-without-log`: a server answers reads and grants terms although its appends do not succeed (NL3).
-pub const CHAIN_MISTAKES: [&str; 2] = ["append-anywhere", "read-without-log"];
+/// The mistakes of a metadata server whose namespace is on the chains.
+pub const CHAIN_MISTAKES: [Mistake; 2] = [Mistake::AppendAnywhere, Mistake::ReadWithoutLog];
 
-/// The same for layers.
-///
-/// - `freeze-without-seal`, `write-sealed`, `seal-without-waiting`: a frozen layer can still change (LY4, LY5).
-/// - `read-sealed`, `keep-stack`, `retired-is-hole`: a client reads with an old stack (LY8, LY9).
-/// - `copy-up-again`: a chunk is copied to the top although another client has done that (LY3).
-/// - `cut-only-top`: a truncate leaves the limits of frozen layers as they are (LY7).
-/// - `seal-one-chain`, `seal-below-length`, `no-late-seal`: a top is not sealed on all of its chains (LY5).
-/// - `seal-before-tags`: an update that has run is refused, and runs again in the next top (LY4).
-/// - `freeze-without-recall`, `buffer-without-top`: a snapshot lacks the data of a file that was closed (LY5, LY6).
-///
-/// `meta/tests/filesets/mistakes.rs` has those that need only metadata servers.
-pub const LAYER_MISTAKES: [&str; 14] = [
-    "freeze-without-seal",
-    "write-sealed",
-    "seal-without-waiting",
-    "read-sealed",
-    "keep-stack",
-    "retired-is-hole",
-    "copy-up-again",
-    "cut-only-top",
-    "seal-one-chain",
-    "seal-below-length",
-    "no-late-seal",
-    "seal-before-tags",
-    "freeze-without-recall",
-    "buffer-without-top",
+/// The mistakes with layers that need clients and chains. `meta/tests/filesets/mistakes.rs` has those
+/// that need only metadata servers.
+pub const LAYER_MISTAKES: [Mistake; 14] = [
+    Mistake::FreezeWithoutSeal,
+    Mistake::WriteSealed,
+    Mistake::SealWithoutWaiting,
+    Mistake::ReadSealed,
+    Mistake::KeepStack,
+    Mistake::RetiredIsHole,
+    Mistake::CopyUpAgain,
+    Mistake::CutOnlyTop,
+    Mistake::SealOneChain,
+    Mistake::SealBelowLength,
+    Mistake::NoLateSeal,
+    Mistake::SealBeforeTags,
+    Mistake::FreezeWithoutRecall,
+    Mistake::BufferWithoutTop,
 ];
 
-/// The same for erasure coding. `directed::coded` finds them.
-///
-/// - `missing-shard-is-hole`: a client reads zeros for a shard that its member lacks (EC5).
-/// - `give-up-replicas-early`: a coded layer replaces the replicas although not all of its shards are stored (RW3).
-/// - `rebuild-from-stale-member`: a rebuild ends although too few other members serve to show all stripes (EC8).
-pub const CODE_MISTAKES: [&str; 3] = [
-    "missing-shard-is-hole",
-    "give-up-replicas-early",
-    "rebuild-from-stale-member",
+/// The mistakes with erasure coding. `directed::coded` finds them.
+pub const CODE_MISTAKES: [Mistake; 3] = [
+    Mistake::MissingShardIsHole,
+    Mistake::GiveUpReplicasEarly,
+    Mistake::RebuildFromStaleMember,
 ];
 
 /// Old faults that only one of hundreds or thousands of seeds shows.
-///
-/// - `resync-old-target`: the old target of a move is resynced and serves again before it is removed (OP3).
-/// - `report-deletion-early`: a node reports a target as deleted before that is durable.
-pub const RARE_MISTAKES: [&str; 2] = ["resync-old-target", "report-deletion-early"];
+pub const RARE_MISTAKES: [Mistake; 2] = [Mistake::ResyncOldTarget, Mistake::ReportDeletionEarly];
 
 /// The result of a run.
 #[derive(Clone, Debug)]
@@ -215,11 +155,11 @@ pub fn run(seed: u64, load: Load) -> Report {
     run_with(seed, load, None)
 }
 
-/// Runs one seed, and plants one of the `MISTAKES` if it is given.
+/// Runs one seed, and plants `mistake` if it is given.
 ///
 /// # Panics
 /// If the system cannot create a runtime.
-pub fn run_with(seed: u64, load: Load, mistake: Option<&'static str>) -> Report {
+pub fn run_with(seed: u64, load: Load, mistake: Option<Mistake>) -> Report {
     panics::watch();
     common::metrics::disable();
     let runtime = runtime(seed);

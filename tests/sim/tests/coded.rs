@@ -78,8 +78,8 @@ fn every_planted_mistake_with_codes_is_found() {
         coded::interrupted_rebuild,
     ];
     for (trial, mistake) in trials.into_iter().zip(CODE_MISTAKES) {
-        assert_eq!(trial(None), NONE, "without {mistake}");
-        assert_ne!(trial(Some(mistake)), NONE, "{mistake}");
+        assert_eq!(trial(None), NONE, "without {mistake:?}");
+        assert_ne!(trial(Some(mistake)), NONE, "{mistake:?}");
     }
 }
 

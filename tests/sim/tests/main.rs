@@ -3,7 +3,7 @@
 mod coded;
 mod scaling;
 
-use common::testing::by_effort;
+use common::{mistake::Mistake, testing::by_effort};
 use sim::Load;
 
 #[test]
@@ -68,7 +68,7 @@ fn every_planted_mistake_with_marks_is_found() {
 #[test]
 fn every_planted_mistake_with_write_leases_of_other_servers_is_found() {
     // Only about one of 1,000 seeds shows this one, so its race is also run on purpose.
-    let rare = "lend-after-recall";
+    let rare = Mistake::LendAfterRecall;
     assert_eq!(sim::directed::old_lengths(None), Ok(0));
     assert_ne!(sim::directed::old_lengths(Some(rare)).unwrap(), 0);
     let others = sim::LENDING_MISTAKES.into_iter().filter(|it| *it != rare);
@@ -87,7 +87,7 @@ fn seed_17102_reads_what_a_writer_that_has_moved_has_closed() {
 fn a_mount_keeps_its_open_files_when_it_turns_to_another_server() {
     let lost = |seed, mistake| sim::directed::lost_open_files(seed, mistake).unwrap();
     // Not each seed hits the moment, and each change of the servers leads to other runs.
-    let seed = (1..=20).find(|seed| lost(*seed, Some("ask-once")) != [0; 3]);
+    let seed = (1..=20).find(|seed| lost(*seed, Some(Mistake::AskOnce)) != [0; 3]);
     assert_eq!(lost(seed.expect("the mistake is found"), None), [0; 3]);
 }
 
@@ -133,14 +133,14 @@ fn seed_19981_goes_on_after_an_abandoned_seal() {
 fn every_planted_mistake_with_layers_is_found() {
     let (of_seals, others) = sim::LAYER_MISTAKES.split_at(3);
     assert_eq!(sim::directed::layers::wrong_reads(None), Ok(vec![]));
-    let is_missed = |mistake: &&&'static str| {
+    let is_missed = |mistake: &&Mistake| {
         let wrong = sim::directed::layers::wrong_reads(Some(**mistake));
-        eprintln!("{mistake}: {wrong:?}");
+        eprintln!("{mistake:?}: {wrong:?}");
         wrong == Ok(vec![])
     };
     assert_eq!(
         others.iter().filter(is_missed).collect::<Vec<_>>(),
-        Vec::<&&str>::new()
+        Vec::<&Mistake>::new()
     );
     find(of_seals.iter().copied(), Load::Snapshots, 1000);
 }
@@ -152,7 +152,11 @@ fn short_attacks_fail() {
 
 #[test]
 fn every_planted_mistake_with_attacks_is_found() {
-    find(["skip-capability", "skip-confirmation"], Load::Access, 1000);
+    find(
+        [Mistake::SkipCapability, Mistake::SkipConfirmation],
+        Load::Access,
+        1000,
+    );
 }
 
 #[test]
@@ -167,15 +171,15 @@ fn every_planted_mistake_with_pauses_is_found() {
 
 /// Every planted mistake must be found within this number of seeds. The rarest ones show in about one of 100, and every
 /// change of the servers leads to other runs.
-fn find(mistakes: impl IntoIterator<Item = &'static str>, load: Load, seeds: u64) {
+fn find(mistakes: impl IntoIterator<Item = Mistake>, load: Load, seeds: u64) {
     for mistake in mistakes {
         let is_found = |seed: &u64| {
             let report = sim::run_with(*seed, load, Some(mistake));
             !report.violations.is_empty()
         };
         let found = (1..=seeds).find(is_found);
-        eprintln!("{mistake}: found by seed {found:?}");
-        assert!(found.is_some(), "{mistake}: not found in {seeds} seeds");
+        eprintln!("{mistake:?}: found by seed {found:?}");
+        assert!(found.is_some(), "{mistake:?}: not found in {seeds} seeds");
     }
 }
 

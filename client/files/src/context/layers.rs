@@ -12,6 +12,7 @@ use client::{Found, Layers, StorageClient, is_outdated};
 use common::{
     buf::{Payload, RegisteredBuf},
     env::Instant,
+    mistake::Mistake,
 };
 use futures::future::try_join;
 use types::{
@@ -47,7 +48,7 @@ impl Context {
             || file.has_write_lease(self.leases())
             || file.state.get(|it| it.attributes().inode.is_in_snapshot())
             || !self.leases().are_granted() && is_recent()
-            || self.env().makes_mistake("keep-stack")
+            || self.env().makes_mistake(Mistake::KeepStack)
     }
 
     /// Makes sure that the stack was asked for after `since`.

@@ -1,6 +1,6 @@
 //! The operations on locks. `locks` says how they work.
 
-use common::trace;
+use common::{mistake::Mistake, trace};
 use discovery::OPERATION_LIMIT;
 use futures::future::BoxFuture;
 use types::{
@@ -151,7 +151,7 @@ impl FileSystem {
             }
             let visible = async {
                 operation::wait(self.env(), self.parts.locks.write_mapped(&handle)).await?;
-                if self.env().makes_mistake("unlock-early") {
+                if self.env().makes_mistake(Mistake::UnlockEarly) {
                     return Ok(());
                 }
                 self.parts.writes.report_writes_for(&handle).await

@@ -5,6 +5,7 @@ use std::pin::pin;
 use client::Origin;
 use common::{
     buf::{RegisteredBuf, SharedBuf},
+    mistake::Mistake,
     trace,
 };
 use futures::future::BoxFuture;
@@ -122,7 +123,7 @@ impl FileSystem {
             self.ctx.writable(handle)?;
             let write = self.parts.sessions.begin_write(&open).await?;
             file.check_flags(appends)?;
-            if !self.env().makes_mistake("buffer-without-top") {
+            if !self.env().makes_mistake(Mistake::BufferWithoutTop) {
                 self.ctx.top_of(file, None).await?;
             }
             let extent = Extent::new(offset, length, appends);

@@ -13,7 +13,7 @@ use std::{
 };
 
 use client::MaySend;
-use common::env::Instant;
+use common::{env::Instant, mistake::Mistake};
 use types::{
     id::InodeId,
     lease::{CUT_OFF, TERM},
@@ -104,7 +104,7 @@ impl Writes {
             inode,
             session: None,
         };
-        let is_unchanged = if self.ctx.env().makes_mistake("send-old-data") {
+        let is_unchanged = if self.ctx.env().makes_mistake(Mistake::SendOldData) {
             Ok(true)
         } else if file.had_write_lease.load(Ordering::Relaxed) {
             let session = self.ctx.new_session();

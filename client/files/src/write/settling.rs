@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use common::backoff::Backoff;
+use common::{backoff::Backoff, mistake::Mistake};
 use types::{
     id::InodeId,
     inode::Inode,
@@ -35,7 +35,7 @@ pub(crate) const REPORT_PAUSE_MAX: Duration = Duration::from_secs(5);
 impl Writes {
     /// Waits without a time limit until other clients can see everything that was written to a file.
     pub(crate) async fn until_visible(self: &Arc<Self>, file: &Arc<OpenFile>) {
-        if self.ctx.env().makes_mistake("return-early") {
+        if self.ctx.env().makes_mistake(Mistake::ReturnEarly) {
             return;
         }
         let mut backoff = Backoff::new(REPORT_PAUSE_MIN, REPORT_PAUSE_MAX);

@@ -8,6 +8,7 @@ use std::{pin::pin, sync::Arc, time::Duration};
 use common::{
     buf::{BufPool, Destination, ProgramBuf, RegisteredBuf},
     env::{Env, Instant, yield_to_ready_tasks},
+    mistake::Mistake,
     sync::Mutex,
     trace,
 };
@@ -77,7 +78,7 @@ impl Reader {
         Self {
             machine: Mutex::new(Machine::new(choice, attempt_limit)),
             abandoned: Notify::new(),
-            takes_shards_for_holes: env.makes_mistake("missing-shard-is-hole"),
+            takes_shards_for_holes: env.makes_mistake(Mistake::MissingShardIsHole),
             client_verifies: Extensions::marks(&[Tag::CLIENT_VERIFIES]),
         }
     }

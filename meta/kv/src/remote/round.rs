@@ -14,7 +14,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use common::{env::Instant, sync::Mutex};
+use common::{env::Instant, mistake::Mistake, sync::Mutex};
 use futures::{
     FutureExt as _,
     future::{Shared, try_join, try_join_all},
@@ -109,7 +109,7 @@ impl RoundMember {
         let mut latest = lane.rounds.latest.lock();
         let last = latest.round.upgrade();
         let is_in_use = last.is_some();
-        let is_open = latest.free > 0 || lane.env.makes_mistake("reuse-snapshot");
+        let is_open = latest.free > 0 || lane.env.makes_mistake(Mistake::ReuseSnapshot);
         let round = last.filter(|_| is_open).unwrap_or_else(|| {
             let requested = latest.requested.filter(|_| is_in_use);
             (latest.number, latest.free) = (latest.number + 1, MEMBERS_MAX);

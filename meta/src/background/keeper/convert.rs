@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 
+use common::mistake::Mistake;
 use kv::{Kv as _, ReadMode};
 use types::{
     code::Coding,
@@ -276,7 +277,7 @@ impl Keeper {
                         batch.iter().map(|it| namespace.chunks.encode(it)),
                     ))
                     .await;
-                if namespace.env.makes_mistake("give-up-replicas-early") {
+                if namespace.env.makes_mistake(Mistake::GiveUpReplicasEarly) {
                     return Ok(());
                 }
                 written?;

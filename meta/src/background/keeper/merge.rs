@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use common::env::Instant;
+use common::{env::Instant, mistake::Mistake};
 use futures::future::{BoxFuture, join_all};
 use kv::Kv as _;
 use kv::{ReadMode, Transaction};
@@ -401,7 +401,7 @@ async fn swap(
     let is_built = old.iter().all(|it| it.id != new.id);
     if is_built
         && references::merging(txn, id, new.id).await?.is_none()
-        && !ctx.env.makes_mistake("swap-without-reference")
+        && !ctx.env.makes_mistake(Mistake::SwapWithoutReference)
     {
         return Err(LOST);
     }
@@ -417,7 +417,7 @@ async fn swap(
                 .layout()
                 .is_some_and(|layout| stack.is_valid(layout))
         {
-            if ctx.env.makes_mistake("swap-forgets-limit") {
+            if ctx.env.makes_mistake(Mistake::SwapForgetsLimit) {
                 stack
                     .frozen
                     .iter_mut()

@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use common::{
     env::Instant,
+    mistake::Mistake,
     worker::{Next, Worker},
 };
 use kv::{KeyRange, transact};
@@ -90,7 +91,11 @@ impl Marker {
             let mut table = self.leases.table.lock();
             (
                 table.process,
-                table.take_unused_marks(self.kept, env.now(), env.makes_mistake("clear-held-mark")),
+                table.take_unused_marks(
+                    self.kept,
+                    env.now(),
+                    env.makes_mistake(Mistake::ClearHeldMark),
+                ),
             )
         };
         let Some(process) = process.filter(|_| !units.is_empty()) else {
@@ -117,7 +122,7 @@ impl Marker {
             Box::pin(async move {
                 for key in units.iter().map(|unit| mark::key(*unit, process)) {
                     // So a commit that is late cannot remove a newer mark.
-                    if !env.makes_mistake("clear-without-conflict") {
+                    if !env.makes_mistake(Mistake::ClearWithoutConflict) {
                         txn.add_read_conflict(KeyRange::single(&key));
                     }
                     txn.clear(&key);

@@ -15,6 +15,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use common::{
     env::Instant,
+    mistake::Mistake,
     worker::{Next, Worker},
 };
 use futures::future::join_all;
@@ -112,7 +113,7 @@ impl Roster {
                 let (all, found) = (process::all(txn).await?, process::load(txn, own).await?);
                 let is_live = |it: &Process| it.state == State::Live;
                 let mistaken = || {
-                    env.makes_mistake("renew-when-retired")
+                    env.makes_mistake(Mistake::RenewWhenRetired)
                         .then(|| self.record(0))
                 };
                 let found = found.filter(is_live).or_else(mistaken);
@@ -199,7 +200,7 @@ impl Roster {
         for (id, peer) in others {
             let is_silent = peer.still >= SILENT || peer.unreached >= SILENT;
             let is_over =
-                peer.seen + REMOVAL <= env.now() || env.makes_mistake("remove-record-early");
+                peer.seen + REMOVAL <= env.now() || env.makes_mistake(Mistake::RemoveRecordEarly);
             if !(is_silent && peer.record.state == State::Live
                 || is_over && peer.record.state != State::Live)
             {

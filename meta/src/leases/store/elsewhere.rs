@@ -9,6 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use common::mistake::Mistake;
 use futures::future::join_all;
 use kv::{KeyRange, KvError, RangeOptions, ReadMode, Reads};
 use types::{
@@ -213,7 +214,7 @@ impl LeasedTransaction {
             .iter()
             .any(|reply| reply.is_none_or(|it| it.was_written));
         match was_written
-            && !self.scope.leases.env.makes_mistake("skip-second-read")
+            && !self.scope.leases.env.makes_mistake(Mistake::SkipSecondRead)
             && self.was_written(wait)
         {
             true => Err(KvError::Conflict),
@@ -238,11 +239,11 @@ impl LeasedTransaction {
                 })
                 .await?;
         }
-        let mode = match env.makes_mistake("marks-without-conflict") {
+        let mode = match env.makes_mistake(Mistake::MarksWithoutConflict) {
             true => ReadMode::Snapshot,
             false => ReadMode::Serializable,
         };
-        let count = if env.makes_mistake("tell-first-unit") {
+        let count = if env.makes_mistake(Mistake::TellFirstUnit) {
             1
         } else {
             units.len()
@@ -287,7 +288,7 @@ impl LeasedTransaction {
             if self.shared().read.get(&inode) != Some(&false) {
                 continue;
             }
-            if !env.makes_mistake("lend-without-conflict") {
+            if !env.makes_mistake(Mistake::LendWithoutConflict) {
                 self.inner.add_read_conflict(session::range(inode));
                 self.inner
                     .add_write_conflict(KeyRange::single(&inode::key(inode)));
@@ -299,7 +300,7 @@ impl LeasedTransaction {
             );
             let marked = marked.await.map_err(as_kv)?;
             is_alone = marked.iter().all(|process| Some(*process) == own)
-                || env.makes_mistake("lend-despite-marks");
+                || env.makes_mistake(Mistake::LendDespiteMarks);
         }
         self.scope.is_alone.store(is_alone, Relaxed);
         Ok(())

@@ -9,6 +9,7 @@
 //! client writes meanwhile.
 
 use async_trait::async_trait;
+use common::mistake::Mistake;
 use kv::{ReadMode, Transaction};
 use types::{
     extension::Tag,
@@ -199,7 +200,7 @@ fn apply(
     let usable = apply_report(ctx, inode, ending, known)?;
     if known && !usable {
         inode.flags.set(InodeFlags::HOLES_KNOWN, false);
-        if !ctx.env.makes_mistake("forget-lost-session") {
+        if !ctx.env.makes_mistake(Mistake::ForgetLostSession) {
             doubt(inode);
         }
     }

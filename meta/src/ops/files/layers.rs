@@ -2,6 +2,7 @@
 
 use crate::ops::history::membership;
 use async_trait::async_trait;
+use common::mistake::Mistake;
 use kv::{ReadMode, Transaction};
 use types::{
     fileset::Destination,
@@ -62,7 +63,7 @@ impl Operation for Thaw {
         permission::check_write(ctx.identity(), &file)?;
         open::check_not_truncating(&file)?;
         let mut stack = file.stack();
-        stack.lacks_seal &= !ctx.env.makes_mistake("no-late-seal");
+        stack.lacks_seal &= !ctx.env.makes_mistake(Mistake::NoLateSeal);
         if stack.lacks_seal || stack.top.is_some() && stack.top == request.sealed {
             ctx.require_layers()?;
             return Err(MetaError::Needs(Need::Freeze(file.id)));

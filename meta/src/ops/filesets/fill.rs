@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use common::mistake::Mistake;
 use kv::{ReadMode, Transaction};
 use types::{
     dentry::Dentry,
@@ -128,7 +129,7 @@ async fn source(
         Some(Seen::Present(inode)) => {
             let unfrozen = ctx
                 .env
-                .makes_mistake("fill-leaves-source")
+                .makes_mistake(Mistake::FillLeavesSource)
                 .then(|| inode.clone());
             let saved = copies::source(txn, inode).await?;
             unfrozen.inspect(|it| store::inode::store(txn, it));

@@ -1,5 +1,6 @@
 //! Which filesets an inode is in (protocol VO1 to VO3, TS5).
 
+use common::mistake::Mistake;
 use kv::{ReadMode, Transaction};
 use types::{
     extension::Tag,
@@ -138,11 +139,12 @@ pub(crate) async fn follow(
         Membership::of(directory)?.filesets,
         inode.kind() == FileKind::Directory,
     );
-    if let Some(from) = from.filter(|_| is_directory && !ctx.env.makes_mistake("directory-leaves"))
+    if let Some(from) =
+        from.filter(|_| is_directory && !ctx.env.makes_mistake(Mistake::DirectoryLeaves))
     {
         check_stays(txn, from, directory).await?;
     }
-    if is_directory || inode.nlink > 1 && !ctx.env.makes_mistake("link-forgets-filesets") {
+    if is_directory || inode.nlink > 1 && !ctx.env.makes_mistake(Mistake::LinkForgetsFilesets) {
         wanted.extend(Membership::of(inode)?.filesets);
     }
     for id in set(txn, inode, wanted, most_for(ctx))
@@ -151,7 +153,7 @@ pub(crate) async fn follow(
         .filter(|_| is_directory)
     {
         ctx.add_task(txn, Task::Walk(id));
-        if ctx.env.makes_mistake("rename-without-walk") {
+        if ctx.env.makes_mistake(Mistake::RenameWithoutWalk) {
             work::clear(txn, id, Work::Walk, inode.id);
         }
     }

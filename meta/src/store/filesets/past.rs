@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 
+use common::mistake::Mistake;
 use kv::{KeyRange, ReadMode, Transaction};
 use serde::{Deserialize, Serialize};
 use types::{
@@ -327,7 +328,7 @@ pub async fn pass_on(
             heir = heir.max(known);
         }
         match saved {
-            _ if heir > membership.stamp && !env.makes_mistake("drop-history") => {
+            _ if heir > membership.stamp && !env.makes_mistake(Mistake::DropHistory) => {
                 put(txn, start, heir, &value)
             }
             Some(saved) => {

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use common::env::Instant;
+use common::{env::Instant, mistake::Mistake};
 use types::{
     chain::Chain,
     id::{ChainId, DiskId, NodeId, TargetId},
@@ -45,7 +45,7 @@ pub(super) struct ChainTimers {
     returning: BTreeMap<ChainId, Instant>,
     /// The resyncs that count as starting, by their targets: until when, and the two nodes.
     starting: BTreeMap<TargetId, (Instant, [NodeId; 2])>,
-    mistake: Option<&'static str>,
+    mistake: Option<Mistake>,
 }
 
 /// One look at all chains.
@@ -60,7 +60,7 @@ struct Planner<'a> {
 }
 
 impl ChainTimers {
-    pub(super) fn new(mistake: Option<&'static str>) -> Self {
+    pub(super) fn new(mistake: Option<Mistake>) -> Self {
         Self {
             returning: BTreeMap::new(),
             starting: BTreeMap::new(),
@@ -119,7 +119,7 @@ impl Planner<'_> {
         let last = self.failed_nodes(chain, PublicState::LastServing);
         self.plan.needed.extend(last);
         if self.heard.waits_for_others(self.now, self.routing(), chain)
-            && self.timers.mistake != Some("skip-heartbeat")
+            && self.timers.mistake != Some(Mistake::SkipHeartbeat)
         {
             self.plan.awaits_heartbeat = true;
             return;
@@ -155,7 +155,7 @@ impl Planner<'_> {
     /// The local states of the targets of a chain, in its order. `None` if one is not known yet.
     fn local_states(&mut self, chain: &Chain) -> Option<Vec<(TargetId, LocalState)>> {
         let (heard, cluster) = (self.heard, self.cluster);
-        let resyncs_old = self.timers.mistake == Some("resync-old-target");
+        let resyncs_old = self.timers.mistake == Some(Mistake::ResyncOldTarget);
         let states = chain.targets.iter().map(|target| {
             let is_out = heard.is_unreachable(&cluster.routing, chain, target)
                 || cluster.has_handed_over(chain, target) && !resyncs_old;
@@ -196,7 +196,7 @@ impl Planner<'_> {
         let set = members.filter(|(member, _)| member.state == PublicState::LastServing);
         let mut alive = set.map(|(_, (_, local))| local.is_alive());
         if !alive.clone().any(|is_alive| is_alive)
-            || self.timers.mistake == Some("trust-first-disk")
+            || self.timers.mistake == Some(Mistake::TrustFirstDisk)
         {
             self.timers.returning.remove(&chain.id);
             return None;

@@ -13,6 +13,7 @@
 
 use std::time::Duration;
 
+use common::mistake::Mistake;
 use types::{
     chain::Chain,
     id::TargetId,
@@ -80,11 +81,11 @@ impl Planner<'_> {
                 None => Err(unavailable(chain)),
             };
         }
-        if !serves(moving.new) && self.facts.mistake == Some("second-move") {
+        if !serves(moving.new) && self.facts.mistake == Some(Mistake::SecondMove) {
             // The move is forgotten, so its job begins another one.
             return finish(None);
         }
-        if !serves(moving.new) && self.facts.mistake != Some("hand-over-early") {
+        if !serves(moving.new) && self.facts.mistake != Some(Mistake::HandOverEarly) {
             if self.is_unwanted(chain, moving) {
                 // Without the old target, the new one stays as an ordinary member.
                 return finish(moving.old.map(|_| moving.new));

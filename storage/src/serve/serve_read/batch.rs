@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use common::mistake::Mistake;
 use engine::{PlannedRead, Verify};
 use net::Incoming;
 use smallvec::SmallVec;
@@ -109,7 +110,7 @@ fn plan(
     let is_usual = request.mode == ReadMode::Linearizable
         && request.reads.len() <= parallel
         && neighbours::storage_node(incoming).is_none()
-        && !node.env.makes_mistake("serve-pending");
+        && !node.env.makes_mistake(Mistake::ServePending);
     let mut serving = Serving {
         node,
         now: node.env.now(),

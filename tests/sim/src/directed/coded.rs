@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use common::{env::Env, shutdown::Shutdown};
+use common::{env::Env, mistake::Mistake, shutdown::Shutdown};
 use engine::ChunkKey;
 use files::{Access, FileSystem, HandleId};
 use net::{Gone, LinkFaults};
@@ -47,7 +47,7 @@ fn with_groups(
     nodes: u32,
     code: &str,
     groups: u32,
-    mistake: Option<&'static str>,
+    mistake: Option<Mistake>,
     work: impl AsyncFnOnce(&mut World, &mut Archive) -> Result<(), String>,
 ) -> Result<Vec<String>, String> {
     let code: Code = code.parse()?;
@@ -228,7 +228,7 @@ pub fn removal_without_leases() -> Result<Vec<String>, String> {
 ///
 /// # Errors
 /// What has failed.
-pub fn missing_shard(mistake: Option<&'static str>) -> Result<Vec<String>, String> {
+pub fn missing_shard(mistake: Option<Mistake>) -> Result<Vec<String>, String> {
     with_groups(4, "2+2", 1, mistake, async |world, archive| {
         let (layer, map) = (code_a_file(archive).await?, world.routing.current());
         let chunk = ChunkId {
@@ -266,7 +266,7 @@ pub fn missing_shard(mistake: Option<&'static str>) -> Result<Vec<String>, Strin
 /// What has failed.
 pub fn death_during_a_conversion(
     is_lost: bool,
-    mistake: Option<&'static str>,
+    mistake: Option<Mistake>,
 ) -> Result<Vec<String>, String> {
     with_groups(
         4 + u32::from(is_lost),
@@ -312,7 +312,7 @@ pub fn death_during_a_conversion(
 ///
 /// # Errors
 /// What has failed.
-pub fn interrupted_rebuild(mistake: Option<&'static str>) -> Result<Vec<String>, String> {
+pub fn interrupted_rebuild(mistake: Option<Mistake>) -> Result<Vec<String>, String> {
     with_groups(5, "2+2", 1, mistake, async |world, archive| {
         code_a_file(archive).await?;
         let map = world.routing.current();

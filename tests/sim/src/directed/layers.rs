@@ -3,7 +3,7 @@
 use std::{path::Path, time::Duration};
 
 use client::{Client, CloneOptions};
-use common::env::Env;
+use common::{env::Env, mistake::Mistake};
 use files::{Access, HandleId, LastName, WriteOptions};
 use futures::future::try_join;
 use types::{
@@ -94,7 +94,7 @@ async fn clone(mount: &Mount, name: &str, number: u64) -> Result<(), Status> {
 ///
 /// # Errors
 /// What else has failed.
-pub fn wrong_reads(mistake: Option<&'static str>) -> Result<Vec<&'static str>, String> {
+pub fn wrong_reads(mistake: Option<Mistake>) -> Result<Vec<&'static str>, String> {
     let env = || Env::seeded_with(1, mistake);
     on_chains(2, 1, env, async |world| {
         let connect = |number| Mount::connect(&world.context, number, false);
