@@ -71,12 +71,18 @@ def prepare():
         os.environ["PENSTOCK_BIN"] = PROGRAM
 
 
-def isolate():
-    """Starts this script again as root in a temporary directory, and in namespaces with which all its processes and mounts end. Returns only there."""
+def isolate(environment=None):
+    """Starts this script again as root in a temporary directory, and in namespaces with which all its processes and mounts end. Returns only there.
+
+    There it has the packages of `environment` (see scripts/environment), and none of the system.
+    """
     if "SUITE_IS_ISOLATED" in os.environ:
         return
     prepare()
-    script = [PYTHON, "-B", "-u", os.path.abspath(sys.argv[0]), *sys.argv[1:]]
+    python = [PYTHON, "-S"]
+    if environment:
+        python = [run("env", f"PYTHON={PYTHON}", TOP / "scripts/environment", environment).strip() + "/bin/python"]
+    script = [*python, "-B", "-u", os.path.abspath(sys.argv[0]), *sys.argv[1:]]
     if os.geteuid() != 0:
         os.execvp("sudo", ["sudo", "--preserve-env", *script])
     # The guest of tests/suites/rdma has only this file system with O_DIRECT.

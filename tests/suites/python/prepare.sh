@@ -1,7 +1,7 @@
-# Sourced by the tests and benchmarks of the wheel, with a name for their files as "$1", and `with-torch` or "" as "$2". Does what
+# Sourced by the tests and benchmarks of the wheel, with a name for their files as "$1", and `python` or `torch` as "$2". Does what
 # tests/tools/prepare.sh does, builds the wheel, and installs it in the environment $suite.
 "$top/scripts/packages" gcc:gcc fusermount3:fuse3
-suite=$("$top/tests/suites/python/install" "$2")
+suite=$("$top/scripts/environment" "$2")
 source "$top/tests/tools/prepare.sh" "${CARGO_TARGET_DIR:-$top/target}/$1"
 # Without compiled modules, each process would need ten seconds to import PyTorch.
 unset PYTHONDONTWRITEBYTECODE
