@@ -1,0 +1,48 @@
+"""Puts the libraries of scripts/build into the wheel, and gives it a tag that PyPI accepts.
+
+A tool that calls Cargo by itself would select other features, and so compile the client again.
+"""
+
+import os
+import platform
+import re
+import subprocess
+import tempfile
+from pathlib import Path
+
+from hatchling.builders.hooks.plugin.interface import BuildHookInterface
+
+TOP = Path(__file__).resolve().parents[2]
+BUILT = TOP / os.environ.get("CARGO_TARGET_DIR", "target") / "release/examples"
+PATHS_IN_WHEEL = {
+    "libpenstock_python.so": "penstock/_core.abi3.so",
+    # Extensions for 3FS search for the C library there.
+    "libpenstock.so": "hf3fs_py_usrbio.libs/libhf3fs_api_shared.so",
+}
+# Each system that accepts a manylinux wheel has these libraries.
+SYSTEM_LIBRARIES = ("ld-linux", "libc.so", "libdl.so", "libgcc_s.so", "libm.so", "libpthread.so", "librt.so", "libutil.so")
+
+
+def platform_tag(libraries):
+    """The tag of PEP 600, which names the oldest glibc that can load the libraries."""
+    headers = subprocess.check_output(["objdump", "--private-headers", *libraries], text=True)
+    for needed in re.findall(r"NEEDED +(\S+)", headers):
+        if not needed.startswith(SYSTEM_LIBRARIES):
+            raise RuntimeError(f"a manylinux wheel must not need {needed}; load it at run time instead")
+    minor = max(map(int, re.findall(r"GLIBC_2\.(\d+)", headers)))
+    return f"manylinux_2_{minor}_{platform.machine()}"
+
+
+class Libraries(BuildHookInterface):
+    def initialize(self, version, build_data):
+        subprocess.run([TOP / "scripts/build", "libraries"], check=True)
+        self.stripped = tempfile.TemporaryDirectory()
+        for name, path in PATHS_IN_WHEEL.items():
+            copy = os.path.join(self.stripped.name, name)
+            subprocess.run(["strip", "-o", copy, BUILT / name], check=True)
+            build_data["force_include"][copy] = path
+        build_data["pure_python"] = False
+        build_data["tag"] = f"cp311-abi3-{platform_tag(BUILT / name for name in PATHS_IN_WHEEL)}"
+
+    def finalize(self, version, build_data, artifact_path):
+        self.stripped.cleanup()
