@@ -12,8 +12,7 @@ import time
 from collections import Counter
 from contextlib import contextmanager
 
-from cluster import Cluster, put
-from suite import PYTHON, run, until
+from suite import PYTHON, Cluster, put, run, until
 
 BLOCK = 4096
 LENGTHS = [100, 5000, 70_000, 1_200_000]

@@ -13,8 +13,7 @@ import struct
 import time
 from pathlib import Path
 
-from cluster import Cluster, has_ended, put
-from suite import PROGRAM, run, until
+from suite import PROGRAM, Cluster, has_ended, put, run, until
 
 EXT4_IOC_SHUTDOWN, NO_LOG_FLUSH = 0x8004587D, 2
 MIB = 1 << 20

@@ -3,20 +3,16 @@
 usage: failover.py FILE KILLS
 """
 
-import json, subprocess, sys, time
+import sys, time
 from durable_writer import DurableWriter
+from suite import admin, penstock, until
 
 path, kills = sys.argv[1], int(sys.argv[2])
 LIMIT, BLOCK, CHUNK = 5.0, 4096, 1 << 20
-REPAIR_LIMIT = 60
-
-
-def penstock(*arguments):
-    return subprocess.run(["penstock", *arguments], capture_output=True, check=True).stdout
 
 
 def chains():
-    return json.loads(penstock("admin", "chain", "list", "--json"))
+    return admin("chain", "list")
 
 
 def all_serve():
@@ -28,12 +24,7 @@ chunks = 2 * len(chains())
 
 
 def wait_until_all_serve():
-    end = time.monotonic() + REPAIR_LIMIT
-    while not all_serve():
-        if time.monotonic() > end:
-            sys.exit(f"some targets do not serve after {REPAIR_LIMIT} s")
-        # Checks again after a round of writes, or after a second if the writes wait for the resync.
-        writer.goes_on(chunks, 1)
+    until("all targets to serve", all_serve, pause=0.1)
 
 
 writer = DurableWriter(path, BLOCK, lambda number: number % chunks * CHUNK)

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from plugin import EPHEMERAL, GIB, MIB, MULTI_NODE_READER_ONLY, Refused, capability, refused
-from suite import PROGRAM, run, until
+from suite import PROGRAM, admin, run, seconds, until
 from world import Node, World, fails_with
 
 INVALID = "INVALID_ARGUMENT"
@@ -291,7 +291,7 @@ def test_a_cache_removes_old_files(world):
         (target / str(number)).write_bytes(bytes(MIB))
     assert (target / "59").exists() and not (target / "0").exists()
     world.csi.expand("cache", 100 * MIB)
-    assert [it["limits"]["bytes"] for it in world.admin("file", "caches")] == [90 * MIB]
+    assert [it["limits"]["bytes"] for it in admin("file", "caches")] == [90 * MIB]
 
 
 def test_fs_group_changes_one_directory(world):
@@ -338,12 +338,12 @@ def test_a_wrong_key_is_explained(world):
     key = world.make_key("--tree", "/kubernetes", "--keep-root")
     (pod, csi), node = world.start_controller(key), Node(key)
     csi.create("key")
-    world.admin("access", "change", key.stem)
+    admin("access", "change", key.stem)
     refused("FAILED_PRECONDITION", command, csi.create, "x")
     refused("FAILED_PRECONDITION", command, node.publish, "key", volume_capability=capability(volume_mount_group="5"))
-    world.admin("access", "change", key.stem, "--keep-root")
+    admin("access", "change", key.stem, "--keep-root")
     csi.create("key")
-    world.admin("access", "remove", key.stem)
+    admin("access", "remove", key.stem)
     refused("FAILED_PRECONDITION", command, csi.create, "x")
     assert not csi.is_ready()
     refused("FAILED_PRECONDITION", command, node.publish, "never-seen")
@@ -357,11 +357,6 @@ def test_calls_end_in_time_while_no_server_answers(world):
     world.csi.create("outage")
     targets, late = [node.publish("outage") for _ in range(2)], node.target()
     world.dev("kill", "meta-1", "--signal", str(signal.SIGSTOP.value))
-
-    def seconds(check, *arguments):
-        began = time.monotonic()
-        check(*arguments)
-        return time.monotonic() - began
 
     def is_abnormal():
         stats = node.csi.stats("outage", targets[0])

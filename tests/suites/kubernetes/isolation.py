@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 
 from plugin import MIB, capability, refused
-from suite import PROGRAM, PYTHON, run, until
+from suite import PROGRAM, PYTHON, admin, run, until
 from world import TOOLS, Node, World, compile_c, fails_with
 
 WRITER = """
@@ -89,7 +89,7 @@ def test_a_link_in_a_static_path_leads_nowhere(world):
 
 
 def test_rings_work_at_the_top_of_each_tree(world):
-    world.admin("tree", "create", "/kubernetes/static")
+    admin("tree", "create", "/kubernetes/static")
     (world.top / "static/file").write_text("static")
     assert [reads_through_rings(world, *it) for it in [("a", "/mnt/secret"), ("b", "/mnt/secret"), ("/static", "/mnt/file")]] == ["of a", "of b", "static"]
     tops = [world.node.publish(name) for name in ["a", "b"]]

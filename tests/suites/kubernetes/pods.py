@@ -12,7 +12,7 @@ from pathlib import Path
 from statistics import median
 
 from plugin import refused
-from suite import PROGRAM, run, until
+from suite import PROGRAM, admin, run, until
 from world import NUMBERS, Node, World, compile_c, fails_with
 
 KILLS, UPGRADES = 20, 20
@@ -125,7 +125,7 @@ def test_the_old_pod_continues_if_the_new_one_fails(world):
     node = Node(world.key)
     program = Program(world, node)
     removed = world.make_key("--tree", "/kubernetes", "--keep-root")
-    world.admin("access", "remove", removed.stem)
+    admin("access", "remove", removed.stem)
     # The first cannot connect. The second gets the lock, but no memory for its buffers.
     for how in [{"key": removed}, {"prepare": "ulimit -f 1024"}]:
         new = node.start_mount(**how)
@@ -146,12 +146,12 @@ def test_a_new_key_is_used_when_the_node_is_drained(world):
     program.finish()
     node.csi.unpublish(program.name, program.target)
     until("a new mount", lambda: node.mount.log.read_text().count("mounted point=") == 2)
-    world.admin("access", "remove", first.stem)
+    admin("access", "remove", first.stem)
     node.until_ready()
     assert (node.publish(program.name) / "latest").exists()
     # The key is removed before the node is drained. Then the next pod cannot continue the mount.
     first.write_bytes(third.read_bytes())
-    world.admin("access", "remove", second.stem)
+    admin("access", "remove", second.stem)
     node.mount.kill()
     node.mount = node.start_mount()
     node.until_ready()

@@ -1,10 +1,9 @@
 """10,000 claims on a cluster that keeps its namespace on the chains, as the chart does (protocol KU2, KU7)."""
 
 import os
-import time
 from statistics import median
 
-from suite import until
+from suite import admin, seconds, until
 from world import Node, World
 
 CLAIMS, PUBLISHED = 10_000, 1_000
@@ -15,9 +14,7 @@ def start():
 
 
 def milliseconds(call, *arguments):
-    began = time.monotonic()
-    call(*arguments)
-    return (time.monotonic() - began) * 1000
+    return seconds(call, *arguments) * 1000
 
 
 def test_claims_are_quick_and_leave_nothing(world):
@@ -36,10 +33,10 @@ def test_claims_are_quick_and_leave_nothing(world):
         (target / "name").write_text(name)
     assert len({target.stat().st_dev for target in targets.values()}) == 1
     assert all((world.top / "claims" / name / "name").read_text() == name for name in targets)
-    limited = milliseconds(world.admin, "quota", "set", f"/kubernetes/claims/{names[-1]}", "--files", "5")
+    limited = milliseconds(admin, "quota", "set", f"/kubernetes/claims/{names[-1]}", "--files", "5")
     unpublished = [milliseconds(node.csi.unpublish, *it) for it in targets.items()]
     deleted = [milliseconds(world.csi.delete, name) for name in names]
-    until("the collector", lambda: inodes() == before or time.sleep(1), 600)
+    until("the collector", lambda: inodes() == before, 600, pause=1)
     assert world.quotas() == {}
     first, last = median(created[:1000]), median(created[-1000:])
     calls = {"CreateVolume": created, "NodePublishVolume": published, "NodeUnpublishVolume": unpublished, "DeleteVolume": deleted}

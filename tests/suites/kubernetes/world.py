@@ -1,14 +1,13 @@
 """A cluster, the controller, and nodes with the two pods of the driver. A pod is a group of processes in namespaces of its own."""
 
 import itertools
-import json
 import os
 import signal
 import subprocess
 from pathlib import Path
 
 from plugin import EPHEMERAL, Plugin
-from suite import PROGRAM, TOP, run, start_cluster, until
+from suite import PROGRAM, TOP, admin, run, start_cluster, until
 
 DRIVER = Path(PROGRAM).with_name("penstock-csi")
 TOOLS = Path(os.environ["SUITE_TOOLS"])
@@ -115,14 +114,11 @@ class Node:
 class World:
     def __init__(self, *options):
         os.environ["PENSTOCK_CLUSTER"] = start_cluster(os.path.abspath("data"), *options)
-        self.admin("tree", "create", "/kubernetes")
+        admin("tree", "create", "/kubernetes")
         # The same tree, through a mount of another client.
         self.top = Path("data/mnt/kubernetes").absolute()
         self.key = self.make_key("--tree", "/kubernetes", "--keep-root")
         self.controller, self.csi = self.start_controller(self.key)
-
-    def admin(self, *arguments):
-        return json.loads(run(PROGRAM, "admin", *arguments, "--json"))
 
     def dev(self, *arguments):
         run(PROGRAM, "dev", *arguments, "--data", "data")
@@ -130,7 +126,7 @@ class World:
     def make_key(self, *options):
         """Its name is the stem of the file."""
         file = Path(f"key{next(NUMBERS)}.toml").absolute()
-        self.admin("access", "create", file.stem, file, *options)
+        admin("access", "create", file.stem, file, *options)
         return file
 
     def start_controller(self, key):
@@ -140,4 +136,4 @@ class World:
         return pod, Plugin(socket)
 
     def quotas(self):
-        return {it["limits"]["path"]: it["limits"] for it in self.admin("quota", "list")}
+        return {it["limits"]["path"]: it["limits"] for it in admin("quota", "list")}

@@ -1,32 +1,23 @@
-"""Stops the servers of the tests' cluster for a moment, and waits for conditions."""
+"""Stops the servers of the tests' cluster for a moment."""
 
 import contextlib
 import os
 import pathlib
 import signal
-import subprocess
-import time
 
-
-def until(condition, limit=60):
-    """Waits until `condition` returns a true value, and returns that."""
-    end = time.monotonic() + limit
-    while not (value := condition()):
-        assert time.monotonic() < end, f"the condition was false for {limit} seconds"
-        time.sleep(0.002)
-    return value
+from suite import penstock, until
 
 
 @contextlib.contextmanager
 def paused(*roles):
     """The servers of these roles, such as `storage`, do nothing meanwhile. It must be too short to look like a failure."""
-    status = subprocess.run(["penstock", "dev", "status"], capture_output=True, text=True, check=True).stdout
+    status = penstock("dev", "status")
     processes = [int(line.split()[1]) for line in status.splitlines() if line.startswith(roles)]
     assert processes, status
     try:
         for process in processes:
             os.kill(process, signal.SIGSTOP)
-        until(lambda: all(map(_is_stopped, processes)))
+        until("the servers to stop", lambda: all(map(_is_stopped, processes)))
         yield
     finally:
         for process in processes:

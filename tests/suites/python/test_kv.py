@@ -10,7 +10,7 @@ import sys
 
 import penstock
 import pytest
-from servers import until
+from suite import until
 
 
 class Adapter:
@@ -206,7 +206,7 @@ assert ok and buffer.count(buffer[0]) == len(buffer), error
         try:
             before = metrics()[removed]
             assert adapter.set({"key": b"2" * (128 << 20)})[0]
-            until(lambda: metrics()[removed] >= before + 128)
+            until("the removal of the chunks", lambda: metrics()[removed] >= before + 128)
         finally:
             reader.send_signal(signal.SIGCONT)
     assert reader.returncode == 0

@@ -11,7 +11,7 @@ from concurrent.futures import ProcessPoolExecutor
 import penstock
 import pytest
 from penstock.kv import Store
-from servers import until
+from suite import until
 from test_rings import PAGE, PageStore
 
 MIB = 1 << 20
@@ -55,14 +55,14 @@ def test_tr6_four_processes_fill_a_cache_ten_times(directory):
         print(f"the cache had at most {largest / LIMIT:.1%} of its limit")
         assert 0.95 * LIMIT <= largest <= LIMIT
         assert store.exists([*USED, "unused"]) == [True] * len(USED) + [False]
-    cache = until(lambda: (found := cache_of(directory))["misses"] == 1 and found)
+    cache = until("the miss", lambda: (found := cache_of(directory))["misses"] == 1 and found)
     assert cache["hits"] > 0 and cache["removals"] >= 9 * LIMIT // VALUE
 
 
 def test_tr6_old_values_disappear(client, directory):
     with Store(directory, max_age=1) as store:
         assert store.set(["old"], [b"value"]) == [True]
-        until(lambda: not client.listdir(directory))
+        until("an empty directory", lambda: not client.listdir(directory))
 
 
 def test_tr6_existing_files_are_given_to_a_cache_only_on_request(client, directory, mounted):
@@ -73,7 +73,7 @@ def test_tr6_existing_files_are_given_to_a_cache_only_on_request(client, directo
     with pytest.raises(ValueError, match="max_age"):
         client.set_cache(directory, max_age=0)
     client.set_cache(directory, max_bytes=1, include_existing=True)
-    until(lambda: not os.listdir(mounted))
+    until("an empty directory", lambda: not os.listdir(mounted))
 
 
 def test_tr6_a_value_is_missing_while_its_storage_nodes_are_gone(directory):
@@ -92,7 +92,7 @@ def test_tr6_a_value_is_missing_while_its_storage_nodes_are_gone(directory):
             for node in nodes:
                 command("dev", "start", node)
         value = bytearray(5)
-        until(lambda: store.get(["key"], [value]) == [True])
+        until("the value", lambda: store.get(["key"], [value]) == [True])
         assert value == b"value"
 
 
@@ -103,7 +103,7 @@ def test_qu3_the_wheel_and_rings_get_edquot(client, directory, mounted):
             file.write(bytes(MIB))
     assert refused.value.errno == errno.EDQUOT
     client.remove(f"{directory}/large")
-    until(lambda: os.statvfs(mounted).f_bfree == os.statvfs(mounted).f_blocks)
+    until("free space", lambda: os.statvfs(mounted).f_bfree == os.statvfs(mounted).f_blocks)
 
     with Store(directory) as store:
         keys = [str(number) for number in range(20)]
@@ -149,5 +149,5 @@ def test_tr6_a_file_stays_while_one_of_its_descriptors_can_write(client, directo
         for name in ("first", "second"):
             with client.open(f"{directory}/{name}", "wb") as large:
                 large.write(bytes(MIB))
-        until(lambda: not client.exists(f"{directory}/first"))
+        until("the removal of the first file", lambda: not client.exists(f"{directory}/first"))
         assert client.exists(f"{directory}/written")

@@ -16,7 +16,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from penstock.kv import Store
-from servers import paused, until
+from servers import paused
+from suite import until
 from test_fork import child, wait
 from test_kv import Adapter
 
@@ -163,7 +164,7 @@ def test_tr8_an_interrupt_is_raised_when_the_buffers_are_free(store, interrupt):
     def disturb(is_paused):
         with paused("storage"):
             is_paused.set()
-            until(lambda: store._dispatcher._under_way)
+            until("a batch under way", lambda: store._dispatcher._under_way)
             interrupt()
             assert store.exists(["a"]) == [True] and not has_returned.is_set()
 
@@ -184,7 +185,7 @@ def test_tr8_buffers_outlive_a_second_interrupt(store, interrupt):
     reference = weakref.ref(buffer)
 
     def disturb():
-        until(lambda: store._dispatcher._under_way)
+        until("a batch under way", lambda: store._dispatcher._under_way)
         interrupt()
         interrupt()
 
@@ -214,7 +215,7 @@ def test_tr8_closing_ends_all_operations(cluster, directory):
 
     with ThreadPoolExecutor(4) as threads:
         users = [threads.submit(use, thread) for thread in range(4)]
-        until(lambda: len(stored) > 20)
+        until("stored values", lambda: len(stored) > 20)
         batch = store.start_set(["large"], [bytes(20_000_000)])
         store.close()
         assert batch.has_ended() and batch.wait() == [True]
@@ -228,7 +229,7 @@ def test_tr8_closing_ends_all_operations(cluster, directory):
 def test_tr8_a_store_that_is_dropped_ends_its_batches_and_its_thread(cluster, directory):
     before = set(threading.enumerate())
     assert Store(directory, cluster).start_set(["a"], [bytes(1_000_000)]).wait() == [True]
-    until(lambda: set(threading.enumerate()) <= before)
+    until("the end of the threads", lambda: set(threading.enumerate()) <= before)
 
 
 def test_tr8_a_program_that_does_not_close_its_store_loses_nothing(store, cluster, directory):

@@ -3,8 +3,9 @@
 usage: resync.py CLUSTER_DIR GIB WRITERS RAW_WRITE RAW_READ     speeds in MiB/s
 """
 
-import json, random, shutil, subprocess, sys, time
+import json, random, shutil, sys, time
 from durable_writer import DurableWriter
+from suite import SEED, admin, penstock
 
 data, gib, writers, raw_write, raw_read = sys.argv[1], *map(float, sys.argv[2:])
 BLOCK, OFFSETS = 64 << 10, 4096
@@ -13,12 +14,8 @@ SAMPLES, SAMPLES_LIMIT = 500, 120
 LIMIT, LOOK_EVERY = 3600, 0.2
 
 
-def penstock(*arguments):
-    return subprocess.run(["penstock", *arguments], capture_output=True, check=True).stdout
-
-
 def chain():
-    (only,) = json.loads(penstock("admin", "chain", "show", "--json"))
+    (only,) = admin("chain", "show")
     return only
 
 
@@ -58,6 +55,7 @@ def end_with_errors():
     sys.exit("\n".join(errors[:10]))
 
 
+random.seed(SEED)
 tail = chain()["targets"][-1]
 services = json.loads(penstock("dev", "status", "--json"))
 name = next(s["name"] for s in services if s["kind"] == "storage" and s["node"] == tail["node"])

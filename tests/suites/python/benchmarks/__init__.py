@@ -1,4 +1,4 @@
-"""What the parts of `tests/suites/python/bench` share. Each part is a module with a function `run(bench)`."""
+"""What the parts of `scripts/bench training` share. Each part is a module with a function `run(bench)`."""
 
 import os
 import statistics

@@ -9,7 +9,7 @@ from lmcache.v1.distributed.api import ObjectKey
 from lmcache.v1.distributed.config import add_storage_manager_args, parse_args_to_config
 from lmcache.v1.distributed.l2_adapters import create_l2_adapter
 from lmcache.v1.memory_management import MemoryObjMetadata, TensorMemoryObj
-from servers import until
+from suite import until
 
 
 @pytest.fixture
@@ -32,7 +32,7 @@ def chunk(data):
 
 
 def bits(query, task, count):
-    (bitmap,) = until(lambda: [result] if (result := query(task)) is not None else None)
+    (bitmap,) = until("the result of the task", lambda: [result] if (result := query(task)) is not None else None)
     return [bitmap.test(at) for at in range(count)]
 
 

@@ -7,7 +7,7 @@ import threading
 
 import pytest
 import torch
-from servers import until
+from suite import until
 from sglang.srt.managers.cache_controller import HiCacheController, PrefetchOperation
 from sglang.srt.mem_cache.allocator import TokenToKVPoolAllocator
 from sglang.srt.mem_cache.hicache_storage import PoolName
@@ -159,7 +159,7 @@ def test_tr10_half_a_page_is_a_miss_and_is_stored_again(start, client, directory
     else:
         client.open(path, "wb").close()
     assert second.backend.batch_get_v1(KEYS[:3], second.indices([0, 1, 2])) == [True, False, True]
-    until(lambda: second.backend.batch_exists(KEYS) == 1)
+    until("the first key", lambda: second.backend.batch_exists(KEYS) == 1)
     second.controller.detach_storage_backend()
     first.store(KEYS[:3], [0, 1, 2])
     assert first.load(KEYS[:3], [3, 4, 5]) == 3 and first.pages([3, 4, 5]) == values

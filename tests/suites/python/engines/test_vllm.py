@@ -7,7 +7,8 @@ import uuid
 
 import numpy
 import pytest
-from servers import paused, until
+from servers import paused
+from suite import until
 from vllm.config.kv_transfer import KVTransferConfig
 from vllm.v1.kv_offload import config as configs
 from vllm.v1.kv_offload.base import LookupResult, ReqContext, ScheduleEndContext, StoreTrigger, make_offload_key
@@ -64,7 +65,7 @@ class Engine:
 
     def store(self, keys):
         values = self.compute(keys)
-        until(self.step)
+        until("a step", self.step)
         return values
 
     def load(self, keys, request=None):
@@ -75,7 +76,7 @@ class Engine:
             self.step()
             return all(self.manager.lookup(key, request) in (LookupResult.HIT, LookupResult.MISS) for key in keys)
 
-        until(is_decided)
+        until("a hit or a miss of each key", is_decided)
         hits = [key for key in keys if self.manager.lookup(key, request) is LookupResult.HIT]
         rows = self.manager.prepare_load(hits, request).chunk_ids
         values = {key: self.memory()[row].tobytes() for key, row in zip(hits, rows)}
@@ -151,7 +152,7 @@ def test_tr10_a_chunk_that_is_removed_after_the_lookup_is_a_miss(start, client, 
     values = start().store(KEYS[:3])
     engine = start()
     request = engine.request()
-    until(lambda: engine.step() and {engine.tier.lookup(key, request) for key in KEYS[:3]} == {LookupResult.HIT})
+    until("three hits", lambda: engine.step() and {engine.tier.lookup(key, request) for key in KEYS[:3]} == {LookupResult.HIT})
     (name,) = [name for name in client.listdir(directory) if name.endswith(KEYS[1].hex())]
     client.remove(f"{directory}/{name}")
     assert engine.load(KEYS[:3], request) == [values[0], None, values[2]]
@@ -167,7 +168,7 @@ def test_tr10_a_chunk_that_cannot_be_read_is_stored_again(start, client, directo
     assert client.listdir(directory) == [name]
     engine = start()
     assert engine.load(KEYS[:1]) == [None]
-    until(lambda: not client.listdir(directory))
+    until("an empty directory", lambda: not client.listdir(directory))
     values = engine.store(KEYS[:1])
     assert start().load(KEYS[:1]) == values
 
@@ -176,7 +177,7 @@ def test_tr10_the_scheduler_never_waits_for_the_cluster(start):
     values = start().store(KEYS[:1])
     engine = start()
     request = engine.request()
-    until(lambda: engine.step() and engine.tier.lookup(KEYS[0], request) is LookupResult.HIT)
+    until("a hit", lambda: engine.step() and engine.tier.lookup(KEYS[0], request) is LookupResult.HIT)
     with paused("meta", "storage"):
         values += engine.compute(KEYS[1:2])
         for _ in range(10):
@@ -197,7 +198,7 @@ def test_tr10_requests_go_on_while_the_cluster_does_not_answer(start, caplog):
             assert engine.load(KEYS[:1]) == [None]
     # Only the first request has waited.
     assert sum("has not answered" in message for message in caplog.messages) == 1
-    until(lambda: engine.load(KEYS[:1]) == values)
+    until("the values", lambda: engine.load(KEYS[:1]) == values)
 
 
 def test_tr6_the_limits_reach_the_cluster(start, directory, set_cache_calls):

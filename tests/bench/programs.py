@@ -5,6 +5,8 @@ usage: programs.py SOURCE_DIR DIR...
 
 import mmap, os, random, shutil, sqlite3, subprocess, sys, tempfile, time
 
+from suite import run
+
 source, directories = sys.argv[1], sys.argv[2:]
 FILES = int(os.environ.get("FILES", 5000))
 TRANSACTIONS = int(os.environ.get("TRANSACTIONS", 10_000))
@@ -12,10 +14,6 @@ MODEL_MIB = int(os.environ.get("MODEL_MIB", 1024))
 PACKAGE = os.environ.get("PACKAGE", "scipy")
 COPIED = 763
 MIB = 1 << 20
-
-
-def run(*command, **options):
-    subprocess.run(command, check=True, stdout=subprocess.DEVNULL, **options)
 
 
 def make_tree(path, files, seed):
@@ -67,7 +65,7 @@ def copy(directory):
 
 
 def dd(directory):
-    run("dd", f"if={directory}/model", "of=/dev/null", "bs=1M", stderr=subprocess.DEVNULL)
+    run("dd", f"if={directory}/model", "of=/dev/null", "bs=1M")
 
 
 def load_mapped(directory):

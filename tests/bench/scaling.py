@@ -1,24 +1,23 @@
-#!/usr/bin/env -S /usr/bin/python3 -B
 """Simulates 1 to 16 metadata servers on FoundationDB, draws docs/images/scaling.svg, and prints the table for
 docs/reference/benchmarks/namespace.md. The results do not depend on the machine.
 
-usage: scripts/scaling [FILE]        FILE has the output of `penstock-sim --scaling`; without it, that program is built and run
+usage: scripts/bench scaling [FILE]        FILE has the output of `penstock-sim --scaling`; without it, that program is built and run
 """
 
 import json
-import subprocess
 import sys
 from pathlib import Path
 
-TOP = Path(__file__).resolve().parents[1]
+from matplotlib import pyplot, rcParams
+from suite import TARGET, TOP, run, script
+
 LINES = {"own_directories": "a directory for each client", "one_directory": "one directory for all"}
 
-if subprocess.run([sys.executable, "-c", "import matplotlib"], capture_output=True).returncode:
-    subprocess.run([TOP / "scripts/packages", "no-such-program:python3-matplotlib"], check=True)
-from matplotlib import pyplot, rcParams  # noqa: E402
-
-command = ["cargo", "run", "--release", "-p", "penstock-sim", "--", "--scaling"]
-output = Path(sys.argv[1]).read_text() if sys.argv[1:] else subprocess.check_output(command, cwd=TOP, text=True)
+if sys.argv[1:]:
+    output = Path(sys.argv[1]).read_text()
+else:
+    script("build", "penstock-sim")
+    output = run(TARGET / "release/penstock-sim", "--scaling")
 rows = [json.loads(line) for line in output.splitlines()]
 servers = [row["servers"] for row in rows]
 rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "penstock", "font.family": "sans-serif", "font.size": 9})

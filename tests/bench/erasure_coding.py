@@ -1,4 +1,7 @@
-"""The measurements of scripts/erasure-coding, on its cluster."""
+"""Measures erasure coding with 4+2 on seven storage nodes: the space, reads beside those of three replicas, and a rebuild.
+
+usage: scripts/bench erasure-coding [FILES [KIB]]     the small files of each form [default: 10000 256]
+"""
 
 import functools
 import json
@@ -13,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import penstock
-from suite import run
+from suite import admin, run
 
 KIB, MIB = 1 << 10, 1 << 20
 DATA = Path(os.environ["PENSTOCK_DATA"])
@@ -23,10 +26,6 @@ FORMS = ("replicated", "coded")
 ROUNDS, SECONDS = 5, 2
 NOISE = os.urandom(LARGE)
 client = penstock.Client()
-
-
-def admin(*words):
-    return json.loads(run("penstock", "admin", *words, "--json"))
 
 
 def write(directory, lengths):

@@ -1,10 +1,9 @@
-#!/usr/bin/env -S /usr/bin/python3 -B
-"""Measures snapshots and clones. Needs root, git, make, gcc, and an idle machine.
+"""Measures snapshots and clones. Needs root and an idle machine.
 
-usage: scripts/snapshots large [FILES]                      snapshots and clones of a million files
-       scripts/snapshots workspace [DIRECTORY=COMMAND...]   a clone of 50,000 files, then `git status` and a build in it
+usage: scripts/bench snapshots large [FILES]                      snapshots and clones of a million files
+       scripts/bench snapshots workspace [DIRECTORY=COMMAND...]   a clone of 50,000 files, then `git status` and a build in it
 
-For other file systems, give a mounted directory and the command that clones there, like '/mnt/moosefs=mfsmakesnapshot'.
+For other file systems, give the absolute path of a mount and the command that clones there, like '/mnt/moosefs=mfsmakesnapshot'.
 PENSTOCK_BIN names the program. Times include the start of the command.
 """
 
@@ -12,21 +11,13 @@ import os
 import resource
 import statistics
 import sys
-import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests/tools"))
-from suite import PROGRAM, prepare, run, start_cluster  # noqa: E402
+from suite import PROGRAM, Cluster, isolate, run, script, seconds
 
 MAKEFILE = "all: $(patsubst %.c,%.o,$(wildcard 0/*.c))\n\tar rc all.a $^\n"
-
-
-def seconds(*command):
-    began = time.monotonic()
-    run(*command)
-    return time.monotonic() - began
 
 
 def large(mount, files):
@@ -36,10 +27,10 @@ def large(mount, files):
         (top / f"part/{number % 100}/{number}").write_text("data")
     for number in range(1, files // 1000):
         run(PROGRAM, "clone", "--full", top / "part", top / str(number))
-    print(f"first snapshot of {files} files: {seconds(PROGRAM, 'snapshot', 'create', top, 'first'):.2f} s")
+    print(f"first snapshot of {files} files: {seconds(run, PROGRAM, 'snapshot', 'create', top, 'first'):.2f} s")
 
     def median(what, command, before=lambda: None):
-        times = [before() or seconds(PROGRAM, *command(number)) for number in range(5)]
+        times = [before() or seconds(run, PROGRAM, *command(number)) for number in range(5)]
         print(f"{what}: {statistics.median(times) * 1000:.0f} ms, at most {max(times) * 1000:.0f} ms")
 
     median("another snapshot", lambda number: ["snapshot", "create", top, f"idle-{number}"])
@@ -73,21 +64,17 @@ def workspace(scratch, systems):
     for directory, command in systems:
         base, first, clone = (Path(directory, name) for name in ("base", "first", "clone"))
         steps = [[*command.split(), base, it] for it in (first, clone)] + [["git", "-C", clone, "status"], ["make", "-C", clone, "-j2"]]
-        times = [seconds(*step) for step in steps]
+        times = [seconds(run, *step) for step in steps]
         name = " ".join(Path(word).name for word in command.split())
         print(f"| `{name}` | " + " | ".join(f"{it:.2f} s" for it in [*times, sum(times[1:])]) + " |", flush=True)
 
 
 if sys.argv[1:2] not in (["large"], ["workspace"]):
     sys.exit(__doc__)
-prepare()
-with tempfile.TemporaryDirectory(dir="/var/tmp") as scratch:
-    data = Path(scratch, "data")
-    start_cluster(data, "--storage", 3, "--replicas", 3)
-    try:
-        if sys.argv[1] == "large":
-            large(data / "mnt", int((sys.argv[2:] or [1_000_000])[0]))
-        else:
-            workspace(Path(scratch), [(data / "mnt", f"{PROGRAM} clone"), *(it.split("=", 1) for it in sys.argv[2:])])
-    finally:
-        run(PROGRAM, "dev", "down", "--data", data)
+script("packages", "git:git", "make:make", "gcc:gcc")
+isolate()
+with Cluster("--storage", 3, "--replicas", 3) as cluster:
+    if sys.argv[1] == "large":
+        large(cluster.mount, int((sys.argv[2:] or [1_000_000])[0]))
+    else:
+        workspace(Path.cwd(), [(cluster.mount, f"{PROGRAM} clone"), *(it.split("=", 1) for it in sys.argv[2:])])

@@ -1,7 +1,6 @@
-#!/usr/bin/env -S /usr/bin/python3 -B
 """Measures this machine, and writes docs/reference/benchmarks/results.md and the chart of the README. Needs root, and an idle machine.
 
-usage: scripts/benchmarks [NAME=DIRECTORY...]     mounts of other file systems on the same disk as /var/tmp, to compare with
+usage: scripts/bench results [NAME=DIRECTORY...]     mounts of other file systems on the same disk as /var/tmp, to compare with
 
 PENSTOCK_BIN names the program. It takes about six minutes, and two more for each other file system.
 """
@@ -9,14 +8,10 @@ PENSTOCK_BIN names the program. It takes about six minutes, and two more for eac
 import datetime
 import json
 import os
-import subprocess
 import sys
-import tempfile
-from pathlib import Path
 
-TOP = Path(__file__).resolve().parents[1]
-sys.path.insert(0, str(TOP / "tests/tools"))
-from suite import PROGRAM, prepare, run  # noqa: E402
+from matplotlib import pyplot, rcParams
+from suite import TOP, Cluster, isolate, penstock, script
 
 SHORT = "--size 256 --rounds 3 --seconds 1"
 UNITS = {"bytes_per_second": (" MiB/s", 1 << 20), "per_second": ("/s", 1), "microseconds": (" us", 1)}
@@ -44,7 +39,7 @@ CHAIN = {
 
 def measure(command):
     print(f"penstock bench {command}", flush=True)
-    found = json.loads(run(PROGRAM, "bench", *command.split(), "--json"))
+    found = json.loads(penstock("bench", *command.split(), "--json"))
     return found["figures"] if "figures" in found else found
 
 
@@ -71,17 +66,12 @@ def beside_fio(title, command, text):
 
 def mounts(others):
     """The figures of a new cluster and of the other file systems, by their names."""
-    run(PROGRAM, "dev", "up", "--data", "cluster")
-    try:
-        figures = {"Penstock": measure(f"mount cluster/mnt --raw . {SHORT}")}
-    finally:
-        run(PROGRAM, "dev", "down", "--data", "cluster")
+    with Cluster() as cluster:
+        figures = {"Penstock": measure(f"mount {cluster.mount} --raw . {SHORT}")}
     return figures | {name: measure(f"mount {directory} --raw . {SHORT}") for name, directory in others.items()}
 
 
 def draw(systems):
-    from matplotlib import pyplot, rcParams
-
     rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "penstock", "font.family": "sans-serif", "font.size": 9})
     chart, plots = pyplot.subplots(2, 3, figsize=(10, 1.2 + 0.6 * len(systems)), sharey=True, layout="constrained")
     for plot, key in zip(plots.flat, CHARTED):
@@ -118,28 +108,24 @@ def access_section():
     return section("Keys, grants and encryption", command, "An open and a protected cluster are measured in turns.", head, rows)
 
 
-if any("=" not in word for word in sys.argv[1:]):
+if any("=/" not in word for word in sys.argv[1:]):
     sys.exit(__doc__)
-others = {name: os.path.abspath(directory) for name, directory in (word.split("=", 1) for word in sys.argv[1:])}
-prepare()
-subprocess.run([TOP / "scripts/packages", "fio:fio"], check=True)
-if subprocess.run([sys.executable, "-c", "import matplotlib"], capture_output=True).returncode:
-    subprocess.run([TOP / "scripts/packages", "no-such-program:python3-matplotlib"], check=True)
-with tempfile.TemporaryDirectory(dir="/var/tmp") as work:
-    os.chdir(work)
-    systems = mounts(others)
-    shared = "Large writes are compared with a third of the speed of fio, because all three replicas are on one disk."
-    sections = [
-        mount_section(systems),
-        beside_fio("One chain, without a mount", f"chain {SHORT}", shared),
-        beside_fio("Rings", f"ring {SHORT}", "The same through a ring of a mount."),
-        namespace_section(),
-        access_section(),
-    ]
+others = dict(word.split("=", 1) for word in sys.argv[1:])
+script("packages", "fio:fio")
+isolate(environment="bench")
+systems = mounts(others)
+shared = "Large writes are compared with a third of the speed of fio, because all three replicas are on one disk."
+sections = [
+    mount_section(systems),
+    beside_fio("One chain, without a mount", f"chain {SHORT}", shared),
+    beside_fio("Rings", f"ring {SHORT}", "The same through a ring of a mount."),
+    namespace_section(),
+    access_section(),
+]
 draw(systems)
 head = f"""# Results
 
-`scripts/benchmarks` has written this page: {run(PROGRAM, "--version").strip()} on {os.cpu_count()} cores, {datetime.date.today()}.
+`scripts/bench results` has written this page: {penstock("--version").strip()} on {os.cpu_count()} cores, {datetime.date.today()}.
 Each figure is the median of its rounds. [How to read them](index.md).
 
 ![Throughput and IOPS of the mount](../../images/benchmarks.svg)
