@@ -3,8 +3,9 @@
 usage: programs.py SOURCE_DIR DIR...
 """
 
-import mmap, os, random, shutil, sqlite3, subprocess, sys, tempfile, time
+import mmap, os, random, shutil, subprocess, sys, tempfile, time
 
+from everyday import drop_caches, make_sources, make_tree, transactions
 from suite import run
 
 source, directories = sys.argv[1], sys.argv[2:]
@@ -16,27 +17,8 @@ COPIED = 763
 MIB = 1 << 20
 
 
-def make_tree(path, files, seed):
-    """Text files of up to 30 KB, most of them small, with 20 in each directory."""
-    words = random.Random(seed)
-    for number in range(files):
-        directory = f"{path}/part-{number // 400}/module-{number // 20}"
-        os.makedirs(directory, exist_ok=True)
-        length = int(min(30_000, words.expovariate(1 / 4000)))
-        with open(f"{directory}/file-{number}.txt", "w") as file:
-            file.write(words.randbytes(length // 2).hex())
-
-
 def sync(directory):
     run("sync", "--file-system", directory)
-
-
-def drop_caches():
-    run("sync")
-    try:
-        open("/proc/sys/vm/drop_caches", "w").write("3")
-    except PermissionError:
-        sys.exit("this needs root to empty the caches before the model is read")
 
 
 def clone(directory):
@@ -50,14 +32,6 @@ def unpack(directory):
 def install(directory):
     run(sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--root-user-action=ignore", "--no-index",
         "--no-deps", "--target", f"{directory}/packages", *wheels)
-
-
-def transactions(directory):
-    database = sqlite3.connect(f"{directory}/test.db", isolation_level=None)
-    database.execute("create table t (id integer primary key, word text)")
-    for number in range(TRANSACTIONS):
-        database.execute("insert into t values (?, ?)", (number, "w" * (number % 300)))
-    database.close()
 
 
 def copy(directory):
@@ -103,13 +77,8 @@ def measure(name, program, is_reading=False):
     print(f"{name:34s}" + "".join(f" {figure:>22s}" for figure in figures), flush=True)
 
 
-make_tree(f"{source}/repository", FILES, 1)
+make_sources(source, FILES)
 make_tree(f"{source}/small", COPIED, 2)
-git = ["git", "-C", f"{source}/repository", "-c", "user.name=test", "-c", "user.email=test@localhost"]
-run("git", "init", "--quiet", f"{source}/repository")
-run(*git, "add", ".")
-run(*git, "commit", "--quiet", "--message", "all files")
-run("tar", "--create", "--exclude=.git", "--file", f"{source}/tree.tar", "--directory", f"{source}/repository", ".")
 download = [sys.executable, "-m", "pip", "download", "--quiet", "--disable-pip-version-check", "--no-deps", "--only-binary=:all:"]
 downloaded = subprocess.run([*download, "--dest", f"{source}/wheels", PACKAGE], capture_output=True, text=True)
 wheels = [entry.path for entry in os.scandir(f"{source}/wheels")] if downloaded.returncode == 0 else []
@@ -124,7 +93,7 @@ try:
         measure(f"pip install {PACKAGE}", install)
     else:
         print(f"SKIPPED: pip install {PACKAGE}: the package cannot be downloaded: {downloaded.stderr.strip()[-200:]}")
-    measure(f"SQLite, {TRANSACTIONS} transactions", transactions)
+    measure(f"SQLite, {TRANSACTIONS} transactions", lambda directory: transactions(directory, TRANSACTIONS))
     measure(f"cp -r, {COPIED} small files", copy)
     measure(f"write a model, {MODEL_MIB} MiB", write_model)
     measure("read it with dd, cold", dd, is_reading=True)

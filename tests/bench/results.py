@@ -1,19 +1,30 @@
 """Measures this machine, and writes docs/reference/benchmarks/results.md and the chart of the README. Needs root, and an idle machine.
 
-usage: scripts/bench results [NAME=DIRECTORY...]     mounts of other file systems on the same disk as /var/tmp, to compare with
+usage: scripts/bench results [--trial] [NAME=MOUNT...]
 
-PENSTOCK_BIN names the program. It takes about six minutes, and two more for each other file system.
+Each MOUNT is the absolute path of another file system on the same disk as /var/tmp, to compare with.
+With --trial, all sizes are tiny, and the page and the chart are written below target/trial instead.
+It takes about eight minutes, and three more for each other file system.
 """
 
 import datetime
 import json
 import os
 import sys
+import tempfile
+from collections import defaultdict
+from statistics import median
 
+from everyday import drop_caches, make_sources, transactions
 from matplotlib import pyplot, rcParams
-from suite import TOP, Cluster, isolate, penstock, script
+from suite import TARGET, TOP, Cluster, isolate, penstock, run, script, seconds
 
-SHORT = "--size 256 --rounds 3 --seconds 1"
+IS_TRIAL = "--trial" in sys.argv
+DOCS = TARGET / "trial" if IS_TRIAL else TOP / "docs"
+ROUNDS, SIZE_MIB, FILES, TRANSACTIONS, NAMES = (1, 16, 40, 10, 200) if IS_TRIAL else (3, 256, 1000, 200, 20_000)
+SHORT = f"--size {SIZE_MIB} --rounds {ROUNDS} --seconds 1"
+# As in production: each commit of the namespace is durable on a chain, and no memory is shared.
+PRODUCTION = "--storage 3 --replicas 3 --kv chains --transport tcp"
 UNITS = {"bytes_per_second": (" MiB/s", 1 << 20), "per_second": ("/s", 1), "microseconds": (" us", 1)}
 MOUNT = {
     "write_1m_cached": "write 1 MiB, then fsync",
@@ -28,7 +39,15 @@ MOUNT = {
     "remove_1": "remove files, 1 thread",
     "create_4": "create files, 4 threads",
 }
-CHARTED = ["write_1m_cached", "read_1m", "read_4k", "overwrite_4k", "create_1", "remove_1"]
+PROGRAMS = {
+    "tar": "tar x, small files",
+    "read": "read small files, nothing cached",
+    "remove": "rm -r, small files",
+    "copy": "cp -a, small files",
+    "clone": "git clone, small files",
+    "sqlite": "SQLite transactions",
+}
+CHARTED = ["write_1m_cached", "read_1m", "read_4k", "overwrite_4k", "create_1", "remove_1", *PROGRAMS]
 CHAIN = {
     "read_1m": "read 1 MiB, depth 16",
     "read_4k": "random read 4 KiB, depth 64",
@@ -64,43 +83,86 @@ def beside_fio(title, command, text):
     return section(title, command, text, head, rows)
 
 
-def mounts(others):
-    """The figures of a new cluster and of the other file systems, by their names."""
-    with Cluster() as cluster:
-        figures = {"Penstock": measure(f"mount {cluster.mount} --raw . {SHORT}")}
-    return figures | {name: measure(f"mount {directory} --raw . {SHORT}") for name, directory in others.items()}
+def run_programs(directory):
+    """Files or transactions per second, by the keys of PROGRAMS."""
+    unpacked = f"{directory}/unpacked"
+    os.mkdir(unpacked)
+
+    def rate(*command):
+        took = seconds(run, *command)
+        # The next program must not pay for the writes of this one.
+        run("sync")
+        return FILES / took
+
+    def read(*paths):
+        return ["find", *paths, "-type", "f", "-exec", "cksum", "{}", "+"]
+
+    # The sources come from memory.
+    run(*read("source"))
+    rates = {
+        "tar": rate("tar", "--extract", "--file", "source/tree.tar", "--directory", unpacked),
+        "copy": rate("cp", "-a", "source/tree", f"{directory}/copy"),
+        "clone": rate("git", "clone", "--quiet", "--no-local", "source/repository", f"{directory}/clone"),
+        "sqlite": TRANSACTIONS / seconds(transactions, directory, TRANSACTIONS),
+    }
+    drop_caches()
+    rates["read"] = rate(*read(unpacked))
+    rates["remove"] = rate("rm", "-r", unpacked)
+    return rates
+
+
+def mounts(directories):
+    """The figures of each file system by its name, in the form of `penstock bench mount --json`."""
+    systems = {name: measure(f"mount {directory} --raw . {SHORT}") for name, directory in directories.items()}
+    make_sources("source", FILES)
+    rates = defaultdict(list)
+    for _ in range(ROUNDS):
+        for name, directory in (directories | {"local disk": "."}).items():
+            print(f"everyday programs on {name}")
+            with tempfile.TemporaryDirectory(dir=directory) as work:
+                for key, rate in run_programs(work).items():
+                    rates[name, key].append(rate)
+    for name, figures in systems.items():
+        for key in PROGRAMS:
+            figures[key] = {"unit": "per_second", "penstock": median(rates[name, key]), "raw": median(rates["local disk", key])}
+    return systems
 
 
 def draw(systems):
     rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "penstock", "font.family": "sans-serif", "font.size": 9})
-    chart, plots = pyplot.subplots(2, 3, figsize=(10, 1.2 + 0.6 * len(systems)), sharey=True, layout="constrained")
+    chart, plots = pyplot.subplots(4, 3, figsize=(10, 2 + 1.1 * len(systems)), sharey=True, layout="constrained")
     for plot, key in zip(plots.flat, CHARTED):
         figures = [it[key] for it in reversed(systems.values())]
         colors = ["#aab2bd"] * (len(systems) - 1) + ["#1f6feb"]
         bars = plot.barh(list(reversed(systems)), [it["penstock"] for it in figures], color=colors)
         plot.bar_label(bars, [cell(it) for it in figures], padding=3)
-        plot.set_title(MOUNT[key], loc="left", fontsize=10)
+        plot.set_title((MOUNT | PROGRAMS)[key], loc="left", fontsize=10)
         plot.set(xticks=[], xlim=(0, 1.45 * max(it["penstock"] for it in figures)), frame_on=False)
         plot.tick_params(length=0)
-    chart.savefig(TOP / "docs/images/benchmarks.svg", metadata={"Date": None, "Creator": None})
+    chart.savefig(DOCS / "images/benchmarks.svg", metadata={"Date": None, "Creator": None})
 
 
 def mount_section(systems):
-    rows = [[what, *(cell(it[key]) for it in systems.values()), cell(systems["Penstock"][key], "raw")] for key, what in MOUNT.items()]
-    text = "Penstock is the cluster of `penstock dev up`: three replicas on one disk. The file systems ran one after the other."
+    rows = [[what, *(cell(it[key]) for it in systems.values()), cell(systems["Penstock"][key], "raw")] for key, what in (MOUNT | PROGRAMS).items()]
+    text = (
+        f"Penstock is the cluster of `penstock dev up {PRODUCTION}`, on one disk.\n"
+        f"The file systems ran one after the other. The last rows time everyday programs with {FILES:,} files of about 4 KB, and\n"
+        f"with {TRANSACTIONS} transactions. They count files or transactions per second until the program ends, without a final sync."
+    )
     return section("Through a mount", f"mount DIR --raw DIR {SHORT}", text, ["what", *systems, "local disk"], rows)
 
 
 def namespace_section():
-    figures = measure("meta")
+    command = f"meta --store chains --files {NAMES} --rounds {ROUNDS}"
+    figures = measure(command)
     steps = {"create": "files created", "stat": "names looked up", "list": "names listed", "remove": "files removed"}
     rows = [[what, cell(figures[f"{key}_1"]), cell(figures[f"{key}_16"])] for key, what in steps.items()]
-    text = "Clients without a mount work on 20,000 empty files. The metadata server syncs within 10 ms."
-    return section("The namespace", "meta", text, ["what", "1 client", "16 clients"], rows)
+    text = f"Clients without a mount work on {NAMES:,} empty files. Each commit is durable on three replicas before its answer."
+    return section("The namespace", command, text, ["what", "1 client", "16 clients"], rows)
 
 
 def access_section():
-    command, rows = "access --rounds 5", []
+    command, rows = f"access --rounds {1 if IS_TRIAL else 5}", []
     for it in measure(command):
         rate, ratio, cpu = f"{it['reads_per_second']:,.0f}", f"{it['ratio']:.2f}", f"{it['cpu_microseconds']:,.0f} us"
         rows.append([it["transport"], f"{it['bytes'] // 1024:,} KiB", it["protection"], rate, ratio, cpu])
@@ -108,20 +170,24 @@ def access_section():
     return section("Keys, grants and encryption", command, "An open and a protected cluster are measured in turns.", head, rows)
 
 
-if any("=/" not in word for word in sys.argv[1:]):
+words = [word for word in sys.argv[1:] if word != "--trial"]
+if any("=/" not in word for word in words):
     sys.exit(__doc__)
-others = dict(word.split("=", 1) for word in sys.argv[1:])
-script("packages", "fio:fio")
+others = dict(word.split("=", 1) for word in words)
+script("packages", "fio:fio", "git:git")
 isolate(environment="bench")
-systems = mounts(others)
+with Cluster(*PRODUCTION.split()) as cluster:
+    systems = mounts({"Penstock": cluster.mount} | others)
 shared = "Large writes are compared with a third of the speed of fio, because all three replicas are on one disk."
 sections = [
     mount_section(systems),
-    beside_fio("One chain, without a mount", f"chain {SHORT}", shared),
-    beside_fio("Rings", f"ring {SHORT}", "The same through a ring of a mount."),
+    beside_fio("One chain, without a mount", f"chain --transport tcp {SHORT}", shared),
+    beside_fio("Rings", f"ring --transport tcp {SHORT}", "The same through a ring of a mount."),
     namespace_section(),
     access_section(),
 ]
+for directory in "images", "reference/benchmarks":
+    (DOCS / directory).mkdir(parents=True, exist_ok=True)
 draw(systems)
 head = f"""# Results
 
@@ -130,4 +196,4 @@ Each figure is the median of its rounds. [How to read them](index.md).
 
 ![Throughput and IOPS of the mount](../../images/benchmarks.svg)
 """
-(TOP / "docs/reference/benchmarks/results.md").write_text("\n".join([head, *sections]))
+(DOCS / "reference/benchmarks/results.md").write_text("\n".join([head, *sections]))
