@@ -4,6 +4,7 @@
 """
 
 import os
+import random
 import shutil
 import signal
 import subprocess
@@ -11,7 +12,7 @@ import sys
 import tempfile
 import traceback
 
-from suite import FACTOR, PROGRAM, run, start_cluster
+from suite import FACTOR, PROGRAM, SEED, run, start_cluster
 
 MIB = 1 << 20
 LIMIT = 55 * FACTOR
@@ -46,6 +47,7 @@ def _failed(kind, error, trace):
 
 signal.signal(signal.SIGALRM, lambda *_: end(False, f"not done after {LIMIT} s"))
 signal.alarm(LIMIT)
+random.seed(SEED)
 sys.excepthook = _failed
 
 

@@ -5,10 +5,12 @@ usage: failover.py FILE KILLS
 
 import sys, time
 from durable_writer import DurableWriter
-from suite import admin, penstock, until
+from suite import IS_LONG, admin, penstock, until
 
 path, kills = sys.argv[1], int(sys.argv[2])
-LIMIT, BLOCK, CHUNK = 5.0, 4096, 1 << 20
+BLOCK, CHUNK = 4096, 1 << 20
+# Only long runs have an idle machine. The others fail if writes hang, but not if they are slow.
+LIMIT = 5.0 if IS_LONG else 30.0
 
 
 def chains():
