@@ -43,7 +43,7 @@ pub(crate) struct ClusterArgs {
 
 /// The directory of each server is below this one, and has the name of its role. The units for systemd use it too.
 pub(crate) const SERVERS_DIR: &str = "/var/lib/penstock";
-/// The same for the cluster file of a mount.
+/// The usual place of the cluster file of a mount.
 pub(crate) const MOUNT_FILE: &str = "/etc/penstock/cluster.toml";
 /// How long a command waits for an answer.
 pub(crate) const ANSWER_LIMIT: Duration = Duration::from_secs(5);
@@ -300,7 +300,8 @@ pub(crate) fn file(args: &ClusterArgs) -> anyhow::Result<PathBuf> {
     file_or(args, &["/etc/penstock/admin.toml", &first, MOUNT_FILE])
 }
 
-/// The same for a mount, which must not get the key of an operator by accident.
+/// The cluster file that a mount should use. It has its own usual place, because a mount must not
+/// get the key of an operator by accident.
 pub(crate) fn file_of_mount(args: &ClusterArgs) -> anyhow::Result<PathBuf> {
     file_or(args, &[MOUNT_FILE])
 }

@@ -43,7 +43,7 @@ mod tests {
         expect_file![format!("../../docs/reference/{name}.md")].assert_eq(text);
     }
 
-    /// The same on each terminal and in each environment.
+    /// Makes the help independent of the terminal and the environment.
     fn fixed(command: Command) -> Command {
         let command = command.term_width(110).disable_help_subcommand(true);
         command

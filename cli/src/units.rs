@@ -27,7 +27,7 @@ pub(crate) fn seconds(text: &str) -> Option<u64> {
     number.checked_mul(unit).filter(|seconds| *seconds > 0)
 }
 
-/// The same for clap.
+/// Parses a duration into seconds, with an error message for clap.
 pub(crate) fn parse_time(text: &str) -> Result<u64, String> {
     seconds(text).ok_or_else(|| "write a time like 30min, 1h or 1d".to_owned())
 }

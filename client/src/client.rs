@@ -91,7 +91,8 @@ impl Default for ClientOptions {
     }
 }
 
-/// See the module documentation. Cheap to clone; clones share everything.
+/// A process's access to a cluster: to its map, its namespace and its chunks. Cheap to clone;
+/// clones share everything.
 #[derive(Clone, Debug)]
 pub struct Client {
     /// The clock and randomness of the process.

@@ -58,7 +58,8 @@ pub trait FilesetTransport: Send + Sync + fmt::Debug + 'static {
     ) -> BoxFuture<'a, Result<Vec<u8>, Status>>;
 }
 
-/// See the module documentation. Paths are absolute, and have no `..`.
+/// Operations on snapshots, clones and the trash, each for a whole tree. Paths are absolute, and
+/// have no `..`.
 #[derive(Debug)]
 pub struct Filesets {
     env: Env,

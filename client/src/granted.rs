@@ -21,7 +21,7 @@ use types::{
 /// The capabilities of this many files are kept at least, and of twice as many at most. That takes about 17 MiB.
 const GENERATION: usize = 200_000;
 
-/// See the module documentation.
+/// The grant of this client's key, and the capabilities that it has got for files.
 #[derive(Debug, Default)]
 pub struct Granted {
     grant: Mutex<Option<Arc<Grant>>>,

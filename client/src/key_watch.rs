@@ -25,7 +25,7 @@ const TRY_AGAIN: Duration = Duration::from_secs(5);
 /// How long the managers may take to answer.
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 
-/// See the module documentation.
+/// Watches the cluster file of a client without a key, and adopts a key that appears there.
 pub(crate) struct KeyWatch {
     env: Env,
     file: PathBuf,

@@ -101,7 +101,7 @@ pub trait Listener: Send + Sync {
 enum Validity {
     /// They must not be used again.
     None,
-    /// The same, but the servers will be asked for leases.
+    /// They must not be used again, but the servers will be asked for leases.
     Expected,
     /// Until this time, unless a notice or a new term has made them invalid.
     Leased(Instant),
@@ -115,7 +115,7 @@ struct State {
     number: u64,
     /// The number of the last notice for each slot.
     notices: Vec<u64>,
-    /// The same for own changes.
+    /// The number of the last own change for each slot.
     changes: Vec<u64>,
     /// The number with which the term began.
     term_began: u64,
@@ -123,7 +123,7 @@ struct State {
     cuts: Cuts,
     /// The value of `term_began` for which `MetaLeases::note_reported` was called.
     reported: Option<u64>,
-    /// The same for `MetaLeases::note_asked`.
+    /// The value of `term_began` for which `MetaLeases::note_asked` was called.
     asked: Option<u64>,
     /// Names the present term in requests.
     term: Extensions,
@@ -136,7 +136,7 @@ impl State {
     }
 }
 
-/// See the module documentation. Cheap to clone.
+/// Says for how long this client may still use an answer of a metadata server. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct MetaLeases {
     env: Env,
@@ -244,7 +244,7 @@ impl MetaLeases {
         self.since(self.state.lock().number)
     }
 
-    /// The same, with the term that the request has to name (protocol UN4).
+    /// Like `asks`, and also returns the term that the request has to name (protocol UN4).
     pub(crate) fn asks_in_term(&self) -> (Since, Extensions) {
         let state = self.state.lock();
         (self.since(state.number), state.term.clone())

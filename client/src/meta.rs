@@ -60,7 +60,8 @@ impl<'a> Body<'a> {
     }
 }
 
-/// See the module documentation. Cheap to clone.
+/// Sends requests to the metadata servers, and retries them so that each change runs once. Cheap to
+/// clone.
 #[derive(Clone, Debug)]
 pub struct MetaClient {
     shared: Arc<Shared>,
@@ -87,8 +88,8 @@ impl MetaClient {
         Self::continuing(env, endpoint, routing, client, &Handover::default())
     }
 
-    /// The same for a client that continues what a process with the same id has left behind, and that may have the next process
-    /// itself.
+    /// A client that continues what a process with the same id has left behind, and keeps handover
+    /// records for the next process.
     pub fn continuing(
         env: &Env,
         endpoint: Endpoint,
@@ -246,7 +247,7 @@ impl MetaClient {
         Ok(response)
     }
 
-    /// Does the same, and says for how long these leases allow to cache the result. That can also be an error, such as `NotFound`.
+    /// Like `call_until`, and says for how long these leases allow to cache the result. That can also be an error, such as `NotFound`.
     pub async fn call_leased<M: Rpc>(
         &self,
         leases: &MetaLeases,

@@ -103,7 +103,8 @@ impl Default for StorageOptions {
     }
 }
 
-/// See the module documentation. Cheap to clone. Clones share their channels and their measurements of replicas.
+/// Reads and writes the chunks of files on their chains, with retries until a deadline. Cheap to
+/// clone. Clones share their channels and their measurements of replicas.
 #[derive(Clone, Debug)]
 pub struct StorageClient {
     shared: Arc<Shared>,
@@ -228,7 +229,8 @@ impl Shared {
         }
     }
 
-    /// The same without asking. `None` if that is necessary.
+    /// What the next attempt shows to a server. `None` if a metadata server has to be asked first.
+    /// `None` if that is necessary.
     fn known_capability(&self, inode: InodeId, right: Right) -> Option<Option<Capability>> {
         let meta = self.options.capabilities.as_ref();
         meta.map_or(Some(None), |meta| meta.granted().shown_for(inode, right))

@@ -140,7 +140,7 @@ pub(crate) fn only_chunk(
     chunks.next().is_none().then_some(first)
 }
 
-/// The same for a range that has to be a part of one chunk.
+/// The part of a chunk that a range covers. Fails unless the range lies in one chunk.
 pub(crate) fn one_chunk(
     inode: InodeId,
     layout: &Layout,

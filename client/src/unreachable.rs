@@ -16,7 +16,7 @@ use types::{
 /// How long a server may take to answer.
 const LIMIT: Duration = Duration::from_secs(2);
 
-/// See the module documentation.
+/// Finds the servers that are alive in the map, but do not answer this client.
 pub(crate) struct Unreachable {
     env: Env,
     endpoint: Endpoint,

@@ -59,7 +59,7 @@ impl Asker {
 /// The process of a thread, and its control group.
 type Program = [Source; 2];
 
-/// See the module documentation. Clones share the counts.
+/// The load that each program of this client has caused. Clones share the counts.
 #[derive(Clone, Debug, Default)]
 pub struct Usage(Arc<(Mutex<Counts>, Notify)>);
 
@@ -220,7 +220,7 @@ impl Reporter {
         }
     }
 
-    /// The same for a mount.
+    /// Makes this the reporter of a mount, which has a mount point and may have a cluster file.
     pub(crate) fn of(self, mount_point: String, cluster_file: Option<PathBuf>) -> Self {
         Self {
             mount_point,

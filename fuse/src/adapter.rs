@@ -123,7 +123,7 @@ async fn measured(env: Env, operation: &'static str, work: impl Future<Output = 
     metrics::request(operation, env.now().saturating_duration_since(started));
 }
 
-/// See the module documentation.
+/// Turns each request of the kernel into an operation of `Core`, and sends its reply.
 pub(crate) struct Adapter {
     /// For operations that begin later.
     own: Weak<Self>,
@@ -234,7 +234,7 @@ impl Adapter {
         self.run_for(origin, header, needs, operation, work);
     }
 
-    /// The same for an operation that has begun already.
+    /// Like `run`, for an operation that has begun already.
     fn run_for<F, W>(
         &self,
         origin: Option<Arc<Origin>>,

@@ -59,7 +59,7 @@ pub(crate) struct Descriptor {
     pub(crate) inode: InodeId,
 }
 
-/// See the module documentation.
+/// The file layer of a mount, together with what the kernel caches of it.
 #[derive(Debug)]
 pub(crate) struct Core {
     pub(crate) files: FileSystem,
@@ -134,8 +134,9 @@ impl Core {
         self.files.sync_dir(&own, self.top.0).await
     }
 
-    /// Runs an operation on a name in a directory. If the directory was removed, the result depends on how the program
-    /// reached it: see the module documentation.
+    /// Runs an operation on a name in a directory. If the directory was removed, a program that has
+    /// reached it by a cached name gets `Stale`, so that the kernel looks the path up again. A
+    /// program that had it before finds it empty.
     pub(crate) async fn in_directory<T>(
         &self,
         identity: &Identity,

@@ -20,7 +20,7 @@ const VALIDITY: Duration = Duration::from_secs(1);
 /// Processes in the cache. When it is full it is cleared, which costs one read for each process.
 const PROCESSES_MAX: usize = 1024;
 
-/// See the module documentation.
+/// The supplementary groups of the processes that have made requests lately.
 #[derive(Debug, Default)]
 pub(crate) struct GroupCache(Mutex<BTreeMap<Process, (Instant, Groups)>>);
 

@@ -337,7 +337,7 @@ pub enum MetaError {
     /// Storage or the manager failed.
     #[error(transparent)]
     Remote(#[from] Status),
-    /// Not a failure; see the module documentation.
+    /// Not a failure: the service has to get something from outside, and run the operation again.
     #[error("the operation needs more: {0:?}")]
     Needs(Need),
 }

@@ -63,7 +63,8 @@ pub use self::{readers::OpenElsewhere, recall::Reading};
 /// How long a `Follow` without notices waits. A client whose polls are answered this late still has two thirds of its term.
 const POLL_WAIT: Duration = Duration::from_millis(600);
 
-/// The same while removals wait for the next request of the client.
+/// How long a `Follow` without notices waits while removals wait for the next request of the
+/// client.
 const SHORT_POLL_WAIT: Duration = Duration::from_millis(10);
 /// How long a read waits for a mark. After that, it answers without a lease.
 const MARK_WAIT: Duration = Duration::from_millis(100);
@@ -80,7 +81,7 @@ pub struct Opened {
     pub(crate) session: SessionId,
 }
 
-/// See the module documentation.
+/// Grants leases to clients, and notifies them before anything changes that they may have cached.
 #[derive(Debug)]
 pub struct LeaseServer {
     /// See `end_polls`.
@@ -198,7 +199,7 @@ impl LeaseServer {
         self.table.lock().process
     }
 
-    /// The same if it may grant terms now.
+    /// This server in the records of the store, if it may grant terms now.
     fn granting_process(&self) -> Option<ProcessId> {
         let table = self.table.lock();
         table

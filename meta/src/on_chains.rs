@@ -37,7 +37,7 @@ use crate::{
 
 /// How often the server that serves appends to an idle log.
 const HEARTBEAT: Duration = Duration::from_millis(500);
-/// See the module documentation.
+/// For how long a server answers reads after it has begun an append that succeeded.
 const VALID: Duration = Duration::from_millis(1500);
 /// How long the log must stand still before another server takes over. The margin is for clocks with different speeds.
 const TAKEOVER_AFTER: Duration = Duration::from_secs(3);
@@ -116,7 +116,8 @@ impl LogHandle {
     }
 }
 
-/// The background worker. See the module documentation.
+/// The background worker that follows the log, and makes this server serve when the log stands
+/// still.
 pub(crate) struct LogKeeper {
     env: Env,
     files: Files,

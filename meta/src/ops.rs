@@ -229,7 +229,7 @@ pub struct AskedChains {
     pub inode: InodeId,
     /// The truncate version that the file had when the chains were asked.
     pub truncate_version: TruncateVersion,
-    /// The same for the version of its stack.
+    /// The version that its stack had when the chains were asked.
     pub stack_version: u64,
     /// For a final count of the holes: the modification time and the length that it had then. The report of a write changes one of them.
     pub content: Option<(i64, u64)>,

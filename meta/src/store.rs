@@ -110,7 +110,7 @@ pub async fn with_content(txn: &mut dyn Transaction, inode: Inode) -> Result<Ino
     merge_content(txn, inode).await
 }
 
-/// The same for a caller that has prefetched `content_keys`.
+/// Like `with_content`, for a caller that has prefetched `content_keys`.
 pub async fn merge_content(
     txn: &mut dyn Transaction,
     directory: Inode,

@@ -297,7 +297,7 @@ async fn a_file_that_cannot_fit_pushes_out_nothing_and_goes_itself() {
     check(&*world.kv).await;
 }
 
-/// Protocol N10.
+/// Checks protocol N10.
 #[tokio::test(start_paused = true)]
 async fn what_is_immutable_or_append_only_stays_and_so_do_the_names_in_such_a_directory() {
     for flags in [InodeFlags::IMMUTABLE, InodeFlags::APPEND_ONLY] {

@@ -54,7 +54,7 @@ pub(crate) async fn sets<M: Operation>(world: &World, request: M::Request) -> Co
     .await
 }
 
-/// The same, including the stored result for retries.
+/// The conflict sets of one attempt, including the stored result for retries.
 pub(crate) async fn sets_of_an_attempt<M: Operation>(
     world: &World,
     request: M::Request,

@@ -103,7 +103,7 @@ impl World {
         self.import(set, bucket, 2).await
     }
 
-    /// The same, and removes the files of objects that have vanished.
+    /// Imports a bucket again, and removes the files of objects that have vanished.
     pub(crate) async fn refresh(&self, set: &DataSet, bucket: &Bucket) -> DataSet {
         let mut listing = self.import(set.clone(), bucket, 3).await.listing;
         let (data_set, below, after) = (set.directory, String::new(), String::new());

@@ -89,7 +89,7 @@ async fn nothing_in_a_snapshot_can_be_changed() {
     assert_eq!(world.names(lab).await, ["file"]);
 }
 
-/// Protocol SN8, CL5, TS1.
+/// Checks protocol SN8, CL5, TS1.
 #[tokio::test(start_paused = true)]
 async fn owners_take_snapshots_and_cannot_remove_those_of_root() {
     let (root, top) = (lab().await, Path::new(LAB));
@@ -157,7 +157,7 @@ async fn owners_take_snapshots_and_cannot_remove_those_of_root() {
     assert_eq!(code(owner.remove(top).await), Err(StatusCode::NotEmpty));
 }
 
-/// Protocol SN9.
+/// Checks protocol SN9.
 #[tokio::test(start_paused = true)]
 async fn a_schedule_keeps_its_number_of_snapshots_and_removes_no_others() {
     let (real, top) = (lab().await, Path::new(LAB));
@@ -191,7 +191,7 @@ async fn a_schedule_keeps_its_number_of_snapshots_and_removes_no_others() {
     assert_eq!(count().await, 4);
 }
 
-/// Protocol SN11.
+/// Checks protocol SN11.
 #[tokio::test(start_paused = true)]
 async fn a_comparison_names_what_has_changed() {
     let (real, top) = (lab().await, Path::new(LAB));
@@ -224,7 +224,7 @@ async fn a_comparison_names_what_has_changed() {
     }
 }
 
-/// Protocol RW1, RW2, SN10.
+/// Checks protocol RW1, RW2, SN10.
 #[tokio::test(start_paused = true)]
 async fn layers_are_merged_and_free_their_space_when_their_snapshots_are_gone() {
     let (real, top) = (lab().await, Path::new(LAB));
@@ -262,7 +262,7 @@ async fn layers_are_merged_and_free_their_space_when_their_snapshots_are_gone() 
     );
 }
 
-/// Protocol CL1.
+/// Checks protocol CL1.
 #[tokio::test(start_paused = true)]
 async fn ten_thousand_unused_clones_take_less_than_ten_megabytes() {
     let (real, count) = (lab().await, 200);
@@ -289,7 +289,7 @@ async fn ten_thousand_unused_clones_take_less_than_ten_megabytes() {
     assert!(each < 1000, "{each} bytes for each");
 }
 
-/// Protocol TS2.
+/// Checks protocol TS2.
 #[tokio::test(start_paused = true)]
 async fn the_trash_counts_what_is_written_to_a_removed_file() {
     let (real, top) = (lab().await, Path::new(LAB));
@@ -351,7 +351,7 @@ async fn the_top_of_a_trash_is_removed_only_into_an_outer_one() {
     );
 }
 
-/// Protocol TS3.
+/// Checks protocol TS3.
 #[tokio::test(start_paused = true)]
 async fn each_restore_of_a_name_brings_back_an_earlier_removal() {
     let real = lab().await;
@@ -386,7 +386,7 @@ async fn each_restore_of_a_name_brings_back_an_earlier_removal() {
     }
 }
 
-/// Protocol CL5.
+/// Checks protocol CL5.
 #[tokio::test(start_paused = true)]
 async fn the_clone_of_a_file_gets_the_group_of_a_setgid_directory() {
     let real = lab().await;

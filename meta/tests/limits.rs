@@ -436,7 +436,7 @@ async fn an_outer_cache_gets_the_files_of_an_inner_one_only_on_request() {
     assert_eq!(world.names(inner).await, ["file"]);
 }
 
-/// Protocol QU1 and DU14.
+/// Checks protocol QU1 and DU14.
 #[tokio::test(start_paused = true)]
 async fn a_file_counts_for_a_quota_until_its_last_name_there_is_gone() {
     let world = World::new().await;
@@ -485,7 +485,7 @@ async fn a_file_counts_for_a_quota_until_its_last_name_there_is_gone() {
     check(&*world.kv).await;
 }
 
-/// Protocol QU1.
+/// Checks protocol QU1.
 #[tokio::test(start_paused = true)]
 async fn holes_count_for_no_quota_and_no_cache() {
     for kind in LimitKind::ALL {
@@ -533,7 +533,7 @@ async fn holes_count_for_no_quota_and_no_cache() {
     }
 }
 
-/// Protocol QU5 and LE14.
+/// Checks protocol QU5 and LE14.
 #[tokio::test(start_paused = true)]
 async fn clients_are_asked_for_spare_bytes_and_closed_files_before_a_refusal() {
     let world = World::new().await;

@@ -287,7 +287,7 @@ async fn requests_do_not_wait_for_an_unavailable_chain_to_count_holes() {
     check(&*world.kv).await;
 }
 
-/// Protocol DU10.
+/// Checks protocol DU10.
 #[tokio::test]
 async fn a_file_is_dense_again_only_after_a_count_without_writers() {
     let world = World::new().await;

@@ -213,7 +213,7 @@ impl World {
         Self::mistaken(kv, None).await
     }
 
-    /// The same with a planted mistake (`Env::makes_mistake`).
+    /// A world on this store, whose servers make a planted mistake.
     pub(crate) async fn mistaken(kv: Arc<dyn Kv>, mistake: Option<Mistake>) -> Self {
         let cluster = Arc::new(FakeCluster::default());
         *cluster.routing.lock() = Arc::new(routing());
@@ -374,7 +374,7 @@ impl World {
         self.run_within::<M>(who, request, REQUEST_LIMIT).await
     }
 
-    /// The same with another time limit.
+    /// Runs one request with this time limit.
     pub(crate) async fn run_within<M: Operation>(
         &self,
         who: &Identity,

@@ -69,7 +69,7 @@ impl World {
     }
 }
 
-/// Protocol DS22 and DS23.
+/// Checks protocol DS22 and DS23.
 #[tokio::test(start_paused = true)]
 async fn objects_of_other_clusters_replace_only_files_that_are_in_the_bucket() {
     let world = World::new().await;
@@ -119,7 +119,7 @@ async fn objects_of_other_clusters_replace_only_files_that_are_in_the_bucket() {
     check(&*world.kv).await;
 }
 
-/// Protocol DS26.
+/// Checks protocol DS26.
 #[tokio::test(start_paused = true)]
 async fn only_what_programs_have_removed_is_removed_from_the_bucket() {
     for removes_above in [false, true] {
@@ -162,7 +162,7 @@ async fn only_what_programs_have_removed_is_removed_from_the_bucket() {
     }
 }
 
-/// Protocol DS27.
+/// Checks protocol DS27.
 #[tokio::test(start_paused = true)]
 async fn a_file_of_a_program_goes_with_its_object_unless_it_has_changed() {
     let world = World::new().await;

@@ -292,7 +292,7 @@ mod tests {
         );
     }
 
-    /// Protocol TO1.
+    /// Checks protocol TO1.
     #[test]
     fn settings_that_break_the_order_of_the_timeouts_are_refused() {
         let group = "[members]\n1 = \"h:1\"\n2 = \"h:2\"\n3 = \"h:3\"";

@@ -493,7 +493,7 @@ impl Manager {
         self.create(Form::Chains, command, asked, deadline).await
     }
 
-    /// The same for groups.
+    /// Creates the groups of a coded table over the alive storage nodes.
     pub(crate) async fn create_groups(
         &self,
         request: &CreateGroupsRequest,

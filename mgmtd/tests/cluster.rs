@@ -403,7 +403,7 @@ impl FakeNode {
         self.stop();
     }
 
-    /// The same for a node that is still used by the test.
+    /// Stops without a message, and leaves the node to the test.
     pub(crate) fn stop(&mut self) {
         self.task.abort();
     }

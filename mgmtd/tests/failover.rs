@@ -103,7 +103,7 @@ async fn when_all_nodes_die_at_once_all_targets_are_last_serving_and_one_serves_
     );
     // Each of them holds all acknowledged writes.
     let _back = FakeNode::start(&group, 2);
-    // DU5.
+    // The chain waits for the others, because the disk of the first one may have lost writes (DU5).
     group.env.sleep(Duration::from_secs(29)).await;
     assert!(all_last(&group.caller.routing().await));
     let back = group

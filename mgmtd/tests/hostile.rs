@@ -302,7 +302,7 @@ async fn a_heartbeat_that_would_fill_the_leaders_memory_is_refused() {
     assert_eq!(refused.code, StatusCode::InvalidArgument);
 }
 
-/// OP24 and OP29.
+/// Checks protocol OP24 and OP29.
 #[tokio::test(start_paused = true)]
 async fn operators_see_the_texts_of_a_report_cut_and_without_control_characters() {
     let group = Group::start(1).await;

@@ -48,7 +48,7 @@ const ENCODED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'.')
     .remove(b'_')
     .remove(b'~');
-/// The same for keys, whose slashes stay.
+/// The characters that are encoded in the key of an object. Its slashes stay.
 const ENCODED_KEY: &AsciiSet = &ENCODED.remove(b'/');
 
 /// How the names of the objects begin with which movers try a bucket. They get no files.
@@ -99,7 +99,7 @@ pub(crate) struct Part<'a> {
     pub(crate) is_ahead: bool,
 }
 
-/// See the module documentation.
+/// The client of one bucket. Each method sends one request and counts it.
 #[derive(Debug)]
 pub(crate) struct Bucket {
     /// For example `s3://lake`.

@@ -84,7 +84,8 @@ impl Passing {
     }
 }
 
-/// See the module documentation.
+/// The chunks that are on their way from buckets to chains. All clients that need one share its
+/// fetch.
 #[derive(Debug)]
 pub(crate) struct Fetches {
     client: Client,

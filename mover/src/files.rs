@@ -45,7 +45,7 @@ impl SourceFile {
     }
 }
 
-/// See the module documentation.
+/// A cache of the object and the layout that belong to each file of a data set.
 #[derive(Debug)]
 pub(crate) struct Files {
     client: Client,

@@ -6,7 +6,7 @@ use common::env::{Env, Instant};
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use types::id::InodeId;
 
-/// See the module documentation.
+/// Jobs that run side by side, at most one for each directory.
 pub(crate) struct Jobs<T> {
     running: FuturesUnordered<BoxFuture<'static, (InodeId, Option<T>)>>,
     busy: BTreeSet<InodeId>,

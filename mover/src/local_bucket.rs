@@ -95,7 +95,7 @@ struct Object {
     modified_s: i64,
 }
 
-/// See the module documentation.
+/// A small S3 server with one bucket, for programs of this machine.
 pub struct LocalBucket {
     name: String,
     directory: Option<PathBuf>,

@@ -5,7 +5,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 /// The unit in which memory is reserved.
 const UNIT: u64 = 4096;
 
-/// See the module documentation.
+/// Bounds the bytes that a mover holds in memory.
 #[derive(Debug)]
 pub(crate) struct Memory {
     free: Semaphore,

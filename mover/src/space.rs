@@ -17,7 +17,7 @@ const ENOUGH: u64 = 80;
 /// From here on, ordinary files need the space, so any chunks are evicted until the disk is `FULL`.
 const URGENT: u64 = 90;
 
-/// See the module documentation.
+/// The space that chunks of data sets may still take on each disk.
 #[derive(Debug, Default)]
 pub(crate) struct Space(Mutex<State>);
 
@@ -63,7 +63,8 @@ impl Space {
         self.0.lock().has(chain, set)
     }
 
-    /// The same, and counts these bytes if it may.
+    /// Counts these bytes if a chunk of this data set may be stored on this chain. Returns whether
+    /// it may.
     pub(crate) fn take(&self, chain: ChainId, set: InodeId, bytes: u64) -> bool {
         let state = &mut *self.0.lock();
         if !state.has(chain, set) {

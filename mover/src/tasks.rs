@@ -52,7 +52,7 @@ const COPIES: usize = 16;
 
 type State = Result<TaskState, Status>;
 
-/// See the module documentation.
+/// The running and recently ended tasks, by the request that has started them.
 #[derive(Debug)]
 pub(crate) struct Tasks {
     lists: Refresher,

@@ -12,7 +12,7 @@ use types::{
 
 use crate::{duty::Duty, metrics};
 
-/// See the module documentation.
+/// The costs, uses and failures of data sets that this mover has to report.
 #[derive(Debug, Default)]
 pub(crate) struct Uses {
     new: Mutex<Unreported>,

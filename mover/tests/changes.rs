@@ -162,7 +162,7 @@ fn keys_can_be_listed_in_any_order() {
     assert!(world.settled_gets() > gets);
 }
 
-/// Protocol DS21.
+/// Checks protocol DS21.
 #[test]
 fn missing_names_are_looked_up_with_a_bounded_number_of_requests() {
     let world = World::new(&["--storage", "1", "--replicas", "1"]);

@@ -159,7 +159,7 @@ fn files_are_immutable_for_root_and_have_no_holes() {
     assert_eq!(start, content(1, 10)[..]);
 }
 
-/// Protocol AU14 and AU21.
+/// Checks protocol AU14 and AU21.
 #[test]
 fn a_data_set_in_a_tree_is_read_with_the_key_of_its_team() {
     let world = World::new(&["--storage", "1", "--replicas", "1"]);

@@ -180,7 +180,7 @@ fn objects_can_be_changed_renamed_and_removed_like_files() {
     assert_eq!(fs::read_dir(world.path("")).unwrap().count(), 4);
 }
 
-/// Protocol DS16 and DS23.
+/// Checks protocol DS16 and DS23.
 #[test]
 fn the_shards_of_another_cluster_stay() {
     let [first, second] = regions(&[]);
@@ -224,7 +224,7 @@ fn a_database_moves_between_clusters_without_its_old_journal() {
     assert_eq!(insert(&second, "db.close()"), (4, false));
 }
 
-/// Protocol DS26.
+/// Checks protocol DS26.
 #[test]
 fn an_object_is_removed_only_after_all_files_have_arrived_and_if_it_is_unchanged() {
     let world = World::new(&SMALL);
@@ -263,7 +263,7 @@ fn an_object_is_removed_only_after_all_files_have_arrived_and_if_it_is_unchanged
     assert_eq!(objects, ["", "1", "2", "1"]);
 }
 
-/// Protocol DS26.
+/// Checks protocol DS26.
 #[test]
 fn an_object_stays_if_another_cluster_has_written_the_same_content_again() {
     let [first, second] = regions(&[]);
@@ -288,7 +288,7 @@ fn an_object_stays_if_another_cluster_has_written_the_same_content_again() {
     assert_eq!(fs::read(first.path("unseen")).unwrap(), b"same");
 }
 
-/// Protocol DS26.
+/// Checks protocol DS26.
 #[test]
 fn a_file_that_comes_back_while_its_object_is_removed_is_uploaded_again() {
     let world = World::new(&SMALL);
@@ -319,7 +319,7 @@ fn a_file_that_comes_back_while_its_object_is_removed_is_uploaded_again() {
     assert_eq!(world.text("a").as_deref(), Some("1"));
 }
 
-/// Protocol DS26.
+/// Checks protocol DS26.
 #[test]
 fn a_bucket_that_ignores_the_condition_of_a_delete_loses_objects_only_with_consent() {
     let world = World::new(&SMALL);
@@ -374,7 +374,7 @@ fn a_bucket_that_ignores_the_condition_of_a_delete_loses_objects_only_with_conse
     assert_eq!(world.bucket.keys(), [""; 0]);
 }
 
-/// Protocol DS27.
+/// Checks protocol DS27.
 #[test]
 fn an_empty_bucket_does_not_take_the_files_of_programs_with_it() {
     let world = World::new(&SMALL);
@@ -392,7 +392,7 @@ fn an_empty_bucket_does_not_take_the_files_of_programs_with_it() {
     assert!(!world.path("a").exists());
 }
 
-/// Protocol DS25.
+/// Checks protocol DS25.
 #[test]
 fn the_key_of_a_team_loads_refreshes_and_waits_only_in_its_tree() {
     let world = World::new(&SMALL);

@@ -80,7 +80,7 @@ fn length_of(range: &str) -> u64 {
     last.parse::<u64>().unwrap() + 1 - first.parse::<u64>().unwrap()
 }
 
-/// See the module documentation.
+/// A cluster with a local bucket, and the movers between them.
 pub(crate) struct World {
     pub(crate) bucket: Arc<LocalBucket>,
     pub(crate) counts: Arc<Counts>,

@@ -117,7 +117,7 @@ fn without_a_mover_files_that_are_here_can_be_read() {
     });
 }
 
-/// Protocol DS17 and DS19.
+/// Checks protocol DS17 and DS19.
 #[test]
 fn reads_wait_for_new_keys_and_the_status_says_why() {
     let world = World::without_mover(&["--storage", "1", "--replicas", "1"]);

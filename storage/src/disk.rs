@@ -53,7 +53,8 @@ impl Counted {
     }
 }
 
-/// See the module documentation. A disk that is out of service stays so until the process is restarted, or a new one replaces it (E10).
+/// A disk of this node with its engine, or with the reason why it has none. A disk that is out of
+/// service stays so until the process is restarted, or a new one replaces it (E10).
 #[derive(Debug)]
 pub(crate) struct Disk {
     pub(crate) index: DiskIndex,
@@ -65,7 +66,7 @@ pub(crate) struct Disk {
     closed: OnceCell<()>,
     /// What clients have asked to read since `take_traffic`.
     reads: Counted,
-    /// The same for writes.
+    /// What clients have asked to write since `take_traffic`.
     writes: Counted,
     /// How fast it sends chunks for resyncs.
     pub(crate) pace: Pace,

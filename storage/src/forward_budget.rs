@@ -19,7 +19,8 @@ const CLASS_CHANGES_MAX: usize = 320;
 /// What the network layer must accept: the budgets of all classes, and as much again for tails.
 pub(crate) const SERVER_BYTES: usize = (CLASSES + 1) * CLASS_BYTES_MAX;
 
-/// See the module documentation.
+/// Bounds the updates that wait for a successor, by class, so that nodes cannot wait for each other
+/// in a circle.
 #[derive(Debug, Default)]
 pub(crate) struct ForwardBudget {
     classes: Mutex<[ClassUse; CLASSES]>,

@@ -24,7 +24,7 @@ use types::{
 
 type Answer = Result<ForwardReply, Status>;
 
-/// See the module documentation.
+/// The queues of changes for successors, in which small ones for the same node form batches.
 pub(crate) struct Forwards {
     env: Env,
     endpoint: Endpoint,

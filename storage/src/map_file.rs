@@ -151,7 +151,7 @@ mod tests {
 
     use super::*;
 
-    /// RM1.
+    /// Checks protocol RM1.
     #[test]
     fn a_map_is_usable_when_it_is_stored_or_a_failure_is_reported() {
         let file = MapFile::default();

@@ -72,7 +72,7 @@ pub(crate) struct Parts {
     pub(crate) scrub_interval: Option<Duration>,
 }
 
-/// See the module documentation.
+/// A running storage node, as its handlers and workers see it.
 pub(crate) struct Node {
     pub(crate) env: Env,
     pub(crate) id: NodeId,
@@ -249,7 +249,7 @@ impl Node {
         self.check_at(self.env.now(), target, view, check)
     }
 
-    /// The same with a time that was read after the request had arrived.
+    /// Like `check`, with a time that was read after the request had arrived.
     pub(crate) fn check_at<T>(
         &self,
         now: Instant,

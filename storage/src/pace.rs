@@ -22,7 +22,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// Bytes that a disk reads and sends at a time. One chunk is always allowed.
 const BYTES_MAX: u64 = 64 << 20;
-/// The same while clients are active.
+/// Bytes that a disk reads and sends at a time while clients are active.
 const BYTES_MAX_BESIDE_CLIENTS: u64 = 1 << 20;
 /// Clients count as active for this long after their last request. This covers short pauses of a program.
 const CLIENT_GONE_AFTER: Duration = Duration::from_millis(500);
@@ -42,7 +42,7 @@ pub(crate) struct ResyncLimits {
     pub(crate) bytes_per_second: Option<u64>,
 }
 
-/// See the module documentation.
+/// The permits and pauses with which the resyncs of one disk leave time for clients.
 #[derive(Debug)]
 pub(crate) struct Pace {
     limits: Mutex<ResyncLimits>,

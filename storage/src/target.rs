@@ -71,7 +71,7 @@ impl View {
     }
 }
 
-/// See the module documentation.
+/// A disk's membership in one chain, and the state of its replica between requests.
 #[derive(Debug)]
 pub(crate) struct Target {
     pub(crate) id: TargetId,

@@ -81,7 +81,7 @@ pub fn wake_ups(pid: u32) -> u64 {
     wake_ups_of(pid, "")
 }
 
-/// The same for the threads whose names begin with `name`.
+/// How often the threads of a process whose names begin with `name` have waited for something.
 pub fn wake_ups_of(pid: u32, name: &str) -> u64 {
     let threads = fs::read_dir(format!("/proc/{pid}/task"))
         .into_iter()

@@ -20,12 +20,12 @@ impl SecondMount {
         Self::named(cluster, "second")
     }
 
-    /// The same for tests with more than two mounts.
+    /// Mounts the cluster at a directory with this name, for tests with more than two mounts.
     pub fn named(cluster: &Cluster, name: &str) -> Self {
         Self::with_options(cluster, name, "")
     }
 
-    /// The same with mount options.
+    /// Mounts the cluster at a directory with this name, and with these mount options.
     pub fn with_options(cluster: &Cluster, name: &str, options: &str) -> Self {
         let dir = cluster.local(name);
         fs::create_dir_all(&dir).expect("a directory can be made");

@@ -49,7 +49,7 @@ struct Report {
     healthy: bool,
     /// The most important problem first. Empty when the cluster is healthy.
     problems: Vec<String>,
-    /// The same with their remedies, and notes.
+    /// The problems with their remedies, and notes.
     checks: Vec<Check>,
     leader: Option<NodeId>,
     managers: usize,

@@ -332,7 +332,7 @@ mod tests {
         std::iter::from_fn(next).collect()
     }
 
-    /// OP20 and OP22.
+    /// Checks protocol OP20 and OP22.
     #[test]
     fn managers_come_first_and_a_dead_node_holds_up_only_its_neighbours() {
         let (mut routing, mut releases) = old_cluster();

@@ -56,7 +56,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(100);
 const KILL_TIME: Duration = Duration::from_millis(1);
 /// How long a new program may take until it serves.
 const TRIAL_LIMIT: Duration = Duration::from_secs(60);
-/// The same if another holder can continue. After 20 s, the mount would lose its write leases (protocol LE12).
+/// How long a new program may take until it serves, if another holder can continue. After 20 s, the
+/// mount would lose its write leases (protocol LE12).
 const SHARED_TRIAL_LIMIT: Duration = Duration::from_secs(15);
 /// How long the last holder waits for another one before it unmounts what pods still use.
 const FOLLOWER_LIMIT: Duration = Duration::from_secs(15);

@@ -168,7 +168,7 @@ async fn listen(
     Ok(())
 }
 
-/// The same in the background, and again and again while the address is in use.
+/// Serves /healthz and /metrics in the background, and retries while the address is in use.
 fn listen_later(env: &Env, address: SocketAddr, readiness: &Readiness, shutdown: &Shutdown) {
     let (own, readiness, shutdown) = (env.clone(), readiness.clone(), shutdown.clone());
     let _task = env.spawn("listen", async move {

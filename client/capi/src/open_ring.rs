@@ -44,7 +44,7 @@ pub(crate) struct Bytes {
     pub(crate) length: u64,
 }
 
-/// See the module documentation.
+/// A ring, and the userdata that a C program has given to each of its requests.
 #[derive(Debug)]
 pub(crate) struct OpenRing {
     session: Session,

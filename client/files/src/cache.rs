@@ -37,7 +37,7 @@ pub use self::{
 /// An inode that is neither open nor pinned is dropped after so many others were added. About 4 MB, or more with ACLs.
 const UNUSED_MAX: usize = 8192;
 
-/// See the module documentation.
+/// The names and attributes that this client knows, each with the time at which it was asked for.
 #[derive(Debug)]
 pub struct Cache {
     leases: MetaLeases,
@@ -233,7 +233,7 @@ impl Cache {
         }
     }
 
-    /// The same for a request that changes a name, and with it the directory.
+    /// Notes that a request is about to be sent that changes a name, and with it the directory.
     pub(crate) fn change_name(self: &Arc<Self>, Name { directory, name }: Name<'_>) -> Change {
         let mut change = self.change(directory);
         change.name = Some(name.to_vec());

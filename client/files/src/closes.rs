@@ -46,7 +46,7 @@ const GATHER: Duration = Duration::from_millis(5);
 /// A handle that was opened longer ago keeps its session until it is closed.
 const SHORT_USE: Duration = Duration::from_secs(1);
 
-/// See the module documentation.
+/// Closes files: sends their data, reports their lengths, and ends their sessions and locks.
 #[derive(Debug)]
 pub(crate) struct Closes {
     ctx: Arc<Context>,

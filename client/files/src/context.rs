@@ -60,7 +60,7 @@ const RELEASE_LIMIT: Duration = Duration::from_millis(50);
 /// How often this is checked.
 const RELEASE_CHECK: Duration = Duration::from_millis(1);
 
-/// See the module documentation.
+/// The connection to the cluster, the cache and the tables that all parts of the file layer share.
 #[derive(Debug)]
 pub(crate) struct Context {
     pub(crate) client: Client,

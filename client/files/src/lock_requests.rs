@@ -24,7 +24,7 @@ pub(crate) const BORDER_OWNER: LockOwner = LockOwner(u64::MAX);
 /// The maximum number of attempts to release a lock. Each attempt lasts for the whole time limit of a request.
 const RELEASES_MAX: u32 = 10;
 
-/// See the module documentation.
+/// Sends changes of locks to the metadata server, without waiting for any data.
 #[derive(Debug)]
 pub(crate) struct LockRequests {
     pub(crate) ctx: Arc<Context>,

@@ -101,7 +101,8 @@ impl fmt::Debug for OnConflict<'_> {
     }
 }
 
-/// See the module documentation.
+/// Takes and releases locks on ranges of files, so that each owner sees what earlier ones have
+/// written.
 #[derive(Debug)]
 pub(crate) struct Locks {
     ctx: Arc<Context>,
@@ -290,7 +291,7 @@ impl Locks {
         self.ctx.run_to_end("unlock", work).await
     }
 
-    /// Does the same in the background, once the data of the file is on the chains.
+    /// Releases the locks of an owner in the background, once the data of the file is on the chains.
     pub(crate) fn release_locks_when_written(self: &Arc<Self>, holder: OwnerOnFile) {
         if self.ctx.lock_table.end(holder) {
             self.release_locks_later(vec![holder]);

@@ -16,7 +16,7 @@ use crate::{
     write::{Writes, free_space::SpaceCheck},
 };
 
-/// See the module documentation.
+/// The parts of the file layer, each after those that it uses.
 #[derive(Debug)]
 pub(crate) struct Parts {
     pub(crate) ctx: Arc<Context>,

@@ -75,7 +75,7 @@ impl Extent {
     }
 }
 
-/// See the module documentation.
+/// Reserves space in quotas before files grow, and gives back what they do not need.
 #[derive(Debug)]
 pub(crate) struct Quotas {
     ctx: Arc<Context>,
@@ -283,7 +283,7 @@ impl Quotas {
         }
     }
 
-    /// Does the same for the files that have not needed their spare bytes for a while. The server cannot ask a client without leases.
+    /// Like `give_back_spare`, for the files that have not needed their spare bytes for a while. The server cannot ask a client without leases.
     pub(crate) async fn give_back_idle(&self) {
         let (files, now) = (&self.ctx.files, self.ctx.env().now());
         let idle = files.matching(|file| file.reservation.is_idle(now) && !file.is_dirty());

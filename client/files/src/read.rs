@@ -42,7 +42,7 @@ impl Attempt {
         }
     }
 
-    /// The same without the bytes behind the first `length`.
+    /// Drops the bytes behind the first `length`.
     fn within(mut self, length: usize) -> Self {
         if let Some(buf) = &mut self.buf {
             buf.truncate(length);
@@ -70,8 +70,8 @@ fn left(file: &OpenFile, offset: u64) -> usize {
     bytes_between(offset, file.length())
 }
 
-// Futures of rare steps are in boxes. Otherwise each read would allocate and move their memory as well.
-/// See the module documentation.
+/// Reads from open files, and tells holes from lost data. Futures of rare steps are in boxes.
+/// Otherwise each read would allocate and move their memory as well.
 #[derive(Debug)]
 pub(crate) struct Reads {
     ctx: Arc<Context>,

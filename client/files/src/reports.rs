@@ -27,7 +27,8 @@ pub(crate) enum Durable {
     No,
 }
 
-/// See the module documentation.
+/// Reports the lengths of open files to the metadata server, with one request at a time for each
+/// file.
 #[derive(Debug)]
 pub(crate) struct Reports {
     ctx: Arc<Context>,
@@ -55,7 +56,7 @@ impl Reports {
         }
     }
 
-    /// The same for the file that has a name.
+    /// Sends the deferred attributes of the file that has this name.
     pub(crate) async fn report_deferred_of(
         &self,
         identity: &Identity,
@@ -96,7 +97,8 @@ impl Reports {
         }
     }
 
-    /// The same, but without the writes if their report is refused. That must not hide the file from other users.
+    /// Like `reported`, but without the writes if their report is refused. That must not hide the
+    /// file from other users.
     pub(crate) async fn reported_if_allowed(
         &self,
         identity: &Identity,

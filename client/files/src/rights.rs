@@ -31,7 +31,8 @@ use crate::{
 const INTERVAL: Duration = Duration::from_secs(1);
 const _: () = assert!(exceeds(IDLE_LIMIT, &[INTERVAL]));
 
-/// See the module documentation.
+/// Gives back write leases and the rights to manage locks, when they are recalled or no longer
+/// used.
 #[derive(Debug)]
 pub(crate) struct Rights {
     ctx: Arc<Context>,

@@ -75,7 +75,7 @@ impl FileHandle {
     }
 }
 
-/// See the module documentation.
+/// Begins and ends the write sessions of handles.
 #[derive(Debug)]
 pub(crate) struct Sessions {
     ctx: Arc<Context>,

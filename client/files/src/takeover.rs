@@ -97,7 +97,7 @@ impl Left {
     }
 }
 
-/// See the module documentation.
+/// Continues the open files, locks, sessions and unsent data of the previous process.
 #[derive(Debug)]
 pub(crate) struct Takeover {
     ctx: Arc<Context>,

@@ -15,7 +15,8 @@ const READ_ROUNDS: u64 = 5;
 /// Reports under way at a time.
 const PARALLEL: usize = 16;
 
-/// See the module documentation.
+/// The worker that sends the regular reports, above all the lengths of files that are being
+/// written.
 pub(crate) struct Reporter {
     /// Weak, so that the file system ends when the program has dropped it.
     parts: Weak<Parts>,

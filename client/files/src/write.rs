@@ -1,7 +1,7 @@
 //! Write-behind: `write` returns when the bytes are in a buffer of this process, and they are sent to the chains soon
 //! after (protocol B1 to B6).
 //!
-//! **If this process dies without the next process, bytes that were not sent yet are lost.** `fsync` and everything else by which
+//! **If this process dies and no other one takes over, bytes that were not sent yet are lost.** `fsync` and everything else by which
 //! programs make sure that others see their data wait for the chains first (`write_back`), and then for the length. If no other client uses
 //! the file, `close` and locks do not wait (protocol LE9 and LE10).
 //!
@@ -107,7 +107,7 @@ impl WriteBehind {
     }
 }
 
-/// See the module documentation.
+/// Buffers what programs write, and sends it to the chains in the background.
 #[derive(Debug)]
 pub(crate) struct Writes {
     ctx: Arc<Context>,
@@ -280,7 +280,7 @@ impl Writes {
         }
     }
 
-    /// The same without a time limit.
+    /// Like `write_back`, but without a time limit.
     pub(crate) async fn written_back(self: &Arc<Self>, file: &Arc<OpenFile>) {
         self.until_sent(file, || false).await;
     }

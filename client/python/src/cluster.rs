@@ -46,7 +46,8 @@ struct ConnectionId {
 static CONNECTED: Mutex<BTreeMap<ConnectionId, FileSystem>> = Mutex::new(BTreeMap::new());
 static LAST_NUMBER: AtomicU64 = AtomicU64::new(0);
 
-/// See the module documentation.
+/// The addresses and the key of a cluster, and a connection that each process makes at its first
+/// use.
 #[derive(Debug)]
 pub(crate) struct Cluster {
     managers: Vec<String>,

@@ -11,7 +11,7 @@ pub(crate) fn os_error(status: &Status) -> PyErr {
     PyOSError::new_err((files::errno(status.code), status.message.clone()))
 }
 
-/// The same, with the path in `filename`.
+/// The `OSError` for a failed operation, with the path in `filename`.
 pub(crate) fn path_error(status: &Status, path: &[u8]) -> PyErr {
     let path = OsStr::from_bytes(path).to_owned();
     PyOSError::new_err((files::errno(status.code), status.message.clone(), path))

@@ -18,7 +18,7 @@ use types::{
 
 use crate::{cluster::Cluster, errors::path_error, namespace::Namespace};
 
-/// See the module documentation.
+/// The snapshots, clones and trash of a cluster, by absolute paths.
 #[pyclass(frozen, module = "penstock._core")]
 #[derive(Debug)]
 pub(crate) struct Filesets(Arc<Cluster>);

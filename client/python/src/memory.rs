@@ -38,8 +38,8 @@ impl Memory {
         if self.0.len_bytes() == 0 {
             return &[];
         }
-        // SAFETY: the object provides this many contiguous bytes while `self.0` exists. See the module documentation
-        // for changes by other threads.
+        // SAFETY: the object provides this many contiguous bytes while `self.0` exists. Changes by
+        // other threads can only mix bytes, and all values of a byte are valid.
         unsafe { slice::from_raw_parts(self.0.buf_ptr().cast(), self.0.len_bytes()) }
     }
 }

@@ -31,8 +31,8 @@ const REPLY_LIMIT: Duration = Duration::from_secs(60);
 /// The key of the next connection.
 static NEXT_KEY: AtomicU32 = AtomicU32::new(1);
 
-/// See the module documentation. When the daemon or this process ends, the daemon frees everything that belongs to the
-/// connection.
+/// The socket through which this process sends commands to the daemon of a mount. When the daemon
+/// or this process ends, the daemon frees everything that belongs to the connection.
 #[derive(Debug)]
 pub(crate) struct Connection {
     socket: OwnedFd,

@@ -65,7 +65,8 @@ pub(super) struct Cut {
     since_ns: u64,
 }
 
-/// See the module documentation.
+/// Notices when this client was cut off or suspended, and says which unsent data is too old since
+/// then.
 #[derive(Debug, Default)]
 pub(super) struct Cuts {
     /// When the last `Follow` was sent that got an answer.

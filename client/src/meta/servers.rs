@@ -35,7 +35,7 @@ const TRIAL_LIMIT: Duration = Duration::from_secs(1);
 /// A client turns to the first server of its order when that has been alive for this long.
 const RETURN_AFTER: Duration = Duration::from_secs(60);
 
-/// See the module documentation.
+/// Chooses the metadata server of a client, and another one when that does not answer.
 #[derive(Debug)]
 pub(super) struct Servers {
     env: Env,
@@ -315,7 +315,7 @@ mod tests {
         assert!(tried.is_sorted_by(|one, next| one.moves < next.moves));
     }
 
-    /// Protocol MS1.
+    /// Checks protocol MS1.
     #[tokio::test(start_paused = true)]
     async fn a_client_with_leases_moves_only_with_its_term_and_returns_after_a_minute() {
         let (env, map) = (Env::seeded(1), map(&[1, 2], &[]));

@@ -60,7 +60,7 @@ impl<'a> AppendRecord<'a> {
         Self { kept, done }
     }
 
-    /// The same after `bytes` more are in the file.
+    /// Counts `bytes` more as being in the file.
     #[must_use]
     pub fn after(self, bytes: usize) -> Self {
         Self {

@@ -38,7 +38,8 @@ use crate::{
 const CHAIN_LIMIT: Duration = Duration::from_secs(8);
 /// How long a mover may take before another one is asked.
 const ATTEMPT_LIMIT: Duration = Duration::from_secs(20);
-/// The same for a task. A mover says after a second how far it is.
+/// How long a mover may take to answer about a task before another one is asked. A mover says after
+/// a second how far it is.
 const TASK_ATTEMPT_LIMIT: Duration = Duration::from_secs(3);
 
 impl StorageClient {

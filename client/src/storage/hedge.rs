@@ -27,7 +27,7 @@ const FIRST: u64 = 10;
 /// The budget at most, in ranges: one full request.
 const SAVED_MAX: u64 = 64;
 
-/// See the module documentation.
+/// The recent latencies of reads, and the budget for sending late ones to a second replica.
 #[derive(Debug)]
 pub(super) struct Hedging {
     percent: u64,

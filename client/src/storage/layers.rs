@@ -503,7 +503,7 @@ impl StorageClient {
             .collect())
     }
 
-    /// The same for the chunks that a file with these layers shows.
+    /// The length of each chunk that a file with these layers shows, by index.
     ///
     /// # Errors
     /// As `chunk_lengths`.

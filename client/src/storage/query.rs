@@ -375,7 +375,7 @@ impl StorageClient {
         self.remove_some_from(chain, inode, 0..=u32::MAX)
     }
 
-    /// The same for the chunks with these indices.
+    /// Like `remove_from`, but only for the chunks with these indices.
     ///
     /// # Errors
     /// See `remove_from`.

@@ -134,7 +134,7 @@ impl StorageClient {
         Ok((found, buffer_of(ended.into)))
     }
 
-    /// Does the same for a range that may have several shards. Only `Found::All` means that it is filled. Nothing writes to it afterwards,
+    /// Like `read_into`, for a range that may have several shards. Only `Found::All` means that it is filled. Nothing writes to it afterwards,
     /// so it can be used for another layer.
     pub(super) async fn land(
         &self,

@@ -51,7 +51,8 @@ pub enum ReplicaChoice {
     Tail,
 }
 
-/// See the module documentation. Holds an entry for each node and disk that was ever read from.
+/// Chooses the replica for each read, and measures how fast the replicas answer. Holds an entry for
+/// each node and disk that was ever read from.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TargetChoice {
     policy: ReplicaChoice,

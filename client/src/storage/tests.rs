@@ -593,7 +593,7 @@ fn operations_can_be_spawned() {
     });
 }
 
-/// Protocol OP30.
+/// Checks protocol OP30.
 #[tokio::test(start_paused = true)]
 async fn layouts_chains_and_nodes_of_a_later_release_are_refused() {
     let (number, needs) = (900, Some(Release([9, 0, 0])));

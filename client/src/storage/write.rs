@@ -134,7 +134,7 @@ impl StorageClient {
         done.expect("one range has one end").result
     }
 
-    /// Does the same for a range of one chunk, from sealed memory of a program (protocol ZC6). If the bytes change meanwhile or may not be read,
+    /// Like `write`, for a range of one chunk, from sealed memory of a program (protocol ZC6). If the bytes change meanwhile or may not be read,
     /// this fails, and the loan says that the write is withdrawn. It has then run completely or not at all.
     ///
     /// # Errors
@@ -173,7 +173,7 @@ impl StorageClient {
         self.append_counting(range, guard, Some(&mut record)).await
     }
 
-    /// The same with `Guard::AtEnd`, for a process that has no successor.
+    /// Like `append` with `Guard::AtEnd`, for a process that keeps no handover records.
     ///
     /// # Errors
     /// See `append`.

@@ -61,7 +61,7 @@ impl<'a> Job<'a> {
         )
     }
 
-    /// The same for bytes whose checksum is known.
+    /// Writes one range of a chunk, with bytes whose checksum is known.
     pub(super) fn write_with(
         layout: &'a Layout,
         range: ChunkRange,

@@ -39,7 +39,7 @@ use crate::{
 /// A call that waits for the connection of another one has at least this time for its own attempt, so that it learns the reason too.
 const CONNECT_MIN: Duration = Duration::from_millis(200);
 
-/// See the module documentation.
+/// The controller's connection to the metadata servers, which is made when a call needs it.
 pub(super) struct Claims {
     env: Env,
     file: PathBuf,

@@ -24,7 +24,7 @@ const LEAVE_PAUSE: Duration = Duration::from_secs(1);
 /// How long it waits at its end for another holder, if it is the only one. Kubernetes waits for 30 s by default.
 const LEAVE_LIMIT: Duration = Duration::from_secs(20);
 
-/// See the module documentation.
+/// Keeps the descriptors of the mount open while the mount's own pod is away.
 pub(super) struct Holding {
     env: Env,
     point: PathBuf,

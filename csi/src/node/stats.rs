@@ -33,7 +33,7 @@ type Usage = [[u64; 3]; 2];
 /// `None` until the request has ended. Its sender is dropped without a result if it was too late.
 type Answer = watch::Receiver<Option<Result<Usage, Errno>>>;
 
-/// See the module documentation.
+/// Asks the mount for the usage of volumes, on a bounded number of threads that may hang.
 pub(super) struct Stats {
     env: Env,
     under_way: Arc<Mutex<BTreeMap<DirectoryId, Answer>>>,

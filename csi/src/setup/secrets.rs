@@ -51,7 +51,7 @@ impl fmt::Display for Refused {
 
 impl std::error::Error for Refused {}
 
-/// See the module documentation.
+/// A client of the Kubernetes API for the Secrets of the pod's namespace.
 pub(super) struct Secrets {
     client: Client,
     url: String,

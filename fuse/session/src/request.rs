@@ -38,7 +38,7 @@ pub enum Operation<'a> {
         name: &'a [u8],
     },
     GetAttr,
-    /// The same with the time at which the inode was created.
+    /// Asks for the attributes, including the time at which the inode was created.
     Statx,
     /// access(2) or chdir(2), if the kernel does not check permissions.
     Access {

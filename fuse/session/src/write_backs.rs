@@ -73,7 +73,7 @@ impl Marks {
         }
     }
 
-    /// The same, and the threads have noted these requests.
+    /// Returns when threads have read and noted all requests that are in the queue now.
     fn until_noted(&self, devices: &[Arc<Device>], inode: u64) -> io::Result<()> {
         self.pass(&devices[0], inode)?;
         let reads: Vec<_> = devices.iter().map(|device| device.read()).collect();

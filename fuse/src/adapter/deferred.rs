@@ -19,7 +19,7 @@ const KEPT: Duration = Duration::from_secs(5);
 /// A thread, its user, and the inode that it has looked up.
 type Key = (u32, u32, InodeId);
 
-/// See the module documentation.
+/// The errors of lookups that wait for the next request of their program.
 pub(super) struct DeferredErrors {
     env: Env,
     errors: Mutex<HashMap<Key, (Instant, Status)>>,

@@ -87,7 +87,7 @@ pub(super) fn names(listed: Result<Listing, Status>, size: u32, reply: Reply) {
     reply.entries(&entries);
 }
 
-/// The same with the attributes of each inode.
+/// Answers a listing with as many names as fit into `size` bytes, each with its attributes.
 pub(super) fn attributes(
     core: &Core,
     directory: InodeId,

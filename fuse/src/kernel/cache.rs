@@ -51,7 +51,8 @@ pub(crate) enum Stale {
     Attributes,
     /// Its pages too. Pages that were changed through a mapping are written back first.
     Pages,
-    /// The same, and the mount has also taken the changes that the kernel had begun to write back by itself.
+    /// Like `Pages`, and the mount has also taken the changes that the kernel had begun to write
+    /// back by itself.
     ChangedPages,
     /// The attributes, and the pages from the first byte up to the second one.
     SomePages(u64, u64),
@@ -199,7 +200,7 @@ impl Word for OpenFlags {
     }
 }
 
-/// See the module documentation.
+/// Knows what the kernel caches, and makes it drop what other clients have changed.
 pub(crate) struct KernelCache {
     env: Env,
     handover: Handover,

@@ -12,7 +12,7 @@ use common::env::Instant;
 /// How long an answer may take to reach the kernel, which counts the validity of a name from there.
 const ON_THE_WAY: Duration = Duration::from_millis(100);
 
-/// See the module documentation.
+/// What the mount needs to answer for a directory after its removal.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct KnownDirectory {
     /// When the last request was sent for which a metadata server still knew the directory.

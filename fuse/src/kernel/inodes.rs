@@ -30,7 +30,7 @@ const DEPTH_MAX: usize = 1000;
 /// How long the kernel may take to process an answer.
 const ANSWERED_MAX: Duration = Duration::from_secs(1);
 
-/// See the module documentation.
+/// The inodes that the kernel remembers, each with its count of lookups.
 #[derive(Debug)]
 pub(crate) struct InodeTable {
     /// The top directory of the mount.

@@ -82,13 +82,14 @@ pub(crate) struct Summary {
     pub(crate) longest: u64,
     /// The kernel may have ignored the answers that have lowered `longest`.
     pub(crate) may_be_longer: bool,
-    /// The same for those that have raised it.
+    /// The kernel may have ignored the answers that have raised `longest`.
     pub(crate) may_be_shorter: bool,
     /// The kernel may clear bytes of a write.
     pub(crate) may_clear: bool,
 }
 
-/// See the module documentation.
+/// The length that the kernel may have for one file, which decides whether a short reply to a read
+/// is safe.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct KernelLength {
     /// The kernel has no greater length once it has processed all answers, unless it was slower than `SETTLING`.
@@ -162,8 +163,9 @@ impl Processing {
 
 #[derive(Clone, Debug, Default)]
 struct Shrinking {
-    /// The attributes that have lowered `longest`, and the same for a truncate.
+    /// The attributes that have lowered `longest`.
     lowered: Option<Processing>,
+    /// The answer to a truncate that has lowered it.
     truncated: Option<Processing>,
     /// Until when notifications and answers to writes are held back.
     held: Option<Instant>,
@@ -431,7 +433,8 @@ impl KernelLength {
         held
     }
 
-    /// The same for a notification. If it passes, `notified` has to follow.
+    /// Returns the time until which a notification has to be held back. If it passes, `notified`
+    /// has to follow.
     pub(crate) fn notify(&mut self, now: Instant) -> Option<Instant> {
         let held = self.pass(now);
         if held.is_none() {

@@ -17,7 +17,7 @@ const ALLOWED_MAX: usize = 4096;
 /// A name in a directory.
 type Position = (InodeId, Box<[u8]>);
 
-/// See the module documentation.
+/// Tracks which names of directories the kernel may use without asking.
 #[derive(Debug)]
 pub(crate) struct KernelNames {
     cache: Arc<Cache>,

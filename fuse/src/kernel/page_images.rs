@@ -35,7 +35,7 @@ const READS_MIN: usize = 1024;
 /// The length of a number. Fewer equal bytes than this between two changed ones count as changed.
 const WORD: usize = 8;
 
-/// See the module documentation.
+/// What the kernel has read into mapped pages, so that a write-back stores only the changed bytes.
 #[derive(Debug, Default)]
 pub(crate) struct PageImages(Mutex<Images>);
 

@@ -118,7 +118,8 @@ impl<'a> RegionHandle<'a> {
         })
     }
 
-    /// The same if it exists. This does not wait while a registration is made.
+    /// The registration of the region with a device, if it exists. This does not wait while a
+    /// registration is made.
     pub fn known_registration<T: Any + Send + Sync>(&self, device: u64) -> Option<Arc<T>> {
         self.state.known_registration(device)
     }
@@ -299,7 +300,8 @@ impl BufPool {
     }
 }
 
-/// Writable bytes with a single owner. The module documentation explains why this is sound.
+/// Writable bytes with a single owner. No other buffer covers these bytes, so writing them is
+/// sound.
 pub struct RegisteredBuf {
     region: Arc<Region>,
     offset: usize,

@@ -364,7 +364,7 @@ impl Env {
         self.start(name, Box::pin(future))
     }
 
-    /// The same, but on one of the [`IoThreads`] the task stays on that thread.
+    /// Like `spawn`, but on one of the [`IoThreads`] the task stays on that thread.
     pub fn spawn_here<F>(&self, name: &'static str, future: F) -> Task<F::Output>
     where
         F: Future + Send + 'static,

@@ -163,7 +163,7 @@ fn followed(old: &[String], group: &[String]) -> Option<Vec<String>> {
 mod tests {
     use super::*;
 
-    /// AU24.
+    /// Checks protocol AU24.
     #[test]
     fn a_file_follows_the_group_and_keeps_its_comments() {
         let at = |host: &str, key: u8| format!("{host}:1#{}", PublicKey([key; 32]));

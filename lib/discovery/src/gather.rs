@@ -34,7 +34,8 @@ use types::{
 pub const ENTRIES_MAX: usize = 64;
 /// Bytes in one request at most: as many entries of 4 KiB. A larger entry has a request of its own.
 pub const BYTES_MAX: usize = 256 << 10;
-/// The same for updates. A server without free memory still accepts requests below 64 KiB, and counts whole pages.
+/// Bytes in one request with updates at most. A server without free memory still accepts requests
+/// below 64 KiB, and counts whole pages.
 pub const UPDATE_BYTES_MAX: usize = 48 << 10;
 /// Entries up to this size count as small, because a request holds many of them.
 pub const SMALL_MAX: usize = 16 << 10;

@@ -42,7 +42,8 @@ pub(crate) const LISTED_LIMIT: Duration = Duration::from_secs(3);
 /// Another member is asked after this long without an answer.
 const ATTEMPT_LIMIT: Duration = Duration::from_secs(3);
 
-/// See the module documentation. Cheap to clone.
+/// Sends requests to the leader of the managers, and finds the next leader when it changes. Cheap
+/// to clone.
 #[derive(Clone, Debug)]
 pub struct MgmtdClient(Arc<ManagerChoice>, Endpoint);
 

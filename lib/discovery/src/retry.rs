@@ -195,7 +195,7 @@ impl<'a> Retries<'a> {
         self.wait_for(next(status.code), status, used).await
     }
 
-    /// The same after an attempt to make an update that may have run.
+    /// Waits before the retry of an update that may have run.
     ///
     /// # Errors
     /// The status, when repeating the update cannot show what happened or the deadline has passed.

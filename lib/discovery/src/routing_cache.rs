@@ -40,7 +40,8 @@ const SILENCE: Duration = Duration::from_secs(1);
 /// How long the manager may take to answer a request that is no long poll.
 const ASK_LIMIT: Duration = Duration::from_millis(500);
 
-/// See the module documentation. Cheap to clone; clones share the map.
+/// The newest routing map of this process. It never goes back to an older version. Cheap to clone;
+/// clones share the map.
 #[derive(Clone, Debug)]
 pub struct RoutingCache(Arc<MapWatch>);
 

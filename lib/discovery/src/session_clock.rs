@@ -7,7 +7,7 @@
 use common::{env::Instant, sync::Mutex};
 use types::session::CLIENT_GONE_AFTER;
 
-/// See the module documentation.
+/// Tells from the renewals of a client's session whether it can still rely on its locks.
 #[derive(Debug, Default)]
 pub struct SessionClock(Mutex<Renewals>);
 

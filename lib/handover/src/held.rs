@@ -17,7 +17,7 @@ use crate::store::{Channel, Descriptors};
 /// The start of the names under which the holder keeps these sets.
 const PREFIX: &str = "held ";
 
-/// See the module documentation.
+/// The numbered sets of descriptors that the holder keeps open for the next process.
 #[derive(Debug)]
 pub(crate) struct HeldSets {
     holder: Channel,

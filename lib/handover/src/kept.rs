@@ -22,7 +22,7 @@ const PROCESS: &str = "process";
 /// With the number of the format, this is the name of an empty set.
 const FORMAT_PREFIX: &str = "format ";
 
-/// See the module documentation. Cheap to clone.
+/// The descriptors that a holder keeps open, and copies to the other holders. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Kept(Arc<Mutex<KeptState>>);
 

@@ -78,7 +78,7 @@ pub(crate) struct Label {
     pub(crate) replaces: u64,
 }
 
-/// See the module documentation.
+/// The mapped file that holds the handover records, and the lists of its free records.
 #[derive(Debug)]
 pub(crate) struct Memory {
     file: OwnedFd,

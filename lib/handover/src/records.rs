@@ -252,7 +252,7 @@ impl Handover {
         self.keep_with(kind, content, 0, before)
     }
 
-    /// The same with the value of [`Field::FIRST`] in the new record.
+    /// Like `keep_instead`, and sets [`Field::FIRST`] in the new record.
     pub fn keep_with(
         &self,
         kind: Kind,
@@ -332,7 +332,7 @@ impl Handover {
         found.collect()
     }
 
-    /// The same for records whose content has no type.
+    /// Like `found`, but returns the content of the records without decoding it.
     pub fn found_bytes(&self, kind: Kind) -> Vec<Found<Vec<u8>>> {
         let Some(shared) = &self.0 else {
             return Vec::new();
@@ -378,7 +378,7 @@ impl Handover {
         self.location(buf.len(), location)
     }
 
-    /// The same for a buffer that can change.
+    /// Where the next process finds the bytes of a writable buffer, as long as the buffer lives.
     pub fn location_in(&self, buf: &RegisteredBuf) -> Option<Location> {
         let location = |memory: &SharedMemory| buf.position_in(memory);
         self.location(buf.len(), location)

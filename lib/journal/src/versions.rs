@@ -45,7 +45,8 @@ impl Stamp {
 #[derive(Debug)]
 pub struct Versions {
     last: AtomicU64,
-    /// The same in the journal. It is lower if the end of the journal was lost and the tables have these changes.
+    /// The last version in the journal. It is lower than `last` if the end of the journal was lost
+    /// and the tables have these changes.
     journaled: AtomicU64,
     path: PathBuf,
     /// The file and what it says. `None` after it could not be written.

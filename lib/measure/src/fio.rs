@@ -52,7 +52,7 @@ pub enum FioFiles {
     Prepared,
     /// A new file with preallocated space (fallocate(2)), which is written once from start to end.
     New,
-    /// The same, and synced at the end.
+    /// Like `New`, and the file is synced at the end.
     NewSynced,
     /// These existing files, for reading.
     Of(Vec<PathBuf>),

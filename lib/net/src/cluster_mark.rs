@@ -10,7 +10,8 @@ use std::sync::{
 
 use types::id::ClusterId;
 
-/// See the module documentation. Cheap to clone; clones share the value. It is 0 until the cluster is known.
+/// A short form of the cluster's id, with which a server refuses the clients of other clusters.
+/// Cheap to clone; clones share the value. It is 0 until the cluster is known.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ClusterMark(Arc<AtomicU32>);
 

@@ -249,7 +249,8 @@ impl RawReply {
 /// The client side of a connection.
 #[async_trait]
 pub(crate) trait Connection: Send + Sync {
-    /// Sends a request and waits for its reply. The module documentation has the contract.
+    /// Sends a request and waits for its reply. Returns by the deadline. The future may be dropped
+    /// at any time. The reply returns a destination only when nothing can write to it any more.
     async fn call(&self, request: Outgoing) -> RawReply;
     /// How a call can use the memory of a program. `None` if it needs a buffer.
     async fn route(&self, program: &OfProgram) -> Option<Route>;

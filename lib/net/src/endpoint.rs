@@ -97,7 +97,7 @@ impl EncodedRequest {
         decode::<M>(response)
     }
 
-    /// Does the same, and also returns the extensions of the reply.
+    /// Like `decode_response`, and also returns the extensions of the reply.
     ///
     /// # Errors
     /// `Malformed`; `Unsupported` if the reply needs a newer release.
@@ -109,7 +109,8 @@ impl EncodedRequest {
     }
 }
 
-/// See the module documentation. Cheap to clone; clones share connections.
+/// A process's access to the network, through which it makes and serves calls. Cheap to clone;
+/// clones share connections.
 #[derive(Clone)]
 pub struct Endpoint(Arc<Inner>);
 
@@ -161,7 +162,8 @@ impl Endpoint {
         self.with_own_connections(Purpose::Thread)
     }
 
-    /// The same for the thread of heartbeats. They are still sent on a connection that has become silent, until there is a new one (protocol M10).
+    /// This endpoint with connections of its own, for the thread of heartbeats. They are still sent
+    /// on a connection that has become silent, until there is a new one (protocol M10).
     #[must_use]
     pub fn for_heartbeats(&self) -> Self {
         self.with_own_connections(Purpose::Heartbeats)

@@ -32,7 +32,8 @@ pub(crate) const FLAG_IN_PARTS: u16 = 2;
 /// are not in the frame, and their keys in the bulk table are positions in that memory.
 pub(crate) const FLAG_SOURCES_IN_MEMORY: u16 = 4;
 
-/// The same for destinations. The server writes to them itself and sends no Push.
+/// Set on a Request whose destinations lie in memory that the server accesses directly. The server
+/// writes to them itself and sends no Push.
 pub(crate) const FLAG_DESTINATIONS_IN_MEMORY: u16 = 8;
 
 /// The longest reason in a Goodbye.

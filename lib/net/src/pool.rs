@@ -73,7 +73,8 @@ pub(crate) enum Purpose {
     Shared,
     /// The calls of one thread.
     Thread,
-    /// The same, but a silent connection is used until there is another one (protocol M10).
+    /// The calls of the thread of heartbeats. A silent connection is used until there is another
+    /// one (protocol M10).
     Heartbeats,
 }
 

@@ -243,7 +243,8 @@ pub enum Afterwards {
     Plain,
 }
 
-/// See the module documentation. Cheap to clone; clones share the list.
+/// The key of this process, and the list of the keys that it accepts. Cheap to clone; clones share
+/// the list.
 #[derive(Clone)]
 pub struct Protection(Arc<Keys>);
 
@@ -362,7 +363,7 @@ impl Protection {
         });
     }
 
-    /// Does the same for a list with a version, which the server confirms to the manager.
+    /// Like `set_principals`, for a list with a version, which the server confirms to the manager.
     pub fn set_list(&self, list: PrincipalList) {
         self.set_principals(list.principals, list.grants);
         self.0.version.store(list.version.0, Ordering::Release);

@@ -44,7 +44,7 @@ const WAIT_PAUSE: Duration = Duration::from_millis(200);
 /// The pause after a failure.
 const FAILURE_PAUSE: Duration = Duration::from_secs(2);
 
-/// See the module documentation.
+/// The files in which a server keeps its key.
 #[derive(Clone, Debug)]
 pub struct KeyStore {
     setting: PathBuf,

@@ -27,7 +27,8 @@ pub trait Role: Config + Send + 'static {
     /// The keys that the managers may set, and that apply at once; `log` is one for every role. A name that ends with a dot stands
     /// for all keys below it.
     const LIVE_KEYS: &'static [&'static str];
-    /// The same for keys that apply after a restart, like `log_format`. All others can only be in the file of the server.
+    /// The keys that the managers may set, and that apply after a restart, like `log_format`. All
+    /// others can only be in the file of the server.
     const START_KEYS: &'static [&'static str];
     /// Why the server does not start.
     type Error: std::error::Error + Send + Sync + 'static;
@@ -74,7 +75,8 @@ pub fn tcp_endpoint(env: &Env, protection: Option<Protection>) -> Endpoint {
     endpoint(env, Transports::tcp().protected(protection))
 }
 
-/// The same, but clients and servers of other hosts can use RDMA.
+/// The endpoint of a server that transfers no file data, and that clients and servers of other
+/// hosts can reach with RDMA.
 pub fn fast_endpoint(env: &Env, protection: Option<Protection>) -> Endpoint {
     endpoint(env, Transports::for_servers().protected(protection))
 }

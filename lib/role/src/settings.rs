@@ -27,7 +27,7 @@ pub const OPERATOR_FILE: &str = "admin.toml";
 /// A server finds the managers of `mgmtd` in the map, and only a storage node knows whether it has taken its `disks`.
 const FOLLOWED_KEYS: [&str; 2] = ["mgmtd", "disks"];
 
-/// See the module documentation.
+/// Combines the file of a server with the values that the managers deliver.
 #[derive(Debug)]
 pub struct Settings<R> {
     pub(crate) file: Option<PathBuf>,

@@ -12,7 +12,7 @@ use types::{
     rpc::access::PrincipalList,
 };
 
-/// See the module documentation.
+/// What a storage node stores of the managers' state, so that lost managers can be recovered.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredMap {
     /// The newest map.

@@ -40,7 +40,8 @@ impl Rights {
     }
 }
 
-/// See the module documentation. It contains neither the file nor the client: the server knows both from the request.
+/// The proof that a client may read or write the chunks of one file. It contains neither the file
+/// nor the client: the server knows both from the request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Capability {
     /// `Secret::id` of the secret with which it was made.

@@ -83,7 +83,7 @@ pub fn encode_body<T: Serialize>(value: &T) -> Vec<u8> {
     encode_body_with(value, 0)
 }
 
-/// The same with memory for `more` bytes than most encodings have.
+/// Like `encode_body`, and reserves memory for `more` bytes than most encodings have.
 pub fn encode_body_with<T: Serialize>(value: &T, more: usize) -> Vec<u8> {
     append_body(Vec::with_capacity(USUAL_BYTES + more), value)
 }

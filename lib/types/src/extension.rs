@@ -173,7 +173,8 @@ type Entry = (Tag, SmallVec<[u8; 16]>);
 /// Most requests have one short entry, which then needs no allocation of its own.
 type Entries = SmallVec<[Entry; 1]>;
 
-/// See the module documentation. The tags are sorted by their numbers. An empty list allocates nothing, and is encoded as one byte.
+/// The optional fields at the end of a record or message: tags, each with its bytes. The tags are
+/// sorted by their numbers. An empty list allocates nothing, and is encoded as one byte.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Extensions(Option<Arc<Entries>>);
 
@@ -288,7 +289,7 @@ pub fn encode_reply<T: Serialize>(value: &T, extensions: &Extensions) -> Vec<u8>
     encode_reply_with(value, extensions, 0)
 }
 
-/// The same with memory for `more` bytes than most replies have.
+/// Like `encode_reply`, and reserves memory for `more` bytes than most replies have.
 pub fn encode_reply_with<T: Serialize>(value: &T, extensions: &Extensions, more: usize) -> Vec<u8> {
     codec::encode_body_with(&(value, extensions), more)
 }

@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 /// The most ranges of a set that an operator gives.
 const RANGES_MAX: usize = 64;
 
-/// See the module documentation. Each range has its first and its last id. Ranges may overlap.
+/// A set of user ids or group ids, as a list of ranges. Each range has its first and its last id.
+/// Ranges may overlap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdSet(Vec<(u32, u32)>);
 

@@ -55,7 +55,7 @@ impl MemKv {
         Self::with_clock(&Env::real())
     }
 
-    /// The same for a clock that has another speed.
+    /// An empty store that uses the clock of `env`, which may have another speed.
     pub fn with_clock(env: &Env) -> Arc<Self> {
         let state = MemData {
             keys: BTreeMap::new(),

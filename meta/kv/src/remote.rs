@@ -141,7 +141,7 @@ impl CommitRequest {
     }
 }
 
-/// See the module documentation.
+/// A store in a database on other machines, which any number of metadata servers can share.
 #[derive(Debug)]
 pub struct RemoteKv {
     normal: Arc<Lane>,

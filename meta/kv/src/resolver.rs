@@ -110,7 +110,7 @@ impl Resolver {
         }
     }
 
-    /// The same for one key.
+    /// Remembers that a commit has written one key.
     pub(crate) fn record_key(&mut self, version: CommitVersion, key: &[u8]) {
         let key: Key = key.into();
         self.points.insert(key.clone(), version);

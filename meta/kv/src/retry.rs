@@ -47,7 +47,7 @@ where
     repeat(env, || kv.begin(), deadline, body).await
 }
 
-/// The same with `Kv::begin_urgent`.
+/// Like `transact`, but each attempt starts with `Kv::begin_urgent`.
 ///
 /// # Errors
 /// See `transact`.

@@ -141,7 +141,8 @@ pub trait Kv: Send + Sync + fmt::Debug + 'static {
     /// Starts a transaction. It reads the store as it is at its first read.
     fn begin(&self) -> Box<dyn Transaction>;
 
-    /// The same for the few transactions that keep servers and clients alive. They do not wait when the store throttles all others.
+    /// Starts one of the few transactions that keep servers and clients alive. They do not wait
+    /// when the store throttles all others.
     fn begin_urgent(&self) -> Box<dyn Transaction> {
         self.begin()
     }

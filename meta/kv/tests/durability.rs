@@ -45,7 +45,7 @@ async fn a_commit_is_synced_early_only_on_request() {
     assert_eq!(synced, status.committed);
 }
 
-/// DU7.
+/// Checks protocol DU7.
 #[tokio::test]
 async fn commits_can_be_synced_before_they_are_acknowledged() {
     let dir = tempfile::tempdir().unwrap();

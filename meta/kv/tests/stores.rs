@@ -98,7 +98,7 @@ async fn the_embedded_store_conforms_when_it_always_syncs() {
     embedded(SyncPolicy::Always).await;
 }
 
-/// Protocol NL2.
+/// Checks protocol NL2.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_logged_store_conforms_and_its_log_makes_an_equal_cache() {
     let (env, dir) = (Env::real(), tempfile::tempdir().unwrap());

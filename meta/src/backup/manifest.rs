@@ -25,7 +25,7 @@ pub const HOLES: &str = "holes.records";
 /// The version of the format. It is increased when a release can no longer read older backups.
 pub const FORMAT: u32 = 1;
 
-/// See the module documentation.
+/// The description of a backup. It is written last, so only a complete backup has one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
     /// The format of the files.

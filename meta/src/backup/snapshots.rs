@@ -90,7 +90,8 @@ impl Snapshots {
         })
     }
 
-    /// The same for a check. If the store has no snapshots, each page is read at its own version. Returns whether it has, and the time.
+    /// Takes a snapshot of the store for a check. If the store has no snapshots, each page is read
+    /// at its own version. Returns whether it has, and the time.
     ///
     /// # Errors
     /// When the caller is not the superuser, or there are too many snapshots.

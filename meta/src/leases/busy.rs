@@ -15,7 +15,7 @@ pub(super) const PAUSE: Duration = Duration::from_secs(1);
 /// For this long, no client gets a lease on a busy directory.
 pub(super) const BUSY: Duration = Duration::from_secs(10);
 
-/// See the module documentation.
+/// Counts the recent changes of directories, to find those on which leases do not pay.
 #[derive(Debug, Default)]
 pub(super) struct Busy(BTreeMap<InodeId, Count>);
 

@@ -12,7 +12,7 @@ use types::{
     lease::{MARGIN, TERM},
 };
 
-/// See the module documentation.
+/// The clients that may still have leases from another server.
 #[derive(Debug)]
 pub(super) struct Earlier {
     /// The clients of the predecessor, each with whether it has given up its leases. Then only removals of files wait for it, until it has asked

@@ -35,7 +35,8 @@ struct Mark {
     used: Instant,
 }
 
-/// See the module documentation.
+/// The units that this server has marked in a shared store, and those that it wants to mark or
+/// clear.
 #[derive(Debug, Default)]
 pub(super) struct Marks {
     marks: BTreeMap<Unit, Mark>,

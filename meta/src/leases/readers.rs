@@ -354,7 +354,7 @@ mod tests {
         assert!(all.0.lock().is_empty());
     }
 
-    /// Protocol DU8 and DU9.
+    /// Checks protocol DU8 and DU9.
     #[test]
     fn a_session_that_has_ended_is_not_stored_again_and_a_newer_one_is() {
         let all = Arc::new(Readers::default());

@@ -106,13 +106,15 @@ impl LeaseServer {
                 .grant_write_lease(asking.client, opened, is_new, now)
     }
 
-    /// The same for a client that has old data of the file, whatever others know of it.
+    /// Gives the write lease of a file to a client that has old data of it, whatever others know of
+    /// the file.
     pub(crate) fn regrant_write_lease(&self, client: ClientId, opened: Opened) -> bool {
         self.table.lock().writers.assume(client, opened)
     }
 
-    /// The same for a file that no other client has open for writing. A lease that another one still has here is an old one: its client has
-    /// closed the file at another server. It must not make this client discard its data.
+    /// Gives a client with old data the write lease of a file that no other client has open for
+    /// writing. A lease that another one still has here is an old one: its client has closed the
+    /// file at another server. It must not make this client discard its data.
     ///
     /// # Errors
     /// Those of `recall`.

@@ -40,7 +40,8 @@ struct Slot {
     other: u64,
 }
 
-/// See the module documentation.
+/// The running and recent changes by the hashes of their facts. A reply that may lack one gets no
+/// lease.
 #[derive(Debug)]
 pub(super) struct Recent {
     /// The number of changes that have ended.

@@ -53,7 +53,7 @@ const PAUSES: [Duration; 2] = [Duration::from_millis(5), Duration::from_millis(2
 /// So many processes are remembered as gone. The store is asked about others.
 const GONE_MAX: usize = 4096;
 
-/// See the module documentation.
+/// Knows the other metadata servers of a shared store, and sends requests to them.
 #[derive(Debug)]
 pub(crate) struct Peers {
     env: Env,

@@ -43,7 +43,7 @@ struct Ended {
     away: Option<Duration>,
 }
 
-/// See the module documentation.
+/// Measures for how long clients have been silent while this server was reachable.
 #[derive(Debug)]
 pub(super) struct Silence {
     ended: BTreeMap<ClientId, Ended>,

@@ -82,7 +82,7 @@ impl Author {
     }
 }
 
-/// See the module documentation. Cheap to clone.
+/// A store whose commits wait until the clients with leases have been notified. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct LeasedKv {
     inner: Arc<dyn Kv>,

@@ -129,7 +129,7 @@ pub(super) struct Begun {
     pub(super) wake: Option<Arc<Notify>>,
 }
 
-/// See the module documentation.
+/// The terms of the clients, their leases, and the notices that they have to confirm.
 #[derive(Debug)]
 pub(super) struct Table {
     pub(super) recent: Recent,

@@ -284,7 +284,7 @@ async fn a_write_lease_ends_what_others_are_reading() {
     assert!(leases.lends(WRITER, reading, &[Fact::Inode(file)]));
 }
 
-/// Protocol DU8.
+/// Checks protocol DU8.
 #[tokio::test(start_paused = true)]
 async fn a_client_is_asked_before_it_removes_a_file_that_it_does_not_expect() {
     let leases = LeaseServer::new(&Env::seeded(1));
@@ -317,7 +317,7 @@ async fn a_client_is_asked_before_it_removes_a_file_that_it_does_not_expect() {
     assert!(change.now_or_never().is_some());
 }
 
-/// Protocol LE5.
+/// Checks protocol LE5.
 #[tokio::test(start_paused = true)]
 async fn a_lease_goes_on_while_the_client_has_one_of_its_files_open() {
     let (file, neighbour) = (InodeId(7), Fact::Inode(InodeId(8)));
@@ -347,7 +347,7 @@ async fn a_lease_goes_on_while_the_client_has_one_of_its_files_open() {
     }
 }
 
-/// Protocol UN1 and UN4.
+/// Checks protocol UN1 and UN4.
 #[tokio::test(start_paused = true)]
 async fn leases_belong_to_the_term_of_the_request_and_a_directory_has_its_own() {
     let leases = LeaseServer::new(&Env::seeded(1));
@@ -371,7 +371,7 @@ async fn leases_belong_to_the_term_of_the_request_and_a_directory_has_its_own() 
     );
 }
 
-/// Protocol UN3.
+/// Checks protocol UN3.
 #[tokio::test(start_paused = true)]
 async fn a_busy_directory_has_no_leases_for_a_while_but_its_files_have() {
     let env = Env::seeded(1);
@@ -488,7 +488,7 @@ async fn an_old_lease_of_another_client_does_not_make_a_writer_discard_its_data(
     assert!(reclaimed.await.unwrap());
 }
 
-/// Protocol DU2.
+/// Checks protocol DU2.
 #[tokio::test(start_paused = true)]
 async fn a_listing_waits_only_once_for_an_old_lease_and_that_of_a_writer_that_has_moved() {
     let (env, third) = (Env::seeded(1), ClientId(77));

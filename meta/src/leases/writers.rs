@@ -42,7 +42,7 @@ pub(super) struct Writer {
     recalled: Option<Instant>,
 }
 
-/// See the module documentation.
+/// The write leases that this server has given, by file.
 #[derive(Debug)]
 pub(super) struct Writers {
     files: HashMap<InodeId, Writer>,

@@ -121,7 +121,7 @@ pub fn choose(data: &Path, end: &EndOfLog) -> Result<(), DataDirError> {
     DataDir::open_existing(data, "meta", store::server::format::FORMAT)?.write(CHOSEN, &end.text())
 }
 
-/// See the module documentation.
+/// The directories of the embedded stores in which a server caches the namespace.
 pub(crate) struct Directories {
     env: Env,
     data: PathBuf,

@@ -33,7 +33,7 @@ const PIECE_BYTES: u64 = 4 << 20;
 const MANAGER_LIMIT: Duration = Duration::from_secs(15);
 const MANAGER_ATTEMPT: Duration = Duration::from_secs(6);
 
-/// See the module documentation.
+/// Reads and writes logs and images on the chains, and their record at the managers.
 #[derive(Debug)]
 pub(crate) struct Files {
     pub(crate) env: Env,

@@ -51,7 +51,7 @@ pub(super) async fn grow(
     granted.ok_or(MetaError::Needs(Need::Permit(growth)))
 }
 
-/// The same for an operation that needs an exact amount in a directory.
+/// Like `grow`, for an operation that needs an exact amount in a directory.
 async fn grow_by(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
@@ -407,7 +407,7 @@ pub(super) async fn keep_directory(
 pub(super) enum Resize {
     /// A writer has reported it.
     Report,
-    /// The same at the end of a session. The last one releases the reserved space.
+    /// A writer has reported it at the end of a session. The last one releases the reserved space.
     Close,
     /// A truncate. It releases the reserved space too.
     Truncate,

@@ -112,7 +112,7 @@ pub(super) async fn give_name(
     Ok(inode)
 }
 
-/// The same for a file or directory of a data set, which counts for no quota and no cache.
+/// Gives a name to a file or directory of a data set, which counts for no quota and no cache.
 pub(super) fn give_imported_name(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,

@@ -84,7 +84,8 @@ pub async fn directory(
     super::history::view::check_filled(&directory).map(|()| directory)
 }
 
-/// The same for an operation that does not use the names in it.
+/// Like `directory`, but also accepts one that is not filled yet. This is for operations that do
+/// not use the names in it.
 ///
 /// # Errors
 /// As `directory`.

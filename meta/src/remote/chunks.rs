@@ -195,7 +195,7 @@ impl MemChunks {
         self.write_at(inode, layout, 0, end);
     }
 
-    /// The same for a range that need not begin at the start of the file.
+    /// Records a write of `length` bytes at `offset`.
     pub fn write_at(&self, inode: InodeId, layout: &Layout, offset: u64, length: u64) {
         let mut chunks = self.chunks.lock();
         for part in layout.split(inode, offset, length) {

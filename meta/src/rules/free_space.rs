@@ -101,7 +101,8 @@ pub(crate) fn available(
     striped(chains.iter().filter_map(least).collect(), stripe)
 }
 
-/// The same for chains with these free bytes. No chain takes more than its part of a stripe, so the others must have room for the rest.
+/// The bytes that files can take which are striped over `stripe` of the chains with these free
+/// bytes. No chain takes more than its part of a stripe, so the others must have room for the rest.
 fn striped(mut free: Vec<u64>, stripe: u32) -> u64 {
     free.sort_unstable();
     let stripe = free.len().min(stripe as usize) as u128;

@@ -77,7 +77,7 @@ pub fn check_mutable(inode: &Inode) -> Result<(), MetaError> {
     Err(MetaError::OfDataSet)
 }
 
-/// Does the same for a change of the content or the name, for which a file that can be replaced is copied first (protocol DS24).
+/// Like `check_mutable`, for a change of the content or the name, for which a file that can be replaced is copied first (protocol DS24).
 ///
 /// # Errors
 /// OfDataSet, NeedsCopy.
@@ -88,7 +88,7 @@ pub fn check_copied(inode: &Inode) -> Result<(), MetaError> {
     })
 }
 
-/// The same for a change of the content by this user.
+/// Checks whether `who` may change the content of a file.
 ///
 /// # Errors
 /// As `check_copied`; AccessDenied.
@@ -131,8 +131,8 @@ const BOUND: MetaError = MetaError::NotPermitted {
     reason: "the directory belongs to a data set; see `penstock admin dataset`",
 };
 
-/// The same when `victim` is not a directory with content. Empty directories inside of a data set can go: they are created again when the
-/// bucket has objects for them.
+/// Like `check_remove`, when `victim` is not a directory with content. Empty directories inside of
+/// a data set can go: they are created again when the bucket has objects for them.
 ///
 /// # Errors
 /// As `check_remove`.

@@ -79,7 +79,8 @@ impl Namespace {
             .await
     }
 
-    /// The same for a client that may get leases. `asking` is renewed if the request has to wait before it reads.
+    /// Runs an operation for a client that may get leases. `asking` is renewed if the request has
+    /// to wait before it reads.
     pub(super) async fn run_asking<M: Operation>(
         &self,
         caller: &Caller,

@@ -44,7 +44,7 @@ pub(super) const TRANSACTION_TIME: Duration = Duration::from_secs(10);
 /// The chains that are asked at the same time.
 const CHAINS_AT_ONCE: usize = 64;
 
-/// See the module documentation.
+/// Seals the top layers of files on their chains, and then freezes them in the store.
 #[derive(Clone, Debug)]
 pub(crate) struct Freezer {
     pub(super) env: Env,

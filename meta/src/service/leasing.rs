@@ -68,7 +68,7 @@ impl Cacheable<'_> {
         )
     }
 
-    /// The same for sessions that have ended together.
+    /// Encodes the reply for sessions that have ended together, and grants leases on their files.
     pub(super) fn encode_all(&self, closed: Option<Vec<Inode>>) -> Vec<u8> {
         let granted = self.grant(|| closed.iter().flatten().map(Fact::attributes).collect());
         encode_reply(&closed, &tags(granted, false))

@@ -47,7 +47,7 @@ const TELL_EVERY: Duration = Duration::from_millis(500);
 /// lock, and the others continue to wait.
 const HEAD_START: Duration = Duration::from_millis(2);
 
-/// See the module documentation.
+/// The requests that wait at this server until a lock may be free, by file.
 #[derive(Debug, Default)]
 pub(crate) struct LockWaits(Mutex<BTreeMap<InodeId, Arc<Waiting>>>);
 

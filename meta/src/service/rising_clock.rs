@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use common::env::Env;
 
-/// See the module documentation.
+/// A wall clock that keeps rising when the clock of the machine is set back.
 #[derive(Debug, Default)]
 pub(super) struct RisingClock(AtomicU64);
 

@@ -25,7 +25,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// The filesets that one transaction reads.
 const PAGE: usize = 128;
 
-/// See the module documentation.
+/// The worker that reports the largest filesets, and those with problems, to the managers.
 pub(crate) struct FilesetReports {
     namespace: Arc<Namespace>,
     mgmtd: MgmtdClient,

@@ -267,7 +267,8 @@ impl Settled {
         }
     }
 
-    /// The same for a worker that goes on while the server stands by.
+    /// Delays a worker only until the store belongs to the cluster, so that it also works while the
+    /// server stands by.
     pub(crate) fn as_member<W: Worker>(&self, worker: W) -> Later<W> {
         Later {
             may_work: |verdict| verdict.is_member,

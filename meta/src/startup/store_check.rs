@@ -74,7 +74,8 @@ async fn fullest_quotas(kv: &dyn Kv) -> Result<Vec<QuotaUse>, MetaError> {
     }
 }
 
-/// See the module documentation. An embedded store that has failed does not work again until it is reopened.
+/// The worker that watches the health of the store for the managers. An embedded store that has
+/// failed does not work again until it is reopened.
 pub(crate) struct StoreCheck {
     pub(crate) namespace: Arc<Namespace>,
     /// Describes the store in messages.

@@ -43,7 +43,7 @@ pub fn key(parent: InodeId, name: &[u8]) -> Vec<u8> {
     short_key(parent, name).to_vec()
 }
 
-/// The same without an allocation for most names.
+/// The key of a name, without an allocation for most names.
 fn short_key(parent: InodeId, name: &[u8]) -> smallvec::SmallVec<[u8; 64]> {
     inode_key(PREFIX, parent)
         .iter()
@@ -69,7 +69,7 @@ pub async fn load(
     value.map(|value| Ok(read(&key, &value)?.0)).transpose()
 }
 
-/// The same with its stamp. Conflicts with nothing.
+/// Loads the entry of a name with its stamp. Conflicts with nothing.
 pub async fn load_stamped(
     txn: &mut dyn Transaction,
     name: Name<'_>,
@@ -153,7 +153,7 @@ pub async fn list(
     list_as(txn, parent, after, limit, |(dentry, _)| dentry).await
 }
 
-/// The same with their stamps.
+/// Like `list`, and also returns the stamp of each entry.
 pub async fn list_stamped(
     txn: &mut dyn Transaction,
     parent: InodeId,

@@ -27,7 +27,8 @@ pub enum Garbage {
     Tree = 2,
     /// A layer has lost its last reference. Retire it, and remove its chunks (protocol LY8).
     Layer = 3,
-    /// The same for one that a merge has replaced. It waits for the next backup (protocol RW5).
+    /// Like `Layer`, for a layer that a merge has replaced. It waits for the next backup (protocol
+    /// RW5).
     Replaced = 4,
 }
 
@@ -124,7 +125,7 @@ pub fn layout_of(entry: Entry, value: &[u8]) -> Result<Layout, MetaError> {
     decode(&entry.key(), value)
 }
 
-/// The same without an error that names the key.
+/// Decodes the key of an entry. `None` if it is not valid.
 pub(crate) fn parse(bytes: &[u8]) -> Option<Entry> {
     let (_shard, rest) = bytes.strip_prefix(&PREFIX)?.split_first()?;
     let (queued_ns, rest) = key::split_u64(rest)?;

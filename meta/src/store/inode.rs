@@ -37,7 +37,8 @@ pub async fn load(
     Ok(found)
 }
 
-/// The same for a caller that changes nothing which a snapshot shows.
+/// Loads an inode without saving it for snapshots. The caller must change nothing that a snapshot
+/// shows.
 pub async fn load_unsaved(
     txn: &mut dyn Transaction,
     inode: InodeId,

@@ -97,7 +97,7 @@ pub async fn only_writer(
     ))
 }
 
-/// The same for the sessions of a file.
+/// The client that writes through these sessions of a file, if there is exactly one.
 pub fn only_writer_among(sessions: &[FileSession]) -> Option<ClientId> {
     let mut writers = sessions.iter().filter(|session| !session.runs);
     let first = writers.next().map(|session| session.client);

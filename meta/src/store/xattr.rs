@@ -50,7 +50,7 @@ pub async fn list(
         .collect())
 }
 
-/// The same with their values.
+/// All attributes in byte order of their names, with their values.
 pub async fn all(
     txn: &mut dyn Transaction,
     inode: InodeId,

@@ -26,7 +26,7 @@ const FLEETING: ([Kind; 2], Duration) =
     ([Kind::NodeLate, Kind::LinkCut], Duration::from_millis(900));
 const JOB: &str = "job";
 
-/// See the module documentation.
+/// The recent events of the cluster, and the checks whose end will be another one.
 #[derive(Debug, Default)]
 pub(crate) struct Events {
     /// Oldest first.
@@ -162,7 +162,7 @@ mod tests {
 
     use super::*;
 
-    /// OP32.
+    /// Checks protocol OP32.
     #[tokio::test]
     async fn a_check_that_comes_and_goes_is_one_event_also_under_a_new_leader() {
         let start = Env::real().now();

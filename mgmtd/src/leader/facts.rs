@@ -37,9 +37,10 @@ use crate::state::{cluster::Cluster, command::Location, lineage::Behind, placeme
 pub struct JobSettings {
     /// The replicas of a storage node are made elsewhere when it has been away for this long.
     pub node_away_ms: u64,
-    /// The same for a disk that is broken or full.
+    /// The replicas of a disk are made elsewhere when it has been broken or full for this long.
     pub disk_failed_ms: u64,
-    /// The same for a chain that has one replica left, and for a copy that is not complete.
+    /// The wait before a replica is made elsewhere, if its chain has one replica left or its copy
+    /// is not complete.
     pub last_replica_ms: u64,
     /// A rebalance begins when no disk has come or gone, and no chain has changed, for this long.
     pub rebalance_after_ms: u64,
@@ -79,7 +80,8 @@ const SLOW_LOOKS: (usize, usize) = (3, 5);
 /// Disks, each with the time of its operations and that of the typical disk, in microseconds.
 type SlowDisks = BTreeMap<Location, (u64, u64)>;
 
-/// See the module documentation.
+/// What the leader knows at one moment besides the replicated state: the input of the scheduler and
+/// of the health checks.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Facts {
     pub(crate) settings: JobSettings,

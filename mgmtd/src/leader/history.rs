@@ -37,7 +37,7 @@ pub(crate) struct Step {
     changed: Changed,
 }
 
-/// See the module documentation.
+/// The keys that the last versions of the map have changed, from which deltas are made.
 #[derive(Debug, Default)]
 pub(crate) struct History {
     /// Each step begins with the map that the previous one led to.

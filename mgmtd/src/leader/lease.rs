@@ -80,7 +80,8 @@ pub(crate) struct LeaseTable {
     complaining: BTreeSet<NodeId>,
     /// The nodes that are away, and without which a chain cannot continue.
     needed: BTreeSet<NodeId>,
-    /// See the module documentation (M6).
+    /// Every alive storage node has reported to this leader, or was declared failed. Until then,
+    /// the leader knows too little to change a chain (M6).
     has_settled: bool,
     /// In the last plan, a chain has waited for a heartbeat. So each one is news.
     awaits_heartbeat: bool,

@@ -18,10 +18,11 @@ use types::{
 /// A report of a server counts for this long. Servers send one every 2 s.
 const SERVER_EXPIRY: Duration = Duration::from_secs(7);
 const _: () = assert!(exceeds(SERVER_EXPIRY, &[REPORT_INTERVAL, REPORT_INTERVAL]));
-/// The same for a client, which sends one every 10 s.
+/// A report of a client counts for this long. Clients send one every 10 s.
 const CLIENT_EXPIRY: Duration = Duration::from_secs(25);
 const _: () = assert!(exceeds(CLIENT_EXPIRY, &[SESSION_RENEWAL, SESSION_RENEWAL]));
-/// The same for the filesets, which a metadata server reports at least once a minute.
+/// A report about the filesets counts for this long. A metadata server sends one at least once a
+/// minute.
 const FILESETS_EXPIRY: Duration = Duration::from_secs(180);
 /// The most entries of each list in the report of a server.
 const ENTRIES_MAX: usize = 256;
@@ -36,7 +37,7 @@ pub(crate) type ServerReports = BTreeMap<NodeId, Arc<ServerReport>>;
 /// The last details of each server.
 pub(crate) type AllDetails = BTreeMap<NodeId, Arc<ServerDetails>>;
 
-/// See the module documentation.
+/// The latest reports of servers and clients, each until it expires.
 #[derive(Debug, Default)]
 pub(crate) struct Reports {
     details: BTreeMap<NodeId, Arc<ServerDetails>>,

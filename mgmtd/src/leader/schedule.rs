@@ -35,7 +35,7 @@ use crate::state::{
 
 /// A disk gets a target only if it stays below this percentage with it (OP9).
 pub(crate) const ROOM_PERCENT: u64 = 85;
-/// The same for a chain that lacks replicas.
+/// Replaces `ROOM_PERCENT` for a chain that lacks replicas.
 const REPAIR_PERCENT: u64 = 92;
 /// How many copies a disk receives at a time (OP8).
 const RECEIVES_MAX: usize = 1;

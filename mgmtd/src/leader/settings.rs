@@ -67,7 +67,7 @@ mod tests {
     use super::*;
     use crate::{leader::schedule::tests::Model, state::command::Action};
 
-    /// OP29.
+    /// Checks protocol OP29.
     #[test]
     fn the_value_for_one_node_takes_precedence() {
         let mut model = Model::new(2, 1, 0);

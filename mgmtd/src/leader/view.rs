@@ -13,7 +13,7 @@ use types::{
 use super::{facts::Facts, traffic::Traffic};
 use crate::metrics;
 
-/// See the module documentation.
+/// The state of the cluster that the leader shows on its admin port.
 #[derive(Debug, Default)]
 pub(crate) struct View {
     pub(crate) routing: Arc<RoutingInfo>,

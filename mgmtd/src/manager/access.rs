@@ -33,7 +33,8 @@ use crate::state::{
 const INVITATION_PERIOD: Duration = Duration::from_secs(3600);
 /// How long a secret for capabilities is the newest one.
 const SECRET_PERIOD: Duration = Duration::from_secs(600);
-/// The same after rights were taken away. Each server must get each secret, also while an operator removes many keys.
+/// How long a secret stays the newest one after rights were taken away. Each server must get each
+/// secret, also while an operator removes many keys.
 const WITHDRAWN_SECRET_PERIOD: Duration = Duration::from_secs(5);
 const _: () = assert!(exceeds(WITHDRAWN_SECRET_PERIOD, &[SECRET_ENDING]));
 const _: () = assert!(exceeds(SECRET_PERIOD, &[WITHDRAWN_SECRET_PERIOD]));

@@ -22,7 +22,7 @@ const ANSWER_TIME: Duration = Duration::from_secs(1);
 /// The pause between two attempts.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
-/// See the module documentation.
+/// The task that creates a new cluster together with the other configured managers.
 pub(crate) struct Bootstrap {
     pub(crate) env: Env,
     pub(crate) membership: Arc<Membership>,

@@ -88,8 +88,9 @@ impl Manager {
         }
     }
 
-    /// The same for a caller. A removed manager learns of no changes, so it answers only other managers, which may add it again.
-    /// In an open cluster, it cannot tell them from clients.
+    /// Returns the leader and the members of the group to a caller. A removed manager learns of no
+    /// changes, so it answers only other managers, which may add it again. In an open cluster, it
+    /// cannot tell them from clients.
     pub(crate) fn managers_for(
         &self,
         caller: Option<&Identified>,

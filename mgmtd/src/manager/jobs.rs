@@ -55,7 +55,8 @@ impl Manager {
         Ok((cluster, facts))
     }
 
-    /// The same, for a decision that needs the disks of all nodes.
+    /// Like `facts`, but fails until all storage nodes have reported. This is for decisions that
+    /// need all disks.
     pub(super) fn complete_facts(&self) -> Result<(Arc<Cluster>, Facts), Status> {
         self.lead_if_current(|_, _, _| ())?;
         let message = "this manager has not heard from all storage nodes yet";

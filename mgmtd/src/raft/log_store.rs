@@ -49,7 +49,7 @@ struct Memory {
     gaps_allowed: bool,
 }
 
-/// See the module documentation. Clones share the same log.
+/// The vote and the Raft log of this manager, in memory and in a file. Clones share the same log.
 #[derive(Clone, Debug)]
 pub(crate) struct LogStore {
     env: Env,

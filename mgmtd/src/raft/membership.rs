@@ -60,7 +60,8 @@ pub enum MembershipError {
     },
 }
 
-/// See the module documentation.
+/// The durable record of the cluster that this manager belongs to. Without it, the manager does not
+/// vote.
 #[derive(Debug)]
 pub(crate) struct Membership {
     env: Env,

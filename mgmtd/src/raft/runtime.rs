@@ -18,7 +18,7 @@ pub fn fix_randomness(seed: u64) {
     FIXED.set(Some(StdRng::seed_from_u64(seed)));
 }
 
-/// See the module documentation.
+/// The runtime of openraft: tokio, with random numbers that a simulation can fix.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Runtime;
 

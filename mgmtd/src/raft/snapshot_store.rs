@@ -33,7 +33,7 @@ pub(crate) struct Saved {
     pub(crate) state: Vec<u8>,
 }
 
-/// See the module documentation.
+/// The file with the newest snapshot of this manager.
 #[derive(Clone, Debug)]
 pub(crate) struct SnapshotStore {
     env: Env,

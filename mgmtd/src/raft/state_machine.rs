@@ -28,7 +28,8 @@ struct Applied {
     cluster: Cluster,
 }
 
-/// See the module documentation. Clones share the same state; openraft uses them to build snapshots.
+/// The state of the cluster as openraft sees it, to which it applies the committed entries. Clones
+/// share the same state; openraft uses them to build snapshots.
 #[derive(Clone, Debug)]
 pub(crate) struct StateMachine {
     env: Env,

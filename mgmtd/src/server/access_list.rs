@@ -32,7 +32,7 @@ const ASK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long one of them may take to answer.
 const ANSWER_LIMIT: Duration = Duration::from_millis(500);
 
-/// See the module documentation.
+/// Keeps the list of the keys that this manager accepts up to date.
 pub(crate) struct AccessList {
     pub(crate) env: Env,
     pub(crate) protection: Protection,

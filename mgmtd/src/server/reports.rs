@@ -33,7 +33,7 @@ use crate::{leader::events::Events, manager::Manager, raft::RaftMember};
 /// The file in the data directory.
 const EVENTS_FILE: &str = "EVENTS";
 
-/// See the module documentation.
+/// Sends the reports of this manager to the leader, and stores the leader's new events.
 pub(super) struct ToLeader {
     env: Env,
     manager: Arc<Manager>,

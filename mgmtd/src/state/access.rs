@@ -12,7 +12,8 @@ use types::{
     version::RoutingVersion,
 };
 
-/// See the module documentation. It is empty in a cluster that everyone can use who reaches it.
+/// The replicated list of the keys that may connect to the servers. It is empty in a cluster that
+/// everyone can use who reaches it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Access {
     /// The version of the state in which the list has changed last.

@@ -583,7 +583,7 @@ mod tests {
         assert_eq!(cluster, before);
     }
 
-    /// Protocol OP30.
+    /// Checks protocol OP30.
     #[test]
     fn chains_and_nodes_keep_tags_that_this_release_does_not_know() {
         let mut cluster = three_nodes();

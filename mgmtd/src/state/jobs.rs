@@ -13,7 +13,7 @@ use types::{
 
 use super::command::Location;
 
-/// See the module documentation.
+/// The part of the replicated state that records jobs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Jobs {
     /// The id of the newest job.

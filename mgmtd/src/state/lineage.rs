@@ -104,7 +104,7 @@ mod tests {
         }
     }
 
-    /// RM2.
+    /// Checks protocol RM2.
     #[test]
     fn a_newer_map_and_another_one_with_a_known_version_are_found() {
         use PublicState::{LastServing, Serving};

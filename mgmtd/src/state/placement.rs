@@ -265,7 +265,7 @@ impl Placement {
             .saturating_sub(allowed - 1)
     }
 
-    /// The same for a node in place of a member.
+    /// The `crowding` of a chain if `node` replaced one of its members.
     fn crowding_for(&self, chain: ChainId, member: Location, node: NodeId) -> usize {
         self.crowding(chain, Some(member), node, self.members(chain).len())
     }
@@ -308,7 +308,7 @@ impl Placement {
         Ok(Shift { chain, from, to })
     }
 
-    /// The same for a target in place of `from`, or for an additional one.
+    /// The best disk for a target in place of `from`, or for an additional one.
     ///
     /// # Errors
     /// Why there is none.
@@ -402,7 +402,7 @@ impl Placement {
         Ok(self.choose(count, replicas, 1))
     }
 
-    /// The same for groups.
+    /// Returns the locations for the members of `count` new groups with this code.
     ///
     /// # Errors
     /// As `place`.

@@ -26,9 +26,10 @@ use super::{
 
 /// The lost managers may have given out this many later versions, from which inode ids are made (ADR 0014).
 const VERSIONS_SKIPPED: u64 = 1_000_000;
-/// The same for the versions and ids of chains.
+/// The lost managers may have given out this many later versions and ids of chains.
 const CHAINS_SKIPPED: u32 = 64;
-/// The same for the ids of targets. Disks may still have targets that were removed from the map.
+/// The lost managers may have given out this many later ids of targets. Disks may still have
+/// targets that were removed from the map.
 const TARGETS_SKIPPED: u64 = 4096;
 
 /// The new state.
@@ -322,7 +323,7 @@ mod tests {
         }
     }
 
-    /// RM7.
+    /// Checks protocol RM7.
     #[test]
     fn files_of_two_clusters_or_two_histories_are_refused() {
         let mut two = files();

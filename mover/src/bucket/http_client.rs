@@ -19,7 +19,8 @@ pub(super) fn client() -> reqwest::Result<reqwest::Client> {
     builder().read_timeout(STALL_LIMIT).build()
 }
 
-/// The same for requests with content. The limit of the other client would include the time to send it, so each request needs its own.
+/// A new client for requests with content. The limit of the other client would include the time to
+/// send it, so each request needs its own.
 pub(super) fn uploader() -> reqwest::Result<reqwest::Client> {
     builder().build()
 }

@@ -19,7 +19,7 @@ use object_store::{CredentialProvider, aws::AwsCredential};
 /// How long keys are used before the file is read again.
 const AGE_MAX: Duration = Duration::from_secs(60);
 
-/// See the module documentation.
+/// A file with the keys of a bucket, and what was last read from it.
 #[derive(Debug)]
 pub(super) struct KeysFile {
     env: Env,

@@ -13,7 +13,7 @@ use tokio::sync::{Notify, Semaphore};
 const HALVE_EVERY: Duration = Duration::from_secs(1);
 /// How often a request that waits looks whether the number has grown.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// The same for one that no program waits for.
+/// How often a request that no program waits for looks whether it may begin.
 const BEHIND_PAUSE: Duration = Duration::from_millis(5);
 
 /// The limits of one bucket.
@@ -118,7 +118,8 @@ impl Pace {
         }
     }
 
-    /// The same for a request that no program waits for. It leaves a quarter of the requests to others.
+    /// Waits until a request may begin that no program waits for. It leaves a quarter of the
+    /// requests to others.
     pub(crate) async fn begin_behind(&self, bytes: u64) -> Permit<'_> {
         let _behind = self.behind.acquire().await;
         while let (under_way, allowed) = self.now()

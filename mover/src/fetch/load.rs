@@ -14,7 +14,7 @@ use crate::{
 
 /// How long a part of an object is requested again and again. Clients ask again as well.
 const FETCH_LIMIT: Duration = Duration::from_secs(45);
-/// The same if no program waits for it.
+/// How long a part of an object is requested again and again if no program waits for it.
 const AHEAD_LIMIT: Duration = Duration::from_secs(15);
 /// When a fetch has failed for this long, operators are told.
 const SHOWN_AFTER: Duration = Duration::from_secs(3);

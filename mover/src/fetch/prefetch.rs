@@ -31,7 +31,7 @@ const CHUNKS_MAX: (usize, u64) = (4096, 96);
 /// The largest credit of a data set, in bytes.
 const CREDIT_MAX: u64 = 4 << 30;
 
-/// See the module documentation.
+/// Decides which chunks to fetch in advance, within the credit of their data set.
 #[derive(Debug)]
 pub(super) struct Prefetch {
     state: Mutex<State>,

@@ -41,7 +41,7 @@ pub(super) struct Planned<'a> {
 /// Positions in `Plan::files`. Each comes after those that it waits for.
 pub(super) type Wave = Vec<usize>;
 
-/// See the module documentation.
+/// The files of a directory that have to be uploaded, divided into waves.
 #[derive(Debug, Default)]
 pub(super) struct Plan<'a> {
     /// Oldest first. Those that are not ready are in no wave.

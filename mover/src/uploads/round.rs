@@ -79,7 +79,7 @@ pub(super) struct Report<'a> {
     pub(super) sessions: Vec<CloseRequest>,
 }
 
-/// See the module documentation.
+/// The upload of the files of one plan.
 pub(super) struct Round<'a, 'b> {
     tools: &'b Uploads,
     target: &'b Target<'b>,

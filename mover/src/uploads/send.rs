@@ -259,7 +259,7 @@ impl Uploads {
         Ok(Ok(target.bucket.put(object, replaces, data).await))
     }
 
-    /// The same in parts.
+    /// Uploads a file in parts, and continues an earlier upload of the same version.
     async fn send_parts(
         &self,
         target: &Target<'_>,

@@ -213,7 +213,7 @@ fn check_alignment(offset: u64, memory: &[u8]) -> io::Result<()> {
     check_range(offset, memory.as_ptr().addr(), memory.len())
 }
 
-/// The same for memory of `length` bytes at `address`.
+/// Rejects an operation on `length` bytes of memory at `address` unless it is aligned.
 fn check_range(offset: u64, address: usize, length: usize) -> io::Result<()> {
     let unit = DEVICE_BLOCK_BYTES as usize;
     let aligned = offset.is_multiple_of(u64::from(DEVICE_BLOCK_BYTES))

@@ -52,7 +52,8 @@ fn the_engine_behaves_like_a_map_while_others_read() {
     assert!(reads > steps / 10 && steps + 100 >= wanted);
 }
 
-/// The same on several threads of one runtime, which leads to other interleavings. They cannot be repeated with a seed.
+/// Several threads of one runtime lead to other interleavings than a single one. They cannot be
+/// repeated with a seed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn the_engine_behaves_like_a_map_on_several_threads() {
     let (steps, reads) = run(Env::real(), 6000).await;

@@ -37,7 +37,7 @@ use crate::{
 /// The time between two looks at a directory.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// See the module documentation.
+/// The worker that takes vanished disks out of service, and opens new ones.
 pub(crate) struct DiskWatch {
     node: Arc<Node>,
     /// The settings at the start, which apply to all disks.

@@ -249,7 +249,8 @@ fn believe_channels(node: &Node, target: &Target, engine: &Engine) -> Result<(),
     Ok(())
 }
 
-/// The same for all records and channels, after a resync made them equal to those of the predecessor.
+/// Records the updates in all records and channels as done, after a resync made them equal to those
+/// of the predecessor.
 pub(crate) async fn believe_all(node: &Node, target: &Target) -> Result<(), Status> {
     let engine = target.disk.engine()?;
     let mut from = Some(FIRST_CHUNK);

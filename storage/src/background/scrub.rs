@@ -64,7 +64,7 @@ struct Round {
     counts: Counts,
 }
 
-/// See the module documentation.
+/// The worker that verifies all chunks of one disk, and has damaged ones repaired.
 #[derive(Debug)]
 pub(crate) struct Scrubber {
     node: Arc<Node>,

@@ -49,7 +49,7 @@ pub(crate) struct DiskDecision {
     pub(crate) verdict: Verdict,
 }
 
-/// See the module documentation.
+/// Whether a configured directory is used as a disk, and as which one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     /// A disk of this node.

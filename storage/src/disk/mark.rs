@@ -20,7 +20,7 @@ const FILE: &str = "DISK";
 /// What a directory may contain that becomes a disk: files of `DataDir`, and what a new file system has.
 const HARMLESS: [&str; 5] = ["LOCK", "VERSION", "CLUSTER", "lost+found", FILE];
 
-/// See the module documentation.
+/// The content of the file `DISK`, which identifies a disk and its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mark {
     /// The disk is new: nothing is on it.

@@ -206,7 +206,7 @@ mod tests {
         }
         assert!(differ(&[&base], &[]) && differ(&[], &[&base]));
         assert!(differ(&[&pending], &[&pending]));
-        // DU4.
+        // Pending versions and removed chunks count for the sum too (DU4).
         assert_eq!(version_sum(&[base, pending, floor]), 5 + 6 + 5);
     }
 

@@ -71,7 +71,7 @@ impl<'a> AtHead<'a> {
         }
     }
 
-    /// The same for a layer that may be sealed (LY4).
+    /// Adds the marker of the chunk's layer, so that an update of a sealed layer is refused (LY4).
     pub(crate) fn with_marker(self, marker: Option<Marker>) -> Self {
         Self { marker, ..self }
     }

@@ -59,7 +59,7 @@ pub(crate) async fn chunk(
     until_confirmed(node, target, chunk..=chunk, deadline).await
 }
 
-/// The same for all chunks of a file.
+/// Waits until the head has committed all that this target has committed of a file.
 ///
 /// # Errors
 /// See `chunk`.
@@ -72,7 +72,7 @@ pub(crate) async fn file(
     until_confirmed(node, target, unconfirmed::of_inodes(inode, inode), deadline).await
 }
 
-/// The same for everything that the target holds now.
+/// Waits until the head has committed everything that the target holds now.
 ///
 /// # Errors
 /// See `chunk`.

@@ -109,7 +109,8 @@ async fn admit(
     Ok(done)
 }
 
-/// Refuses a marker. A seal must not be a reason yet, because the update may have run before it (LY4).
+/// Rejects writes to the chunk index that holds a layer's seal. Sealed layers are checked after
+/// deduplication, so that the retry of a finished write gets its first result (LY4).
 fn check_chunk(node: &Node, target: &Target, chunk: ChunkId) -> Result<(), Status> {
     if chunk == ChunkId::marker(chunk.inode) {
         let why = "no file has a chunk with the highest index";

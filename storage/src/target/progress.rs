@@ -39,7 +39,7 @@ impl Amount {
     }
 }
 
-/// See the module documentation.
+/// How much a resync has compared and sent, for operators.
 #[derive(Clone, Debug)]
 pub(crate) struct Progress {
     successor: TargetId,

@@ -203,7 +203,7 @@ async fn a_request_that_comes_again_is_answered_from_each_tag() {
         assert_eq!(found, [b"later", b"first", b"later", b"first"]);
     }
 
-    // The same at a new head: every replica knows the tags.
+    // A new head recognises the retries too, because every replica knows the tags.
     cluster.kill(1).await;
     cluster.set_chain(&[
         (2, super::cluster::Serving),

@@ -83,7 +83,7 @@ impl Handler for Switch {
     }
 }
 
-/// See the module documentation. Node n holds target n.
+/// Storage nodes with one chain over them, and a client. Node n holds target n.
 pub(crate) struct Cluster {
     pub(crate) env: Env,
     network: MemNetwork,
@@ -371,7 +371,7 @@ impl Cluster {
         self.contents_of(id, id)
     }
 
-    /// The same of any target on a node.
+    /// Like `contents`, for any target on a node.
     pub(crate) fn contents_of(
         &self,
         node: u64,

@@ -127,7 +127,8 @@ impl Storm {
         }
     }
 
-    /// The same after the storm, when a connection that failed may still pause before it is made again.
+    /// Reads a writer's slot after the storm. It retries, because a connection that failed may
+    /// still pause before it is made again.
     async fn read_slot_at_last(&self, at: u64, index: usize) -> u64 {
         let env = &self.cluster.env;
         let deadline = env.now() + Duration::from_secs(5);

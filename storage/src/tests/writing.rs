@@ -58,7 +58,7 @@ async fn a_retry_is_answered_and_not_run() {
     assert_eq!(stale.unwrap_err().code, StatusCode::ChannelStale);
 }
 
-/// ZC6.
+/// Checks protocol ZC6.
 #[tokio::test]
 async fn an_update_that_changes_nothing_cancels_a_late_write_with_its_tag() {
     let cluster = Cluster::start(2).await;

@@ -49,7 +49,7 @@ const ASK_LIMIT: Duration = Duration::from_secs(10);
 /// be restarted.
 const PATIENCE: Duration = Duration::from_secs(6);
 
-/// See the module documentation.
+/// The network, disks and processes of the cluster under test.
 pub(crate) struct Cluster {
     pub(crate) env: Env,
     pub(crate) network: Network,

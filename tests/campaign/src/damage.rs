@@ -1,6 +1,6 @@
 //! Damaged data: a description, and the number of bytes.
 
-/// See the module documentation.
+/// The lost and wrong bytes that a check has found.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Damage {
     /// Acknowledged bytes that are missing.

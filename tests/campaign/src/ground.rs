@@ -18,7 +18,8 @@ use crate::{
     stalls::{Gaps, Moment, Stall, stalls},
 };
 
-/// See the module documentation. Clones refer to the same state.
+/// The active faults, from which follows which clients the cluster must serve. Clones refer to the
+/// same state.
 #[derive(Clone, Debug)]
 pub(crate) struct Ground {
     env: Env,

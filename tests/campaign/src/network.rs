@@ -23,7 +23,7 @@ const BRIDGE: &str = "bridge";
 /// The address of the bridge. The campaign uses it to observe the cluster.
 const WATCHER: &str = "10.77.0.1/16";
 
-/// See the module documentation.
+/// The network namespaces of all hosts, and the bridge between them.
 #[derive(Debug)]
 pub(crate) struct Network(());
 

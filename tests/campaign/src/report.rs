@@ -11,7 +11,7 @@ const WORST: usize = 5;
 /// Stalls of several clients that begin within this time count as the same stall.
 const SAME: Duration = Duration::from_secs(1);
 
-/// See the module documentation.
+/// What a campaign has done and found.
 #[derive(Debug, Default)]
 pub(crate) struct Report {
     pub(crate) seed: u64,

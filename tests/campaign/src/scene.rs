@@ -25,7 +25,8 @@ pub(crate) enum Kind {
     Deafen(Host),
     /// The two hosts cannot reach each other. All other hosts can reach both.
     Split(Host, Host),
-    /// The same, but there is no route, so the kernels of the two hosts report an error at once.
+    /// Like `Split`, but there is no route, so the kernels of the two hosts report an error at
+    /// once.
     Refuse(Host, Host),
     /// A storage node and a client can reach each other, but no manager. The node cannot reach other storage nodes
     /// either.

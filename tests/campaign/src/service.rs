@@ -20,7 +20,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(20);
 /// This many bytes of the log are shown if the process ended by itself.
 const TAIL_BYTES: usize = 3000;
 
-/// See the module documentation.
+/// A process of the cluster that the campaign can start, suspend and kill.
 #[derive(Debug)]
 pub(crate) struct Service {
     pub(crate) host: Host,

@@ -70,7 +70,8 @@ impl Context {
         self.endpoint_of(name, name)
     }
 
-    /// The same for a server that has another name after each start, and keeps the key of `owner`.
+    /// The connection to the network of a server that has another name after each start, and keeps
+    /// the key of `owner`.
     pub(crate) fn endpoint_of(&self, owner: &str, name: &str) -> Endpoint {
         let protection = self.cluster_file(owner).protection();
         let transports = Transports::with_mem(self.network.at(name));

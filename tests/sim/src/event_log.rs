@@ -11,7 +11,7 @@ use types::checksum::Checksum;
 /// The number of lines that are kept. The checksum covers all lines.
 const LINES_MAX: usize = 20_000;
 
-/// See the module documentation. Clones refer to the same log.
+/// The events of a run, each with its simulated time. Clones refer to the same log.
 #[derive(Clone, Debug)]
 pub struct EventLog {
     env: Env,

@@ -44,7 +44,7 @@ const ANSWER_LIMIT: Duration = Duration::from_millis(300);
 /// How long the operator does.
 const OPERATOR_LIMIT: Duration = Duration::from_secs(10);
 
-/// See the module documentation.
+/// Attacks a protected cluster with stolen keys, which its operator keeps removing.
 pub(crate) struct Intruder {
     context: Context,
     operator: Client,

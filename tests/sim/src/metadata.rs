@@ -73,7 +73,7 @@ impl Metadata {
         )
     }
 
-    /// The same on a FoundationDB without jitter.
+    /// So many servers on a FoundationDB without jitter.
     pub(crate) fn healthy(context: &Context, count: u32, data: &Path) -> Vec<Self> {
         Self::on(
             context,
@@ -84,7 +84,7 @@ impl Metadata {
         )
     }
 
-    /// The same with the namespace on the chains.
+    /// So many servers whose namespace is on the chains.
     pub(crate) fn on_chains(context: &Context, count: u32, data: &Path) -> Vec<Self> {
         let servers = Self::on(context, count, data, None, 0).into_iter();
         servers

@@ -115,7 +115,7 @@ pub(crate) fn on_servers<T>(
     on_chains(1, servers, env, work)
 }
 
-/// The same with this number of chains.
+/// Like `on_servers`, with this number of chains.
 pub(crate) fn on_chains<T>(
     chains: u32,
     servers: u32,

@@ -14,7 +14,8 @@ pub enum Load {
     Chunks,
     /// Files, each with one chunk. They are closed after each operation.
     Files,
-    /// The same in a small protected cluster, and only for as long as one attack with a stolen key takes. These runs are short.
+    /// Files in a small protected cluster, and only for as long as one attack with a stolen key
+    /// takes. These runs are short.
     Access,
     /// Files in a small cluster, whose writers pause for up to 30 s with write leases and unsent data.
     Pauses,
@@ -24,7 +25,7 @@ pub enum Load {
     Chains,
     /// Files in a small cluster, of which snapshots and clones are taken all the time.
     Snapshots,
-    /// The same with groups, on which these files and larger ones are coded all the time.
+    /// Like `Snapshots`, with groups on which these files and larger ones are coded all the time.
     Coded,
 }
 
@@ -47,7 +48,7 @@ pub enum Operator {
     DuringFaults,
     /// There are no faults. So no chain may lose a replica while it moves one.
     Undisturbed,
-    /// The same with three chains that are so large that no disk has space for all.
+    /// There are no faults, and three chains are so large that no disk has space for all.
     ShortOfSpace,
 }
 

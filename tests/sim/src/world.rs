@@ -67,7 +67,7 @@ impl World {
         Self::start_in(context, scenario).await
     }
 
-    /// The same on a network that exists already.
+    /// Like `start`, on a network that exists already.
     pub(crate) async fn start_in(context: Context, scenario: Scenario) -> Result<Self, String> {
         let env = &context.env.clone();
         let dir = memory_dir().map_err(|error| format!("no directory for managers: {error}"))?;

@@ -82,7 +82,7 @@ fn seed_17102_reads_what_a_writer_that_has_moved_has_closed() {
     assert!(violations.is_empty(), "{violations:#?}");
 }
 
-/// Protocol LE5.
+/// Checks protocol LE5.
 #[test]
 fn a_mount_keeps_its_open_files_when_it_turns_to_another_server() {
     let lost = |seed, mistake| sim::directed::lost_open_files(seed, mistake).unwrap();

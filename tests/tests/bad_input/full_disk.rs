@@ -98,7 +98,7 @@ for name, file in zip(names, files):
 assert partial, 'no write has failed in part'
 ";
 
-/// Protocol DU13.
+/// Checks protocol DU13.
 #[test]
 fn a_write_that_fails_in_part_leaves_no_bytes_behind_the_end() {
     let cluster = small_cluster();

@@ -91,7 +91,7 @@ fn renamed_directories_go_as_a_whole_and_what_is_open_or_locked_stays() {
     left.iter().for_each(|name| until_gone(&there.join(name)));
 }
 
-/// Protocol DU14.
+/// Checks protocol DU14.
 #[test]
 fn files_can_be_linked_out_of_a_cache_and_get_no_second_name_in_it() {
     let (cluster, cache) = with_cache();

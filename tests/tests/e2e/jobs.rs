@@ -233,7 +233,7 @@ fn a_table_gets_more_and_fewer_replicas() {
     expect_intact(&cluster, &content);
 }
 
-/// OP11.
+/// Checks protocol OP11.
 #[test]
 fn a_running_node_takes_a_replacement_and_an_additional_disk() {
     let (cluster, content) = start("--storage 3 --replicas 3", &[]);
@@ -321,7 +321,7 @@ pub(super) fn until_status(cluster: &Cluster, words: &str) {
     });
 }
 
-/// OP6, OP7 and OP9.
+/// Checks protocol OP6, OP7 and OP9.
 #[test]
 fn a_full_cluster_says_why_a_drain_waits_and_uses_a_new_node_by_itself() {
     let (cluster, content) = start("--storage 3 --replicas 2", &[]);

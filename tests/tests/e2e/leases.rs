@@ -191,7 +191,7 @@ fn locks_that_a_mount_manages_survive_a_restart_of_the_metadata_server() {
     );
 }
 
-/// Protocol HD3.
+/// Checks protocol HD3.
 #[test]
 fn a_refused_lock_is_not_held_after_the_process_of_the_mount_has_died_in_the_request() {
     let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);

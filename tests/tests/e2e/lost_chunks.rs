@@ -195,7 +195,7 @@ for number in range(60):
     assert found[-1] == (length, 0) and not any(zeros for _, zeros in found), (name, found)
 ";
 
-/// Protocol L5.
+/// Checks protocol L5.
 #[test]
 fn bytes_that_a_truncate_removes_do_not_read_as_zeros() {
     let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);

@@ -58,8 +58,8 @@ for n in range(40):
         assert found == ''.join(lines), (n, found[-50:])
 ";
 
-/// The same with many threads that open the file at the same time. No thread may read old pages while the pages are
-/// being dropped for another one.
+/// Many threads open a file at the same time, after it was changed through the other mount. No
+/// thread may read old pages while the pages are being dropped for another one.
 const OPEN_TOGETHER: &str = r"
 import os, sys, threading
 first, second = (os.path.join(mount, 'rewritten') for mount in sys.argv[1:3])

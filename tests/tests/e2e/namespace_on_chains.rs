@@ -354,7 +354,7 @@ fn a_chosen_store_that_is_killed_before_or_after_its_record_replaces_the_namespa
     assert!(!log.contains("does not replace"), "{log}");
 }
 
-/// NL7.
+/// Checks protocol NL7.
 #[test]
 fn files_can_be_removed_from_a_full_cluster_whose_log_has_grown() {
     let cluster = Cluster::up(&["--storage", "1", "--kv", "chains"]);

@@ -430,7 +430,7 @@ fn close_waits_if_a_client_without_leases_has_the_file_open() {
     assert_eq!(length, OLD.len() as u64);
 }
 
-/// Protocol LE13.
+/// Checks protocol LE13.
 #[test]
 fn others_do_not_wait_for_the_idle_files_of_a_host_that_hangs() {
     let hosts = Hosts::new();

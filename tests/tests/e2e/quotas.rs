@@ -161,7 +161,7 @@ fn a_removed_file_that_was_closed_does_not_count() {
     });
 }
 
-/// Protocol DU14.
+/// Checks protocol DU14.
 #[test]
 fn a_file_stops_counting_with_its_last_name_in_the_quota() {
     let (cluster, team) = with_team();

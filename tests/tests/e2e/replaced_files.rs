@@ -90,7 +90,7 @@ fn two_mounts() -> (Cluster, SecondMount, [String; 2]) {
     (cluster, second, mounts)
 }
 
-/// Protocol DU9.
+/// Waits until no session keeps a removed file any more (protocol DU9).
 fn wait_until_freed(cluster: &Cluster) {
     wait::until("removed files to be freed", Duration::from_secs(20), || {
         let counted = cluster.command(&["admin", "file", "orphans", "--json"]);
@@ -125,7 +125,7 @@ fn an_open_file_is_kept_when_another_host_removes_it_among_many() {
     drop(second);
 }
 
-/// Protocol L7.
+/// Checks protocol L7.
 #[test]
 fn a_read_after_an_open_finds_what_another_host_has_appended() {
     let (_cluster, second, mounts) = two_mounts();

@@ -401,7 +401,7 @@ fn memory_can_be_registered_with_a_link(program: &Program, mount: &Path) {
     }
 }
 
-/// Protocol AU11.
+/// Checks protocol AU11.
 #[test]
 fn rings_work_with_the_grant_of_their_mount() {
     let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);

@@ -188,7 +188,7 @@ fn the_trash_covers_a_whole_tree_at_once() {
     });
 }
 
-/// Protocol TS2, OP25.
+/// Checks protocol TS2, OP25.
 #[test]
 fn the_dashboard_and_the_status_show_a_trash_that_loses_files_early() {
     let cluster = Cluster::up(&SMALL);
@@ -275,7 +275,7 @@ fn clones_outlive_their_source_and_all_space_comes_back() {
     until_chunks(&cluster, empty + 2);
 }
 
-/// Protocol RW5.
+/// Checks protocol RW5.
 #[test]
 fn a_backup_from_before_a_merge_restores_all_files() {
     let cluster = impatient(&SMALL);

@@ -106,3 +106,72 @@ fn words_for_people_are_found_in_comments_and_documents_only() {
     let script = "he=1\nls # for somebody\n";
     assert_eq!(words("a.sh", script), [(2, "somebody".to_owned())]);
 }
+
+/// Phrases that send the reader to a text that editors and rustdoc do not show with the comment.
+const POINTERS: [&str; 6] = [
+    "The same for ",
+    "The same with ",
+    "The same without ",
+    "The same, ",
+    "Does the same for ",
+    "module documentation",
+];
+
+/// Each run of comment lines in a Rust source as one text, with the number of its first line.
+fn comments(source: &str) -> Vec<(usize, String)> {
+    let mut found: Vec<(usize, String)> = Vec::new();
+    let mut continues = false;
+    for (index, line) in source.lines().enumerate() {
+        let Some(text) = line.trim_start().strip_prefix("//") else {
+            continues = false;
+            continue;
+        };
+        let text = text.trim_start_matches(['/', '!']);
+        match found.last_mut() {
+            Some((_, comment)) if continues => comment.push_str(text),
+            _ => found.push((index + 1, text.to_owned())),
+        }
+        continues = true;
+    }
+    found
+}
+
+/// Whether a word has the form of `W2` or `LY4`.
+fn is_rule_code(word: &str) -> bool {
+    let number = word.trim_start_matches(|letter: char| letter.is_ascii_uppercase());
+    number != word && number.parse::<u8>().is_ok()
+}
+
+fn stands_alone(comment: &str) -> bool {
+    let mut words = comment.split(|letter: char| !letter.is_alphanumeric());
+    let is_filler = |word| matches!(word, "" | "See" | "Protocol" | "protocol" | "and" | "to");
+    let has_only_codes =
+        words.clone().any(is_rule_code) && words.all(|word| is_filler(word) || is_rule_code(word));
+    !has_only_codes && !POINTERS.iter().any(|phrase| comment.contains(phrase))
+}
+
+#[test]
+fn comments_stand_alone() {
+    let mut offences = Vec::new();
+    for file in files::with_extensions(&["rs"]) {
+        for (number, comment) in comments(&file.text) {
+            if !stands_alone(&comment) {
+                offences.push(format!("{}:{number}:{comment}", file.name()));
+            }
+        }
+    }
+    files::expect_none(
+        "comments that only point elsewhere: say what the item is or does, and why",
+        &offences,
+    );
+}
+
+#[test]
+fn comments_that_only_point_elsewhere_are_found_also_across_lines() {
+    let source = "/// Fast. The same\n/// for reads.\n\n// Protocol W2 and LY4.\n\n// A retry runs once\n// (W2).\n";
+    let verdicts: Vec<_> = comments(source)
+        .iter()
+        .map(|(number, comment)| (*number, stands_alone(comment)))
+        .collect();
+    assert_eq!(verdicts, [(1, false), (4, false), (6, true)]);
+}

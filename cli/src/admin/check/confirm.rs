@@ -219,7 +219,8 @@ async fn of_files(
     Ok(problems)
 }
 
-/// The same for the files with layers. Returns the suspects in snapshots and in the trash.
+/// Checks whether the chunks of files with layers hold too little, or reach too far. Returns the
+/// suspects in snapshots and in the trash.
 async fn of_layered(
     client: &Client,
     layered: &BTreeMap<ReferenceHolder, Layered>,

@@ -173,7 +173,8 @@ impl Draft {
         inode.truncate_version() == self.report.truncate_version && inode.length() < self.report.end
     }
 
-    /// The same for the deferred attributes (protocol LE15).
+    /// Whether this answer of the metadata server lacks the deferred attributes of the report
+    /// (protocol LE15).
     pub(crate) fn lacks_attributes(&self, inode: &Inode) -> bool {
         self.report.attributes.is_some_and(|deferred| {
             let mut wanted = inode.clone();
@@ -187,7 +188,7 @@ impl Draft {
     }
 }
 
-/// An open file. See the module documentation.
+/// The attributes of an open file, its unreported writes and its write lease.
 #[derive(Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(crate) struct InodeState {
@@ -201,7 +202,8 @@ pub(crate) struct InodeState {
     truncate_version: TruncateVersion,
     /// The highest end of writes since the last report that was accepted; 0 when there were none.
     end: u64,
-    /// The same without writes that a truncate by another client may have cut. This is what is reported.
+    /// Like `end`, but without writes that a truncate by another client may have cut. This is what
+    /// is reported.
     sure_end: u64,
     /// A write has failed, or a truncate by another client may have cut writes. So only the chains know the length.
     is_unsure: bool,

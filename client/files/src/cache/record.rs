@@ -69,7 +69,8 @@ impl LengthRecord {
     }
 }
 
-/// See the module documentation. The lock is never held across an await.
+/// The state of an open file together with its handover record, under one lock. The lock is never
+/// held across an await.
 #[derive(Debug)]
 pub(crate) struct SharedState {
     handover: Handover,
@@ -82,7 +83,7 @@ struct Recorded {
     record: HandoverRecord,
     /// What the record says.
     content: Option<Unreported>,
-    /// The same for deferred attributes.
+    /// The record of the deferred attributes, and what it says.
     deferred: (HandoverRecord, Option<Deferred>),
 }
 
@@ -120,7 +121,8 @@ impl SharedState {
         self.record(locked);
     }
 
-    /// The same for deferred attributes. To be called after `resume`.
+    /// Takes over the previous process's record of deferred attributes. To be called after
+    /// `resume`.
     pub(crate) fn resume_deferred(&self, found: Found<(InodeId, Deferred)>) {
         let (locked, deferred) = (&mut *self.locked.lock(), found.content.1);
         locked.state.defer(deferred.clone(), false);

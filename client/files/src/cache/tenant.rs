@@ -2,7 +2,7 @@
 
 use types::id::InodeId;
 
-/// See the module documentation.
+/// The programs that share one set of a mount's limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Tenant {
     /// The user.

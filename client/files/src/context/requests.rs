@@ -80,7 +80,7 @@ impl Context {
         self.send::<M>(identity, request).await.value
     }
 
-    /// Does the same, and also returns since when the result is known.
+    /// Like `ask`, and also returns since when the result is known.
     pub(crate) async fn send<M: Rpc>(
         &self,
         identity: &Identity,
@@ -158,7 +158,7 @@ impl Context {
         Ok(Reply { value, since })
     }
 
-    /// Does the same for a request that changes the attributes. If other clients may write the file too, it goes to
+    /// Like `ask_inode`, for a request that changes the attributes. If other clients may write the file too, it goes to
     /// the metadata server that merges their reports. Write leases and the sessions of readers are known only to the server of this client.
     pub(crate) async fn change_inode<M: Rpc<Response = Inode>>(
         &self,
@@ -193,7 +193,8 @@ impl Context {
             .await
     }
 
-    /// The same when no truncate of the file is under way. Also returns whether other clients have it open for writing.
+    /// The inode as the metadata server knows it when no truncate of the file is under way. Also
+    /// returns whether other clients have it open for writing.
     pub(crate) async fn fetch_writers(
         &self,
         identity: &Identity,

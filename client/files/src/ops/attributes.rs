@@ -93,7 +93,7 @@ impl FileSystem {
         })
     }
 
-    /// The same if no server has to be asked.
+    /// The attributes of an inode, if they are known without asking a server.
     pub fn cached(&self, inode: InodeId) -> Option<Reply<Inode>> {
         self.ctx.cached(inode)
     }

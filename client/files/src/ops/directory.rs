@@ -127,7 +127,7 @@ impl FileSystem {
         self.ctx.handles.add_dir(identity, inode)
     }
 
-    /// RecentInodes a directory.
+    /// Closes a directory.
     pub fn close_dir(&self, handle: HandleId) {
         let _file = self.ctx.handles.remove(handle);
     }

@@ -347,7 +347,7 @@ impl FileSystem {
         self.write_payload(handle, offset, Payload::Buffer(data), options)
     }
 
-    /// Does the same for a range of one chunk, from sealed memory of a program. See `StorageClient::write_from`.
+    /// Like `write`, for a range of one chunk, from sealed memory of a program. See `StorageClient::write_from`.
     ///
     /// # Errors
     /// As `write`.

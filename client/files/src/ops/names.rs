@@ -102,7 +102,8 @@ impl FileSystem {
         })
     }
 
-    /// The same if no server has to be asked: `Some(None)` if the name does not exist. The caller checks the right to search the directory.
+    /// The inode that a name leads to, if no server has to be asked: `Some(None)` if the name does
+    /// not exist. The caller checks the right to search the directory.
     pub fn cached_name(&self, parent: InodeId, name: &[u8]) -> Option<Option<Reply<Inode>>> {
         match self.ctx.cache.names.find(parent, name)? {
             Some(inode) => self.cached(inode).map(Some),

@@ -81,7 +81,7 @@ impl FileSystem {
             .await
     }
 
-    /// Does the same for bytes that a program has changed through a mapping.
+    /// Like `write_behind`, for bytes that a program has changed through a mapping.
     ///
     /// # Errors
     /// As `write`.

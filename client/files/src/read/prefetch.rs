@@ -19,7 +19,7 @@ use crate::{
 /// How many files are asked for at once.
 const AHEAD: u32 = 512;
 
-/// See the module documentation.
+/// Fills the cache with names and attributes that programs will probably ask for.
 #[derive(Debug)]
 pub(crate) struct Prefetch {
     ctx: Arc<Context>,

@@ -23,7 +23,7 @@ const WAITING_MAX: usize = 1 << 16;
 #[derive(Debug, Default)]
 pub(crate) struct CacheUses(Mutex<Option<BTreeMap<InodeId, CacheUse>>>);
 
-/// See the module documentation.
+/// Collects the uses of files in cache directories, and reports them in batches.
 #[derive(Debug)]
 pub(crate) struct Usage {
     ctx: Arc<Context>,

@@ -16,7 +16,7 @@ use crate::{sessions::Sessions, tables::handles::FileHandle};
 /// How long after the end of its session a file gets a new one.
 const REOPEN_AFTER: Duration = Duration::from_millis(100);
 
-/// See the module documentation.
+/// The handles that are still open although their write session has ended, and soon get a new one.
 #[derive(Debug, Default)]
 pub(crate) struct Resting(Mutex<Queue>);
 

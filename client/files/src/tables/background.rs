@@ -11,7 +11,7 @@ use std::{
 use common::env::Env;
 use tokio::sync::watch;
 
-/// See the module documentation.
+/// The amount of background work that is under way.
 #[derive(Clone, Debug)]
 pub(crate) struct Background(Arc<watch::Sender<usize>>);
 

@@ -34,7 +34,7 @@ pub(crate) struct Read {
     pub(crate) files: BTreeSet<InodeId>,
 }
 
-/// See the module documentation.
+/// Reads files of data sets, and counts what programs have read of them.
 #[derive(Debug)]
 pub(crate) struct Uses {
     env: Env,

@@ -21,7 +21,7 @@ const PAGE_LATER: u32 = 1024;
 /// `.` and `..`.
 pub(crate) const DOTS: u64 = 2;
 
-/// See the module documentation.
+/// The listing of an open directory: its current page, and where each earlier page starts.
 #[derive(Debug)]
 pub(crate) struct DirStream {
     pub(crate) inode: InodeId,

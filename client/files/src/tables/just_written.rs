@@ -28,7 +28,7 @@ const TOTAL_BYTES_MAX: usize = 32 << 20;
 const ENTRY_BYTES: usize = 1 << 10;
 const AGE_MAX: Duration = Duration::from_secs(10);
 
-/// See the module documentation.
+/// The content of small files that were just closed, kept for their first read.
 #[derive(Debug, Default)]
 pub(crate) struct JustWritten(Mutex<Table>);
 

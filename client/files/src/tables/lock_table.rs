@@ -24,7 +24,7 @@ use super::handles::HandleId;
 /// An owner of locks on a file.
 pub(crate) type OwnerOnFile = (InodeId, LockOwner);
 
-/// See the module documentation.
+/// The locks that programs have taken through this client, by file and owner.
 #[derive(Debug, Default)]
 pub(crate) struct LockTable {
     table: Mutex<Table>,
@@ -539,7 +539,7 @@ mod tests {
         assert_eq!(take(third), LocalLock::Done);
     }
 
-    /// Protocol HD4.
+    /// Checks protocol HD4.
     #[test]
     fn the_locks_of_an_older_build_are_taken_over() {
         let (holder, mut held) = ((InodeId(5), LockOwner(1)), Held::default());

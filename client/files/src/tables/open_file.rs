@@ -42,7 +42,7 @@ use crate::cache::{
     record::SharedState,
 };
 
-/// See the module documentation.
+/// What all handles of one inode in this process share, such as its write buffer.
 #[derive(Debug)]
 pub(crate) struct OpenFile {
     pub(crate) inode: InodeId,
@@ -163,7 +163,7 @@ impl OpenFile {
         self.state.get(InodeState::length).max(buffered)
     }
 
-    /// The same without writes that a truncate by another client may have cut.
+    /// Like `length`, but without writes that a truncate by another client may have cut.
     pub(crate) fn sure_length(&self) -> u64 {
         let buffered = self.buffer.lock().end();
         self.state.get(InodeState::sure_length).max(buffered)
@@ -204,7 +204,7 @@ impl OpenFile {
         self.holds.lock().first().map(|session| session.id)
     }
 
-    /// The same if the file has no name, as far as is known here.
+    /// The session that keeps the file alive, if it has no name as far as is known here.
     pub(crate) fn session_without_name(&self) -> Option<SessionId> {
         self.hold()
             .filter(|_| self.attribute(|inode| inode.nlink == 0))
@@ -256,7 +256,7 @@ impl OpenFile {
         !self.buffer.lock().is_empty() || self.has_unreported()
     }
 
-    /// The same without writes that are not on the chains yet.
+    /// Whether there are writes on the chains that the metadata server does not know of.
     pub(crate) fn has_unreported(&self) -> bool {
         self.state.get(InodeState::has_unreported)
     }
@@ -290,12 +290,14 @@ impl OpenFile {
         self.state.get(InodeState::had_holes) && offset < self.length() && self.counted().is_some()
     }
 
-    /// The same for an append. It skips no chunk, but can fill a hole at the end. Only a quota or a cache is worth a count for that.
+    /// Whether an append may change the holes of the file. It skips no chunk, but can fill a hole
+    /// at the end. Only a quota or a cache is worth a count for that.
     pub(crate) fn append_changes_holes(&self) -> bool {
         self.counted().is_some_and(|it| it.data < it.length)
     }
 
-    /// The same for the buffered writes. Each may skip chunks if another client has truncated the file since it was made.
+    /// Whether the buffered writes may change the holes of the file. Each may skip chunks if
+    /// another client has truncated the file since it was made.
     pub(crate) fn buffer_changes_holes(&self) -> bool {
         let buffer = self.buffer.lock();
         let version = TruncateVersion(self.buffered_version.load(Ordering::Relaxed));

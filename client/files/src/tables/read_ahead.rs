@@ -77,7 +77,7 @@ const IN_USE: Duration = Duration::from_millis(100);
 /// A fetch fails after this time, and the reads that wait for it ask themselves.
 const FETCH_LIMIT: Duration = Duration::from_secs(10);
 
-/// See the module documentation.
+/// Fetches the ranges that programs will probably read next, and answers their reads from them.
 #[derive(Debug)]
 pub(crate) struct ReadAhead {
     client: Client,

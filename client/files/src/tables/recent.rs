@@ -12,7 +12,7 @@ use types::id::InodeId;
 /// outdated.
 const REMEMBERED: usize = 1024;
 
-/// See the module documentation.
+/// The files whose close has just ended, so that older answers about them are not trusted.
 #[derive(Debug, Default)]
 pub(crate) struct RecentInodes(Mutex<Recent>);
 

@@ -20,7 +20,7 @@ pub(crate) enum Scope {
     Expected(Option<InodeId>),
 }
 
-/// See the module documentation.
+/// The running requests that may remove the last name of a file. An open waits for their results.
 #[derive(Debug, Default)]
 pub(crate) struct Removals {
     under_way: Mutex<UnderWay>,

@@ -50,7 +50,7 @@ impl Permit {
     }
 }
 
-/// See the module documentation.
+/// The permits of each user for operations, so that one user cannot stop the others.
 #[derive(Debug)]
 pub(crate) struct UserLimits {
     pub(crate) under_way: Background,

@@ -11,7 +11,7 @@
 //! Appended bytes have no position until the chains have taken them, so they are a segment of their own. A buffer never
 //! holds appended bytes and others at the same time (`accepts`).
 //!
-//! If the process has the next process, this finds the bytes (`RunRecord`): they lie in memory that it can read.
+//! If another process takes over the mount, it finds the bytes (`RunRecord`): they lie in memory that it can read.
 
 mod record;
 mod segment;
@@ -88,7 +88,7 @@ pub(crate) struct Batch {
     pub(crate) records: Vec<Arc<HandoverRecord>>,
 }
 
-/// See the module documentation.
+/// The written bytes of one file that are not on the chains yet, by segment.
 #[derive(Debug)]
 pub(crate) struct WriteBuffer {
     segment_bytes: u64,

@@ -24,7 +24,7 @@ use types::{id::InodeId, status::Status};
 /// The number of files with failures that are remembered. The oldest failure is forgotten first.
 const FILES_MAX: usize = 10_000;
 
-/// See the module documentation.
+/// The failed writes of each file, kept so that later calls can report them.
 #[derive(Debug, Default)]
 pub(crate) struct WriteErrors(Mutex<Failures>);
 
@@ -181,7 +181,7 @@ impl WriteErrors {
         unseen.map(|failure| failure.status.clone())
     }
 
-    /// The same for all files.
+    /// The newest failure of each file, if no fsync has returned it.
     pub(crate) fn all_unseen(&self) -> Vec<(InodeId, Status)> {
         let failures = self.0.lock();
         let unseen = failures.files.iter().filter(|(_, it)| !it.is_synced);

@@ -227,7 +227,7 @@ async fn locks_are_kept_until_the_data_is_on_the_chains() {
         };
     };
     released(&fixture);
-    // The same when the file is closed.
+    // A close also keeps the lock until the data is on the chains.
     let locked = files.lock(handle, owner, lock, OnConflict::Fail).await;
     locked.unwrap();
     fixture.buffer(handle, 0, b"closed").await.unwrap();

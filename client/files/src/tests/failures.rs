@@ -68,7 +68,7 @@ async fn a_file_whose_data_is_lost_replaces_no_other_one() {
     assert!(!is_full(rename(RenameMode::Replace).await));
 }
 
-/// Protocol DU11.
+/// Checks protocol DU11.
 #[tokio::test(start_paused = true)]
 async fn syncfs_and_the_end_of_the_client_report_what_is_lost() {
     let (fixture, handle) = lost().await;
@@ -81,7 +81,7 @@ async fn syncfs_and_the_end_of_the_client_report_what_is_lost() {
     assert!(file.is_lost && file.status.code == StatusCode::NoSpace);
 }
 
-/// Protocol DU11.
+/// Checks protocol DU11.
 #[tokio::test(start_paused = true)]
 async fn syncfs_waits_for_the_chains_and_keeps_what_they_do_not_take() {
     let fixture = fixture().await;

@@ -56,7 +56,7 @@ async fn each_range_gets_its_bytes_and_ends_with_the_file() {
     expect_ranges(None).await;
 }
 
-/// ZC1.
+/// Checks protocol ZC1.
 #[tokio::test(start_paused = true)]
 async fn ranges_that_land_get_the_same_bytes() {
     // SAFETY: the read runs to its end.
@@ -149,7 +149,7 @@ async fn a_range_that_fails_does_not_affect_the_others() {
     assert_eq!(memory[0], content[5..15]);
 }
 
-/// Protocol DU10.
+/// Checks protocol DU10.
 #[tokio::test(start_paused = true)]
 async fn missing_bytes_are_an_error_unless_they_can_be_a_hole() {
     let disk = Arc::default();

@@ -185,7 +185,7 @@ async fn locks_need_a_server_only_when_another_client_wants_one() {
     assert!(fixture.asked().contains(&Asked::SetLock(all)));
 }
 
-/// Protocol LE13.
+/// Checks protocol LE13.
 #[tokio::test(start_paused = true)]
 async fn rights_are_given_back_when_they_were_not_used_for_a_while() {
     let (fixture, handle) = leased().await;

@@ -35,7 +35,8 @@ const LOCK_LIMIT: Duration = Duration::from_secs(2);
 /// The pause after the metadata server could not tell when the lock is free.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// See the module documentation. The lock is released in the background when this is dropped.
+/// The lock that lets one client at a time append across the border of two chunks. The lock is
+/// released in the background when this is dropped.
 #[derive(Debug)]
 pub(crate) struct Border<'a> {
     locks: &'a Arc<LockRequests>,

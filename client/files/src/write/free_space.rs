@@ -20,7 +20,7 @@ const FRESH_IF_FULL: Duration = Duration::from_secs(1);
 /// How long a write waits for such an answer. Without one, the last one is used.
 const ASK_LIMIT: Duration = Duration::from_secs(1);
 
-/// See the module documentation.
+/// What this client has last learned about the free space of the chains.
 #[derive(Debug, Default)]
 pub(crate) struct FreeSpace {
     known: Mutex<Known>,
@@ -81,7 +81,7 @@ impl Known {
     }
 }
 
-/// See the module documentation.
+/// Finds out whether a write will find space, and may therefore be buffered.
 #[derive(Debug)]
 pub(crate) struct SpaceCheck {
     ctx: Arc<Context>,

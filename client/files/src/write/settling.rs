@@ -182,7 +182,7 @@ impl Writes {
         file.check_kept()
     }
 
-    /// The same for the user of a handle. Only one that can write gets the error if the report is refused.
+    /// Like `report_writes`, but a refused report is an error only for a handle that can write.
     pub(crate) async fn report_writes_for(
         self: &Arc<Self>,
         handle: &FileHandle,

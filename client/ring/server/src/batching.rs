@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use ring::RingOptions;
 
-/// See the module documentation.
+/// Decides when the waiting requests of a ring start: when a batch is complete, or has waited long
+/// enough.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Batching {
     /// The size of a batch. With 1, each request starts at once.

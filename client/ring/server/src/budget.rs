@@ -13,7 +13,8 @@ use tokio::sync::oneshot;
 /// to be busy.
 const BYTES_MAX: usize = 256 << 20;
 
-/// See the module documentation.
+/// Divides the memory for the data of I/Os among users, in the order of the priorities of their
+/// rings.
 #[derive(Debug, Default)]
 pub(crate) struct Budget(Mutex<BudgetUse>);
 

@@ -3,7 +3,7 @@
 use rustix::io::Errno;
 use types::status::Status;
 
-/// See the module documentation.
+/// Why an I/O has failed.
 #[derive(Debug)]
 pub(crate) enum Failure {
     /// The program has asked for something impossible.

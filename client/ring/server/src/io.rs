@@ -137,7 +137,7 @@ impl Io {
     }
 }
 
-/// See the module documentation.
+/// An I/O of a ring that is not part of a batch.
 #[derive(Debug)]
 pub(crate) struct SingleIo {
     pub(crate) shared: Arc<RingSessions>,

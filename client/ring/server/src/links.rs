@@ -83,7 +83,8 @@ struct Names {
     watched: BTreeSet<i32>,
 }
 
-/// See the module documentation. Cheap to clone.
+/// The links in `3fs-virt/iovs`, and the memory that programs have registered with them. Cheap to
+/// clone.
 #[derive(Clone, Debug)]
 pub struct Links {
     env: Env,

@@ -41,7 +41,7 @@ pub enum Users {
     Owner,
 }
 
-/// See the module documentation. The socket is removed when this is dropped.
+/// Accepts the connections of programs. The socket is removed when this is dropped.
 #[derive(Debug)]
 pub(crate) struct Listener {
     socket: UnixListener,

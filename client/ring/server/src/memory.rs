@@ -35,7 +35,7 @@ const SMALL_PARTS: u64 = 64;
 /// The size of the pages that small I/Os map.
 const PAGE_BYTES: u64 = 4096;
 
-/// See the module documentation.
+/// Memory that a program shares with the daemon for the data of its I/Os.
 #[derive(Debug)]
 pub(crate) struct Memory {
     /// Taken when this is dropped.

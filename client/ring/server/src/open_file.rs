@@ -8,7 +8,7 @@ use tokio::runtime::Handle;
 
 use crate::quota::Share;
 
-/// See the module documentation. The file is closed when this is dropped.
+/// A file that a program has registered for its rings. The file is closed when this is dropped.
 #[derive(Debug)]
 pub(crate) struct OpenFile {
     files: FileSystem,

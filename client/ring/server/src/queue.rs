@@ -21,7 +21,7 @@ use tokio::{
 
 use crate::{io::Finished, process::Process, records::IoRecord, stalls::UserStalls};
 
-/// See the module documentation.
+/// The daemon's end of a ring, where it takes requests and returns results.
 #[derive(Debug)]
 pub(crate) struct Queue {
     memory: RingMemory,

@@ -51,7 +51,7 @@ const RESERVED_PARTS: u64 = 32;
 /// Used where the size of the machine's memory is unknown.
 const MEMORY_BYTES: u64 = 1 << 40;
 
-/// See the module documentation.
+/// Counts what the daemon keeps for the programs of each user, and refuses what exceeds its bounds.
 #[derive(Debug)]
 pub(crate) struct Quotas {
     /// The memory of this machine.

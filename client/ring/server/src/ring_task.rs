@@ -41,7 +41,7 @@ const LOOKS_MAX: u32 = 16;
 /// that they do not wait for permits of the user before what its other programs do.
 const UNDER_WAY_MAX: usize = 256;
 
-/// See the module documentation.
+/// Serves one ring: starts its I/Os and returns their results.
 pub(crate) struct RingTask {
     pub(crate) shared: Arc<RingSessions>,
     pub(crate) tables: Arc<Tables>,
@@ -513,7 +513,7 @@ mod tests {
         assert!(took < Duration::from_secs(5), "{took:?}");
     }
 
-    /// ZC5.
+    /// Checks protocol ZC5.
     #[tokio::test]
     async fn a_program_learns_which_process_serves_its_reads() {
         let (mut task, program) = ring(&Env::real(), 0, Duration::ZERO);

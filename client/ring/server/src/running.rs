@@ -12,7 +12,7 @@ use futures::{
     stream::FuturesUnordered,
 };
 
-/// See the module documentation.
+/// A set of running futures that does not wake its task again after each poll.
 #[derive(Debug)]
 pub(crate) struct Running<F: Future>(FuturesUnordered<Either<Pending<F::Output>, F>>);
 

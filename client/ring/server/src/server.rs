@@ -35,7 +35,7 @@ const END_LIMIT: Duration = Duration::from_secs(10);
 /// The pause after a program could not be accepted, because this process has no descriptor left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// See the module documentation.
+/// Serves the rings of all programs that use a mount.
 #[derive(Debug)]
 pub struct RingServer {
     shared: Arc<RingSessions>,

@@ -50,7 +50,7 @@ use crate::{
 /// Exists while a session or a ring runs. The end of the mount waits until there are none.
 pub(crate) type Alive = mpsc::Sender<()>;
 
-/// See the module documentation.
+/// The connection of one program, which owns everything that the program has registered.
 #[derive(Debug)]
 pub(crate) struct Session {
     shared: Arc<RingSessions>,

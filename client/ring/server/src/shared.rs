@@ -18,7 +18,7 @@ const LINES_PERIOD: Duration = Duration::from_secs(10);
 /// For the id of each session: its user, and what it has registered.
 type Sessions = BTreeMap<[u8; 16], (Tenant, Arc<Tables>)>;
 
-/// See the module documentation.
+/// The file system, threads and limits that all sessions of a mount share.
 #[derive(Debug)]
 pub(crate) struct RingSessions {
     pub(crate) files: FileSystem,

@@ -6,7 +6,7 @@ use common::sync::Mutex;
 
 use crate::{memory::Memory, open_file::OpenFile};
 
-/// See the module documentation.
+/// The files and the memory of a session, by the numbers that its requests use.
 #[derive(Debug, Default)]
 pub(crate) struct Tables {
     pub(crate) files: Table<OpenFile>,

@@ -21,7 +21,7 @@ use crate::{
     protocol::layout::{Completion, Request},
 };
 
-/// See the module documentation.
+/// Compares the bytes of large reads with their checksums, and reads wrong ones again.
 #[derive(Debug)]
 pub(super) struct Verifier {
     options: RingOptions,

@@ -225,7 +225,7 @@ struct Call<M> {
     is_abandoned: bool,
 }
 
-/// See the module documentation.
+/// The state of all parts of the running reads. It decides what to send, and does no I/O.
 #[derive(Debug)]
 pub(super) struct Machine<M> {
     parts: Slab<Part<M>>,

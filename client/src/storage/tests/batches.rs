@@ -198,7 +198,7 @@ async fn a_range_that_fails_is_repeated_and_holds_up_nobody() {
     }
     fixture.read_ranges(count).await;
 
-    // The same for reads: one replica fails the first five ranges.
+    // Reads are retried range by range too: one replica fails the first five ranges.
     for _ in 0..5 {
         fixture.fault(2, Fault::Refuse(StatusCode::LeaseExpired));
     }

@@ -139,7 +139,7 @@ async fn the_first_good_answer_wins_also_when_the_second_replica_fails() {
     assert_eq!((fixture.asked(1), fixture.asked(2)), (3, 2));
 }
 
-/// ZC2, ZC4 and ZC5.
+/// Checks protocol ZC2, ZC4 and ZC5.
 #[tokio::test(start_paused = true)]
 async fn only_right_bytes_of_the_first_replica_stay_in_the_memory_of_a_program() {
     let (fixture, (memory, _file)) = (with_head(100).await, sealed_memory(LENGTH));

@@ -18,7 +18,7 @@ use super::ShortRead;
 /// No thread that could run is assumed to wait longer for a processor.
 pub(crate) const STALL_MAX: Duration = Duration::from_secs(1);
 
-/// See the module documentation.
+/// An upper bound for the length that the kernel has for one file.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Bound {
     pub(super) length: u64,

@@ -19,7 +19,7 @@ const ANSWERS_MAX: u32 = 32;
 /// With more parts, all bytes count as cleared.
 const PARTS_MAX: usize = 64;
 
-/// See the module documentation.
+/// The parts of a file's pages that the kernel may have filled with zeros during a write.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Cleared {
     parts: Vec<Part>,

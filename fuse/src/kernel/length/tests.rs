@@ -10,7 +10,7 @@ impl KernelLength {
         self.sent(attributes(length), caller(READER, now), Use::Closed, now);
     }
 
-    /// The same while one does.
+    /// An answer at once, while a program writes the file.
     fn beside_writer(&mut self, length: u64, now: Instant) {
         self.sent(attributes(length), caller(READER, now), Use::Written, now);
     }

@@ -13,7 +13,8 @@ pub trait Lender: Send + Sync {
     fn returned(&self, number: usize);
 }
 
-/// A part of the memory of another process. See the module documentation.
+/// A part of the memory of another process. That process can change it at any time, so only the
+/// kernel accesses it.
 pub struct ForeignBuf {
     memory: Arc<Mapping>,
     start: usize,

@@ -60,7 +60,8 @@ impl Payload {
     }
 }
 
-/// See the module documentation.
+/// A mapping of a program's memory, which this process touches itself only if the memory cannot
+/// shrink.
 pub struct ProgramMemory {
     /// Declared before `mapping`, so that devices give up the memory first.
     region: RegionState,
@@ -573,7 +574,7 @@ mod tests {
         }
     }
 
-    /// ZC3.
+    /// Checks protocol ZC3.
     #[test]
     fn memory_that_can_be_cut_is_only_touched_by_the_kernel() {
         let (memory, file) = unsealed(2 * PAGE);
@@ -597,7 +598,7 @@ mod tests {
         assert_eq!(longer.write(PAGE, &[1]), Err(Errno::FAULT));
     }
 
-    /// ZC1.
+    /// Checks protocol ZC1.
     #[test]
     fn borrowed_memory_is_filled_only_during_its_loan() {
         let mut bytes = *b"abcd";
@@ -611,7 +612,7 @@ mod tests {
         assert_eq!(&bytes, b"aXYd");
     }
 
-    /// ZC5.
+    /// Checks protocol ZC5.
     #[test]
     fn nothing_writes_to_a_range_after_its_loan() {
         let ((memory, file), (mut server, mut socket)) =

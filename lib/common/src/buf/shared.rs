@@ -34,7 +34,8 @@ use crate::sync::Mutex;
 /// written to them, and thereby allocated their pages again.
 const FREED_AGAIN: usize = 256;
 
-/// See the module documentation.
+/// The file in memory that holds the slabs of one pool, so that servers on this host can access
+/// them.
 #[derive(Debug)]
 pub struct SharedMemory {
     file: OwnedFd,

@@ -57,7 +57,8 @@ async fn tick(has_work: &Notify) {
     }
 }
 
-/// See the module documentation. A process has one set of them. They end with the last clone of this.
+/// Threads with a runtime each, whose tasks never move to another thread. A process has one set of
+/// them. They end with the last clone of this.
 #[derive(Clone, Debug)]
 pub struct IoThreads(Arc<[IoThread]>);
 
@@ -182,7 +183,7 @@ mod tests {
         thread::current().name().unwrap_or_default().to_owned()
     }
 
-    /// BA5.
+    /// Checks protocol BA5.
     #[tokio::test]
     async fn tasks_are_spread_and_keep_only_what_they_start_here() {
         let (env, threads) = (Env::real(), IoThreads::new(2, 1));

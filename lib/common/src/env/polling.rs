@@ -10,7 +10,8 @@ use crate::sync::Mutex;
 const PROCESSORS_MIN: usize = 16;
 const AUTOMATIC: Duration = Duration::from_micros(50);
 
-/// See the module documentation. The default never polls.
+/// Keeps a thread of the runtime awake for a moment while work is expected. The default never
+/// polls.
 #[derive(Clone, Debug, Default)]
 pub struct Polling(Option<Arc<Shared>>);
 

@@ -83,7 +83,7 @@ impl Router {
         })
     }
 
-    /// Does the same for a handler that encodes its reply with `extension::encode_reply`, so that it can add extensions.
+    /// Like `on`, for a handler that encodes its reply with `extension::encode_reply`, so that it can add extensions.
     ///
     /// # Panics
     /// When the method has a handler already: a bug in start-up.

@@ -61,7 +61,7 @@ fn deliver(settings: &mut Settings<Example>, values: &[(&str, &str)]) -> Vec<Eff
         .collect()
 }
 
-/// OP29.
+/// Checks protocol OP29.
 #[test]
 fn values_apply_at_once_or_after_a_restart_and_the_file_takes_precedence() {
     let dir = tempfile::tempdir().unwrap();
@@ -93,7 +93,7 @@ fn values_apply_at_once_or_after_a_restart_and_the_file_takes_precedence() {
     assert_eq!(settings.merged["percent"].as_integer(), Some(5));
 }
 
-/// OP29.
+/// Checks protocol OP29.
 #[test]
 fn a_refused_value_leaves_the_previous_one() {
     let (_, mut settings) = Settings::<Example>::load(None).unwrap();

@@ -66,7 +66,7 @@ pub enum Goal {
     Drain(Scope),
     /// A node is drained, and then forgotten.
     Remove(NodeId),
-    /// The same, and its targets go to one other node.
+    /// A node is drained to one other node, and then forgotten.
     Replace {
         /// The node that is removed.
         old: NodeId,

@@ -55,7 +55,7 @@ pub fn with_new_map(body: &[u8]) -> Result<Vec<u8>, DecodeError> {
     with_stored_namespace(&[&codec::encode_body(&new), rest].concat())
 }
 
-/// The same for a map that only lacks `RoutingInfo::stored`.
+/// Converts the body of a record that begins with a map that only lacks `RoutingInfo::stored`.
 ///
 /// # Errors
 /// When it does not begin with such a map.

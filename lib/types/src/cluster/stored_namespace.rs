@@ -18,7 +18,7 @@ pub fn log_id(version: RoutingVersion) -> InodeId {
     InodeId(FIRST_ID.0 | version.0 << 1)
 }
 
-/// The same for an image.
+/// The id of the image for which a server has taken this version of the map.
 pub fn image_id(version: RoutingVersion) -> InodeId {
     InodeId(log_id(version).0 | 1)
 }

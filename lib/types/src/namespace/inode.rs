@@ -219,7 +219,8 @@ impl InodeFlags {
     pub const COUNTED: Self = Self(1);
     /// Nothing of the inode can change, and neither can its names (`chattr +i`, protocol N10).
     pub const IMMUTABLE: Self = Self(2);
-    /// The same, but data can be appended to a file, and names added to a directory (`chattr +a`).
+    /// Like `IMMUTABLE`, but data can be appended to a file, and names added to a directory
+    /// (`chattr +a`).
     pub const APPEND_ONLY: Self = Self(4);
     /// The flags that the superuser can change.
     pub const PROTECTING: Self = Self(Self::IMMUTABLE.0 | Self::APPEND_ONLY.0);
@@ -228,7 +229,8 @@ impl InodeFlags {
     pub const HOLES_KNOWN: Self = Self(8);
     /// The inode may have locks. They have keys of their own, which must be removed together with it.
     pub const HAS_LOCKS: Self = Self(16);
-    /// The same for extended attributes, the mark of lost chunks, and the upload of a directory.
+    /// The inode may have extended attributes, the mark of lost chunks, or the upload of a
+    /// directory. Their keys must be removed together with it.
     pub const HAS_EXTRAS: Self = Self(32);
     /// The inode belongs to a data set that is uploaded too, so programs can remove or replace it (protocol DS22).
     pub const REPLACEABLE: Self = Self(64);

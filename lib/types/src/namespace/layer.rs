@@ -99,7 +99,7 @@ impl Stack {
         self.top == Some(layer) || self.frozen.iter().any(|it| it.id == layer)
     }
 
-    /// The lengths of the chunks that the file shows, by their indices. `lists` has the same for each layer of `all`.
+    /// The lengths of the chunks that the file shows, by their indices. `lists` has the lengths of the chunks in each layer of `all`.
     pub fn visible(&self, lists: Vec<BTreeMap<u32, u32>>) -> BTreeMap<u32, u32> {
         let mut lists = lists.into_iter();
         let mut shown = self.top.and_then(|_| lists.next()).unwrap_or_default();

@@ -62,7 +62,7 @@ impl Unit {
 pub enum Fact {
     /// What a name in a directory leads to, or that the name does not exist.
     Name(InodeId, Vec<u8>),
-    /// The same for all names in a directory.
+    /// What all names in a directory lead to, and which names do not exist.
     Names(InodeId),
     /// The attributes of an inode.
     Inode(InodeId),

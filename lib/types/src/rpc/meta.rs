@@ -217,7 +217,8 @@ methods! { Meta:
     Publish = 72, "meta.publish", PublishRequest => ChangedNames, by CLIENTS;
     /// Sets or removes the quota of a directory (protocol QU1). Returns false if its content needs `Recount`.
     SetQuota = 75, "meta.set_quota", SetLimitsRequest => bool, by ADMINS;
-    /// The same for the limits of a cache directory (protocol TR6). Only for its owner.
+    /// Sets or removes the limits of a cache directory (protocol TR6). Returns false if its content
+    /// needs `Recount`. Only for its owner.
     SetCache = 76, "meta.set_cache", SetLimitsRequest => bool, by CLIENTS;
     /// Counts a page of the names in a directory for the same limits as the directory (protocol QU4).
     Recount = 77, "meta.recount", RecountRequest => RecountReply, by CLIENTS;

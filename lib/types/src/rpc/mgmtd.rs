@@ -51,7 +51,8 @@ methods! { Mgmtd:
     ListClientSessions = 4, "mgmtd.list_client_sessions", () => Vec<ClientSession>, by META.and(VIEWERS);
     /// Creates chains on the live storage nodes, and appends a version with them to a chain table.
     CreateChains = 5, "mgmtd.create_chains", CreateChainsRequest => CreateChainsReply, by ADMINS;
-    /// The same for the groups of a coded table (protocol EC1). The reply names all their members.
+    /// Creates groups on the live storage nodes, and adds them to a coded table (protocol EC1). The
+    /// reply names all their members.
     CreateGroups = 57, "mgmtd.create_groups", CreateGroupsRequest => CreateChainsReply, by ADMINS;
     /// The space of all storage nodes.
     GetSpace = 6, "mgmtd.get_space", () => SpaceReply, by SERVERS.and(VIEWERS);

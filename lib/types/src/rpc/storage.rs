@@ -256,7 +256,8 @@ pub enum ReadMode {
     Linearizable,
     /// The newest version on this replica, pending or not.
     Uncommitted,
-    /// The same, also if the target does not serve. It can be old, so this is only for repairs, which know the version that they need.
+    /// The newest version on this replica, even if the target does not serve. It can be old, so
+    /// this is only for repairs, which know the version that they need.
     Stored,
 }
 

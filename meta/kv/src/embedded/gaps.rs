@@ -22,7 +22,7 @@ const GAPS_MAX: usize = 4096;
 /// The end of each gap and its version, by its begin. They do not overlap.
 type Known = BTreeMap<Bytes, (Bytes, CommitVersion)>;
 
-/// See the module documentation.
+/// The ranges of queues that have no keys, so that reads need not step over their tombstones.
 pub(super) struct Gaps {
     /// See `EmbeddedConfig::queues`. All gaps lie in them.
     queues: Vec<KeyRange>,

@@ -20,7 +20,8 @@ use crate::{
 
 /// How often old marks are looked for, unless they are kept for less.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// The same while the mark of a busy directory waits for its last holders. Each change of the directory costs a `Tell` until it is gone.
+/// How often old marks are looked for while the mark of a busy directory waits for its last
+/// holders. Each change of the directory costs a `Tell` until it is gone.
 const BUSY_INTERVAL: Duration = Duration::from_millis(20);
 /// The time limit of a transaction.
 const LIMIT: Duration = Duration::from_secs(5);

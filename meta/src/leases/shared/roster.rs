@@ -69,7 +69,7 @@ const _: () = assert!(exceeds(
 /// Makes the server refuse all requests for a reason, or serve again.
 pub(crate) type Refuse = Box<dyn Fn(Option<String>) + Send + Sync>;
 
-/// See the module documentation.
+/// Renews this server's record in a shared store, and retires and removes those of silent servers.
 pub(crate) struct Roster {
     pub(crate) leases: Arc<LeaseServer>,
     pub(crate) peers: Arc<Peers>,

@@ -13,7 +13,7 @@ use crate::{
     },
 };
 
-/// See the module documentation.
+/// The facts that one transaction changes, collected from the keys that it writes.
 #[derive(Debug, Default)]
 pub(super) struct Changes {
     /// The transaction writes anything at all.

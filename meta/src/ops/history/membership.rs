@@ -46,7 +46,8 @@ fn most_for(ctx: &Context<'_>) -> usize {
         }
 }
 
-/// The same for a walk. Otherwise a user could exceed the limit by making filesets from the inside out.
+/// How many filesets the walk of this fileset may give an inode: fewer if a user has made it.
+/// Otherwise a user could exceed the limit by making filesets from the inside out.
 async fn most_in(txn: &mut dyn Transaction, id: FilesetId) -> Result<usize, MetaError> {
     let top = match fileset::load(txn, id).await?.and_then(|it| it.top) {
         Some(top) => store::inode::load(txn, top, ReadMode::Snapshot).await?,

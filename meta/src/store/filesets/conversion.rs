@@ -15,7 +15,7 @@ use super::{
 };
 use crate::error::MetaError;
 
-/// See the module documentation.
+/// The table to which the files of a fileset are converted, and the progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     /// The settings.

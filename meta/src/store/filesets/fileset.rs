@@ -65,7 +65,7 @@ impl Fileset {
     }
 }
 
-/// See the module documentation.
+/// What background work has found out about a fileset.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct State {
     /// See `FilesetInfo`.
@@ -164,7 +164,7 @@ pub async fn list(
     list_of(txn, PREFIX, last, limit).await
 }
 
-/// The same for their states. Many have none.
+/// The states of up to `limit` filesets that follow this one. Many have none.
 pub async fn list_states(
     txn: &mut dyn Transaction,
     last: FilesetId,

@@ -248,7 +248,7 @@ pub async fn of_holder(
     Ok(found.filter(|(_, saved)| saved.holder().is_ok_and(|it| it == holder)))
 }
 
-/// The same for a name.
+/// The record of a name that counts for a snapshot, if the name has changed since.
 pub async fn name(
     txn: &mut dyn Transaction,
     name: Name<'_>,

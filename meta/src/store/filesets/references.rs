@@ -184,7 +184,7 @@ pub async fn restack(
     restack_as(txn, ReferenceHolder::present(file.id), file, stack, why).await
 }
 
-/// The same for any record.
+/// Gives a present or saved record of a file another stack. The caller stores it.
 pub async fn restack_as(
     txn: &mut dyn Transaction,
     holder: ReferenceHolder,
@@ -228,7 +228,7 @@ pub async fn holders(
     holders_up_to(txn, layer, 2, mode).await
 }
 
-/// The same with another limit.
+/// Up to `limit` holders of a layer.
 pub async fn holders_up_to(
     txn: &mut dyn Transaction,
     layer: InodeId,

@@ -11,7 +11,7 @@ use crate::error::MetaError;
 
 pub(in crate::store) const PREFIX: [u8; 4] = *b"WORK";
 
-/// See the module documentation.
+/// The kinds of unfinished work that a fileset can have for an inode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Work {
     /// A directory.

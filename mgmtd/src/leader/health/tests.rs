@@ -54,7 +54,7 @@ fn text_of(model: &Model, kind: Kind) -> String {
         .unwrap()
 }
 
-/// OP23.
+/// Checks protocol OP23.
 #[test]
 fn a_warning_says_what_happens_next_and_ends_with_its_cause() {
     let mut model = Model::new(4, 1, 0).with_chains(4, 3);
@@ -112,7 +112,7 @@ fn the_fullest_disk_counts() {
     assert!(text_of(&model, Kind::DiskSlow).contains("80.0ms"));
 }
 
-/// OP24.
+/// Checks protocol OP24.
 #[test]
 fn reports_of_servers_and_clients_become_checks() {
     let mut model = Model::new(3, 1, 0).with_chains(2, 3);
@@ -147,7 +147,7 @@ fn reports_of_servers_and_clients_become_checks() {
     }
 }
 
-/// OP25.
+/// Checks protocol OP25.
 #[test]
 fn the_page_shows_texts_of_other_machines_as_text() {
     const HOSTILE: &str = "\"><script>alert(1)</script>";
@@ -183,7 +183,7 @@ fn the_page_shows_texts_of_other_machines_as_text() {
     assert_eq!(page.matches("&lt;script&gt;").count(), 7, "{page}");
 }
 
-/// OP26.
+/// Checks protocol OP26.
 #[test]
 fn the_alert_rules_and_the_dashboard_agree_with_the_code() {
     let rules = include_str!("../../../../deploy/prometheus/penstock.rules.yml");

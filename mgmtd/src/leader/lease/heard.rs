@@ -34,7 +34,7 @@ impl LeaseTimes {
     }
 }
 
-/// See the module documentation.
+/// The last reports of all nodes in this leader's term. Cheap to copy.
 #[derive(Clone, Debug)]
 pub(crate) struct Heard {
     pub(super) times: LeaseTimes,

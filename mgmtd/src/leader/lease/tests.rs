@@ -79,7 +79,7 @@ async fn when_all_nodes_go_silent_at_once_all_targets_are_last_serving() {
     assert_eq!(world.states(), [LastServing; 3]);
 }
 
-/// DU5.
+/// Checks protocol DU5.
 #[tokio::test(start_paused = true)]
 async fn nodes_that_die_together_are_all_last_serving_although_their_leases_end_apart() {
     let mut world = World::settled();
@@ -109,7 +109,7 @@ async fn a_target_that_leaves_after_its_node_has_failed_moves_the_fence() {
     assert!(world.cluster.fences[&NodeId(1)] > still_serving);
 }
 
-/// DU4, DU5.
+/// Checks protocol DU4, DU5.
 #[tokio::test(start_paused = true)]
 async fn a_chain_continues_with_the_highest_sum_when_all_are_back_or_the_wait_is_over() {
     for (returning, head) in [(&[1, 2, 3][..], 3), (&[1, 2], 2), (&[1], 1)] {

@@ -139,7 +139,7 @@ mod tests {
         model.expect_wait(job, "a target on every node");
     }
 
-    /// OP5.
+    /// Checks protocol OP5.
     #[test]
     fn after_a_cancel_each_chain_keeps_what_it_has() {
         for (count, rounds) in [1, 3]

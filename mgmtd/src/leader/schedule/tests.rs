@@ -283,7 +283,7 @@ fn drain(node: u32) -> Goal {
     Goal::Drain(Scope::node(NodeId(node)))
 }
 
-/// OP3, OP5 and OP8.
+/// Checks protocol OP3, OP5 and OP8.
 #[test]
 fn a_drain_moves_each_target_once_within_the_limits() {
     let mut model = Model::new(5, 2, 0).with_chains(20, 3);
@@ -317,7 +317,7 @@ fn a_drain_moves_each_target_once_within_the_limits() {
     );
 }
 
-/// OP6 and OP9.
+/// Checks protocol OP6 and OP9.
 #[test]
 fn a_job_waits_with_its_reason_and_continues_when_that_is_gone() {
     let mut model = Model::new(3, 1, 0).with_chains(3, 3);
@@ -362,7 +362,7 @@ fn copies_under_way_count_in_full() {
     );
 }
 
-/// OP5.
+/// Checks protocol OP5.
 #[test]
 fn a_cancel_undoes_copies_and_finishes_handovers() {
     for (rounds, moved) in [(1, 0), (2, 1)] {
@@ -381,7 +381,7 @@ fn a_cancel_undoes_copies_and_finishes_handovers() {
     }
 }
 
-/// OP10 and OP19.
+/// Checks protocol OP10 and OP19.
 #[test]
 fn lost_replicas_are_restored_after_their_time_unless_something_speaks_against_it() {
     let heals = |replicas, dead: &[u32], minutes, maintenance| {
@@ -475,7 +475,7 @@ fn a_dead_target_that_its_chain_does_not_need_is_not_copied() {
     assert_eq!(model.job(job).job.state, JobState::Done);
 }
 
-/// OP6 and OP8.
+/// Checks protocol OP6 and OP8.
 #[test]
 fn a_copy_that_stands_still_is_named_and_does_not_block_its_disk() {
     let mut model = Model::new(1, 1, 0).with_chains(2, 1);
@@ -495,7 +495,7 @@ fn a_copy_that_stands_still_is_named_and_does_not_block_its_disk() {
     model.expect_wait(job, "cannot be read");
 }
 
-/// OP4.
+/// Checks protocol OP4.
 #[tokio::test(start_paused = true)]
 async fn old_data_is_deleted_late_and_only_if_its_chain_is_complete_or_needs_the_room() {
     let mut model = Model::new(4, 1, 0).with_chains(1, 3);
@@ -526,7 +526,7 @@ async fn old_data_is_deleted_late_and_only_if_its_chain_is_complete_or_needs_the
     assert_eq!(deleted(&model, &expired), 1);
 }
 
-/// OP14.
+/// Checks protocol OP14.
 #[test]
 fn a_replacement_gets_the_places_of_the_old_node() {
     let mut model = Model::new(5, 2, 0).with_chains(20, 3);
@@ -545,7 +545,7 @@ fn a_replacement_gets_the_places_of_the_old_node() {
     );
 }
 
-/// OP11 and OP17.
+/// Checks protocol OP11 and OP17.
 #[test]
 fn a_quiet_cluster_fills_a_new_node_and_restores_the_order_of_its_chains() {
     let mut model = Model::new(4, 4, 0).with_chains(32, 3);

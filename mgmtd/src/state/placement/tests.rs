@@ -78,7 +78,7 @@ fn judge(model: &Model) -> Figures {
     }
 }
 
-/// OP12 and OP13.
+/// Checks protocol OP12 and OP13.
 #[test]
 fn new_chains_are_even_in_every_shape() {
     let plain = [3, 4, 5, 6, 7, 9, 16, 30].map(|nodes| (nodes, 0));
@@ -103,7 +103,7 @@ fn new_chains_are_even_in_every_shape() {
     }
 }
 
-/// OP14.
+/// Checks protocol OP14.
 #[test]
 fn a_node_that_joins_or_leaves_moves_only_what_it_must() {
     for nodes in [4, 5, 6, 9, 16] {

@@ -21,7 +21,7 @@ use crate::replica::sync::FIRST_CHUNK;
 /// resync others.
 const LEFT_MAX: usize = 1000;
 
-/// See the module documentation.
+/// How far the resync of a successor has come, and in which version of the chain.
 #[derive(Clone, Debug)]
 pub(super) struct Walk {
     pub(super) successor: TargetId,

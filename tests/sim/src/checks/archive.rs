@@ -47,7 +47,7 @@ const MODE: NewMode = NewMode {
     umask: 0,
 };
 
-/// See the module documentation.
+/// The task that changes, converts and verifies files with several stripes during the faults.
 pub(crate) struct Archive {
     context: Context,
     mounts: Vec<Mount>,

@@ -12,7 +12,7 @@ use engine::device::{
 };
 use net::async_trait;
 
-/// See the module documentation.
+/// A device in memory whose operations take simulated time.
 #[derive(Debug)]
 pub(crate) struct SlowDevice {
     env: Env,

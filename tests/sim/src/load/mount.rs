@@ -31,7 +31,7 @@ pub(crate) fn is_locked(file: u32) -> bool {
     file % 3 == 2
 }
 
-/// See the module documentation.
+/// A simulated client that uses files instead of chunks.
 #[derive(Clone, Debug)]
 pub(crate) struct Mount {
     pub(crate) files: FileSystem,

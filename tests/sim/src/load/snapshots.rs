@@ -38,7 +38,7 @@ struct Copy {
     files: Vec<(Begun, Option<Row>)>,
 }
 
-/// See the module documentation.
+/// The task that takes snapshots and clones during a run, and records their content in the history.
 pub(crate) struct Snapshots {
     pub(crate) context: Context,
     pub(crate) clients: Vec<SimClient>,

@@ -163,7 +163,7 @@ fn large_reads_over_tcp_stay_within_their_budgets() {
     );
 }
 
-/// BA5.
+/// Checks protocol BA5.
 #[test]
 fn the_reads_of_a_ring_wake_one_thread_of_the_mount_and_one_of_the_node() {
     const READS: u64 = 5000;

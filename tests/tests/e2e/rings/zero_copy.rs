@@ -221,7 +221,8 @@ pub(crate) fn damage(cluster: &Cluster, node: &str, mark: &[u8]) -> usize {
     count
 }
 
-/// ZC4.
+/// Damages chunks on one node, and expects that no read through a ring returns their wrong bytes
+/// (ZC4).
 fn expect_no_flipped_bit(cluster: &Cluster, memories: &Memories) {
     const CHUNKS: usize = 8;
     let mut bytes = content(CHUNKS * MIB);
@@ -513,7 +514,7 @@ fn a_program_that_changes_its_memory_during_writes_leaves_the_replicas_equal() {
     }
 }
 
-/// ZC3.
+/// Checks protocol ZC3.
 #[test]
 fn a_program_that_changes_or_cuts_its_memory_during_reads_harms_only_itself() {
     let cluster = Cluster::up(&["--storage", "1", "--transport", "tcp"]);
@@ -583,7 +584,7 @@ fn a_program_that_changes_or_cuts_its_memory_during_reads_harms_only_itself() {
     assert!(of_mount(&cluster, "client_corrupt_reads_total") < 1.0);
 }
 
-/// ZC3, ZC6.
+/// Checks protocol ZC3, ZC6.
 #[test]
 fn a_program_that_cuts_its_memory_or_punches_holes_during_writes_harms_only_itself() {
     let cluster = Cluster::up(&["--storage", "1", "--transport", "tcp"]);

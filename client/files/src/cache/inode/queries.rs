@@ -36,7 +36,7 @@ impl InodeState {
         self.length.max(self.end)
     }
 
-    /// The same without writes that a truncate may have cut.
+    /// Like `length`, but without writes that a truncate may have cut.
     pub(crate) fn sure_length(&self) -> u64 {
         self.length.max(self.sure_end)
     }

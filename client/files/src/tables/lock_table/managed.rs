@@ -286,7 +286,7 @@ impl LockTable {
         ended
     }
 
-    /// The same if no program has locks of the file.
+    /// Like `end_managed`, but only if no program has locks of the file.
     pub(crate) fn end_unused(&self, inode: InodeId) -> Option<OwnerOnFile> {
         let table = &mut *self.table.lock();
         let is_used = table.holders_of(inode).next().is_some();

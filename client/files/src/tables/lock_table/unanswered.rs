@@ -11,7 +11,8 @@ use types::lock::{FileLock, OwnedLocks};
 #[derive(Debug)]
 pub(crate) struct LockRequest(Arc<FileLock>);
 
-/// See the module documentation. Each `LockRequest` has a reference to its entry.
+/// The locks that one owner has requested, and that the server may or may not have granted. Each
+/// `LockRequest` has a reference to its entry.
 #[derive(Debug, Default)]
 pub(super) struct Unanswered(Vec<Arc<FileLock>>);
 

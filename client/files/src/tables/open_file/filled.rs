@@ -19,7 +19,7 @@ pub(crate) struct Stored {
     pub(crate) data: u64,
 }
 
-/// See the module documentation.
+/// An upper bound for the data that a file has after the writes of this client.
 #[derive(Debug, Default)]
 pub(crate) struct Filled {
     truncate_version: TruncateVersion,

@@ -28,7 +28,7 @@ pub(crate) struct State {
     pub(crate) grown: Option<Instant>,
     /// The bytes of all writes that have got their space. Both sums wrap.
     pub(crate) begun: u64,
-    /// The same for those of them that have reached the buffer or the chains, or have failed.
+    /// The part of `begun` whose writes have reached the buffer or the chains, or have failed.
     pub(crate) ended: u64,
 }
 

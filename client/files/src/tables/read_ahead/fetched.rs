@@ -83,7 +83,7 @@ pub(super) struct Part {
     pub(super) since: Instant,
 }
 
-/// See the module documentation.
+/// The ranges of one file that are being fetched, or wait for their first read.
 #[derive(Debug, Default)]
 pub(super) struct Fetched {
     pending: Vec<Pending>,

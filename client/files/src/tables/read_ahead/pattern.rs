@@ -41,7 +41,7 @@ const STARTS_MAX: usize = 4;
 /// After this many reads for which nothing was fetched, because fetched data was not used, it is tried again.
 const READS_UNTIL_RETRY: u64 = 64;
 
-/// See the module documentation.
+/// The runs and strides among the recent reads of one file.
 #[derive(Debug)]
 pub(super) struct Pattern {
     /// The number of reads so far.

@@ -265,7 +265,7 @@ fn the_next_process_knows_whether_an_append_is_complete() {
     assert!(run.content.appends && run.content.location(note).1 == 7);
 }
 
-/// Protocol DU3.
+/// Checks protocol DU3.
 #[test]
 fn bytes_count_as_leased_only_until_others_are_mixed_in() {
     let (pool, now) = (BufPool::shared(1 << 20), Env::real().now());

@@ -20,7 +20,7 @@ use crate::{
 
 const NAME: &str = "ring.read";
 
-/// See the module documentation.
+/// Small reads of one ring that share their permits and their time limit.
 #[derive(Debug)]
 pub(crate) struct Batch {
     pub(crate) shared: Arc<RingSessions>,

@@ -11,7 +11,7 @@ use rustix::io::Errno;
 
 use super::Memory;
 
-/// See the module documentation.
+/// The memory that other processes of its user can open, by user and id.
 #[derive(Debug, Default)]
 pub(crate) struct Memories(Mutex<BTreeMap<(u32, MemoryId), Arc<Memory>>>);
 

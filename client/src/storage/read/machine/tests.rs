@@ -266,7 +266,7 @@ impl Run {
     }
 }
 
-/// BA2, EC5 and EC6.
+/// Checks protocol BA2, EC5 and EC6.
 #[tokio::test(start_paused = true)]
 async fn a_part_ends_once_with_the_first_good_answer_in_all_orders_of_seven_inputs() {
     use StatusCode::{ChainVersionMismatch, ChecksumMismatch, Unreachable};

@@ -36,8 +36,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// How long a connection may hold memory for requests, while others wait for it, and move less than `SLOWEST_BYTES`.
 pub(super) const PATIENCE: Duration = Duration::from_secs(2);
-/// The same for replies. It is longer, because the kernel reports free space in a send buffer only when a third of the
-/// buffer is free, which is more than a megabyte. So a healthy client that reads slowly shows no progress for seconds.
+/// Like `PATIENCE`, for the memory of replies. It is longer, because the kernel reports free space
+/// in a send buffer only when a third of the buffer is free, which is more than a megabyte. So a
+/// healthy client that reads slowly shows no progress for seconds.
 pub(super) const REPLY_PATIENCE: Duration = Duration::from_secs(10);
 const SLOWEST_BYTES: u64 = 64 << 10;
 
@@ -103,7 +104,8 @@ impl Reserved {
     }
 }
 
-/// A budget. The module documentation has its rules.
+/// A bounded amount of memory that the connections of a server share, so that a slow peer cannot
+/// take all of it.
 pub(super) struct MemoryBudget {
     env: Env,
     max: u32,

@@ -53,7 +53,8 @@ pub(super) struct Call {
     is_filled_directly: bool,
     /// The sources that the server reads directly. They must not change before the reply.
     sources: Vec<SharedBuf>,
-    /// The same in the memory of a program, which has to stay registered with the card.
+    /// A source that the server reads directly in the memory of a program, which has to stay
+    /// registered with the card.
     source_of_program: Option<ProgramBuf>,
     results: Option<mpsc::Sender<RawResults>>,
     done: oneshot::Sender<RawReply>,

@@ -21,7 +21,8 @@ use crate::{
 /// How long a reply waits for a disk that writes to a destination although no caller waits for it any more.
 const LAST_WRITES: Duration = Duration::from_secs(1);
 
-/// See the module documentation.
+/// Tracks the writes to the client's buffers of one request, so that none happens after their
+/// return.
 pub(crate) struct Destinations {
     states: Mutex<Vec<State>>,
     /// Notified when a write to a closed destination has ended.
@@ -80,7 +81,7 @@ impl Destinations {
         self.count_write(index).map(|()| Write(self, index))
     }
 
-    /// The same for a disk that writes to a part of the destination directly. Such a part must be aligned.
+    /// Allows a disk to write to a part of a destination directly. Such a part must be aligned.
     pub(crate) fn lend(self: &Arc<Self>, index: usize, part: ForeignBuf) -> Option<ForeignBuf> {
         let is_aligned = part.address().addr().get().is_multiple_of(BUF_ALIGN);
         (is_aligned && part.len().is_multiple_of(BUF_ALIGN)).then_some(())?;

@@ -39,7 +39,8 @@ use crate::{frame::MAGIC, protection::Protection};
 const PERMITS: usize = 64;
 /// The most of them for one address, so that a single stranger leaves permits free.
 const PERMITS_PER_ADDRESS: usize = 48;
-/// See the module documentation. It is much longer than a round trip.
+/// How long a failed handshake keeps its permit, and how long a running one may keep it from other
+/// addresses. It is much longer than a round trip.
 const PERIOD: Duration = Duration::from_millis(250);
 /// How long a handshake may take while others of its own address wait. Many clients on one busy machine are slow.
 const OWN_PERIOD: Duration = Duration::from_secs(1);
@@ -52,7 +53,7 @@ const RECORD_BYTES_MAX: usize = 2048;
 /// The most packets in which it may arrive: each one costs processor time.
 const PACKETS_MAX: usize = 8;
 
-/// See the module documentation.
+/// Gives permits for handshakes to new connections, so that strangers cannot keep clients out.
 pub(super) struct Handshakes {
     context: Context,
     table: Mutex<Table>,

@@ -619,8 +619,8 @@ impl FrameServer {
         Some(Some(reserved))
     }
 
-    /// Closes every connection: in the order that the module documentation describes, or at once when the server is
-    /// killed.
+    /// Closes every connection, after a Goodbye and a bounded wait for its running requests, or at
+    /// once when the server is killed.
     async fn stop(&self, mut killed: ShutdownSignal) {
         let peers: Vec<Arc<Peer>> = {
             let connections = self.connections.entries.lock();

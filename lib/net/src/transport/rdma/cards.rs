@@ -137,7 +137,7 @@ impl Rdma {
         Self::new(env::var(SELECTION).is_ok_and(|selection| selection == WITHIN_HOST))
     }
 
-    /// The same, and also with processes of this host.
+    /// RDMA with all processes that have it, including those of this host.
     pub fn everywhere() -> Self {
         Self::new(true)
     }

@@ -41,7 +41,7 @@ const LAST_MESSAGES: Duration = Duration::from_secs(1);
 /// The completions that are taken at once.
 const COMPLETION_BATCH: usize = 32;
 
-/// See the module documentation.
+/// One connection over RDMA, which carries a stream of frames and transfers between buffers.
 pub(crate) struct RdmaSocket {
     card: Arc<Card>,
     completions: Arc<CompletionQueue>,

@@ -43,7 +43,7 @@ type FileKey = (u64, u64);
 #[derive(Default)]
 pub(crate) struct PeerMemories(Mutex<BTreeMap<FileKey, Weak<Mapping>>>);
 
-/// See the module documentation.
+/// The mapped memory of a client. Only the kernel accesses its pages.
 pub(crate) struct PeerMemory(Arc<Mapping>);
 
 impl PeerMemories {

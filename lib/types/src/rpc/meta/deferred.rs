@@ -23,7 +23,7 @@ impl Ownership {
     }
 }
 
-/// See the module documentation.
+/// The changes of a file's attributes that programs have made under a write lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeferredAttributes {
     /// Before the first of the changes.
@@ -32,7 +32,7 @@ pub struct DeferredAttributes {
     pub after: Ownership,
     /// The access time, if it was set, in nanoseconds since 1970.
     pub atime_ns: Option<i64>,
-    /// The same for the modification time. `LengthReport::modified` has that of later writes.
+    /// The modification time, if it was set. `LengthReport::modified` has that of later writes.
     pub mtime_ns: Option<i64>,
     /// When the last change was made. Programs have seen this change time.
     pub changed_ns: u64,

@@ -177,7 +177,7 @@ pub enum RenameMode {
     Exchange,
     /// RENAME_WHITEOUT: like `Replace`, but the old name gets a whiteout, with which an overlay marks a removed file.
     ReplaceAndWhiteout,
-    /// The same with RENAME_NOREPLACE.
+    /// Like `ReplaceAndWhiteout`, but fails if the new name exists (RENAME_NOREPLACE).
     NoReplaceAndWhiteout,
 }
 

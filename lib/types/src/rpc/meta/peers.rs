@@ -58,7 +58,7 @@ pub struct DoneRequest {
 pub enum Ending {
     /// It was committed, or it never will be.
     Known,
-    /// The same, but its client no longer waits for the reply.
+    /// Its outcome is known, but its client no longer waits for the reply.
     Late,
     /// Its commit may still take effect.
     Unknown,

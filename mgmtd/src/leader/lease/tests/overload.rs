@@ -59,7 +59,7 @@ impl World {
     }
 }
 
-/// M10.
+/// Checks protocol M10.
 #[tokio::test(start_paused = true)]
 async fn a_heartbeat_may_omit_targets_only_while_the_leader_knows_them() {
     let mut world = World::settled();
@@ -82,7 +82,7 @@ async fn a_heartbeat_may_omit_targets_only_while_the_leader_knows_them() {
     assert_eq!(changes(&mut world, 1, 2), Err(StatusCode::Conflict));
 }
 
-/// M10.
+/// Checks protocol M10.
 #[tokio::test(start_paused = true)]
 async fn the_chains_are_not_looked_at_without_news() {
     let mut world = World::settled();
@@ -93,7 +93,7 @@ async fn the_chains_are_not_looked_at_without_news() {
     }
 }
 
-/// M11.
+/// Checks protocol M11.
 #[tokio::test(start_paused = true)]
 async fn a_manager_that_was_late_waits_for_a_whole_timeout_of_its_own() {
     let mut world = World::settled();
@@ -102,7 +102,7 @@ async fn a_manager_that_was_late_waits_for_a_whole_timeout_of_its_own() {
     assert_eq!(world.run(1..=1, 8750).failed(), 2);
 }
 
-/// M11.
+/// Checks protocol M11.
 #[tokio::test(start_paused = true)]
 async fn many_silent_nodes_get_more_time_and_one_rack_of_three_does_not() {
     let mut world = World::of_size(30, 1);
@@ -118,7 +118,7 @@ async fn many_silent_nodes_get_more_time_and_one_rack_of_three_does_not() {
     );
 }
 
-/// M12.
+/// Checks protocol M12.
 #[tokio::test(start_paused = true)]
 async fn a_node_that_keeps_failing_is_given_up_later_and_taken_back_later() {
     let mut world = World::settled();
@@ -136,7 +136,7 @@ async fn a_node_that_keeps_failing_is_given_up_later_and_taken_back_later() {
     assert_eq!(world.flap(), [2500, 250]);
 }
 
-/// M12.
+/// Checks protocol M12.
 #[tokio::test(start_paused = true)]
 async fn a_node_that_a_chain_needs_is_taken_back_at_once() {
     let mut world = World::settled();
@@ -153,7 +153,7 @@ async fn a_node_that_a_chain_needs_is_taken_back_at_once() {
     }
 }
 
-/// S6.
+/// Checks protocol S6.
 #[tokio::test(start_paused = true)]
 async fn targets_that_have_served_last_return_together_if_their_digests_are_equal() {
     for (digests, expected) in [
@@ -177,7 +177,7 @@ async fn targets_that_have_served_last_return_together_if_their_digests_are_equa
     }
 }
 
-/// S7.
+/// Checks protocol S7.
 #[tokio::test(start_paused = true)]
 async fn only_some_resyncs_of_a_node_start_together() {
     let mut world = World::of_size(3, 100);

@@ -23,7 +23,7 @@ impl World {
         Self::of_size(3, 1)
     }
 
-    /// The same with more nodes, and more chains on nodes 1, 2, 3.
+    /// Like `settled`, with more nodes, and more chains on nodes 1, 2, 3.
     pub(super) fn of_size(nodes: u32, chains: usize) -> Self {
         let mut cluster = Cluster::default();
         for id in 1..=nodes {

@@ -27,7 +27,7 @@ const IS_CONNECTED: usize = FILE + 1;
 const ROUND: usize = IS_CONNECTED + 1;
 const COUNT: usize = ROUND + 1;
 
-/// See the module documentation.
+/// For each block of a file, the last write that has started and the last one that was completed.
 pub(super) struct Notes {
     file: File,
     values: Vec<u32>,
@@ -138,7 +138,7 @@ impl Notes {
         }
     }
 
-    /// The same for the content of the whole file.
+    /// Panics unless the whole file can have this content.
     pub(super) fn check_all(&self, reader: &str, bytes: &[u8]) {
         assert_eq!(
             bytes.len(),

@@ -201,7 +201,7 @@ async fn ask_a_deaf_peer(deadlines: Deadlines) -> Vec<StatusCode> {
 #[derive(Clone, Copy)]
 enum Deadlines {
     Missed,
-    /// The same on the connection for heartbeats.
+    /// The call misses its deadline on the connection for heartbeats.
     OfHeartbeats,
     /// The caller drops the call long before its deadline.
     Far,
@@ -221,7 +221,7 @@ async fn a_silent_connection_is_left_also_when_callers_drop_their_calls() {
     assert!(codes.contains(&StatusCode::Unreachable), "{codes:?}");
 }
 
-/// Protocol M10.
+/// Checks protocol M10.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn heartbeats_keep_a_silent_connection_while_no_other_can_be_made() {
     let codes = ask_a_deaf_peer(Deadlines::OfHeartbeats).await;
