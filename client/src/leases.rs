@@ -16,8 +16,7 @@ use std::{
 };
 
 use common::{
-    env::{Env, Instant},
-    mistake::Mistake,
+    env::{Env, Instant, Mistake},
     shutdown::ShutdownSignal,
     sync::Mutex,
     trace,

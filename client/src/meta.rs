@@ -9,8 +9,7 @@ use std::{borrow::Cow, pin::pin, sync::Arc};
 
 use bytes::Bytes;
 use common::{
-    env::{Env, Instant},
-    mistake::Mistake,
+    env::{Env, Instant, Mistake},
     trace,
 };
 use discovery::{OPERATION_LIMIT, Retries, RoutingCache, is_silence};

@@ -32,8 +32,7 @@ use std::{
 };
 
 use common::{
-    env::{Env, Instant},
-    mistake::Mistake,
+    env::{Env, Instant, Mistake},
     shutdown::Shutdown,
     sync::Mutex,
 };

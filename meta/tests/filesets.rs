@@ -9,7 +9,7 @@ mod walks;
 use std::{path::Path, time::Duration};
 
 use client::CloneOptions;
-use common::mistake::Mistake;
+use common::env::Mistake;
 use types::{
     fileset::Schedule,
     rpc::meta::{Difference, FilesetChange, Mkdir, MkdirRequest, Rmdir},

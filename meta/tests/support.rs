@@ -11,8 +11,7 @@ use std::{
 
 use async_trait::async_trait;
 use common::{
-    env::{Env, Instant},
-    mistake::Mistake,
+    env::{Env, Instant, Mistake},
     shutdown::Shutdown,
     sync::Mutex,
 };

@@ -11,10 +11,9 @@ use std::{
 };
 
 use common::{
-    env::{Env, Instant, Polling},
+    env::{Env, Instant, Mistake, Polling},
     http::Readiness,
     line_limit::{LineDecision, LineLimit},
-    mistake::Mistake,
     sync::{Mutex, RwLock},
 };
 use discovery::RoutingCache;

@@ -28,7 +28,7 @@ use std::{
 };
 
 use client::{Origin, check_end};
-use common::{buf::RegisteredBuf, mistake::Mistake, sync::Mutex, trace, trace::Subject};
+use common::{buf::RegisteredBuf, env::Mistake, sync::Mutex, trace, trace::Subject};
 use types::{
     id::InodeId,
     inode::Modified,

@@ -9,7 +9,7 @@ use std::{
 
 use common::{
     buf::{ProgramBuf, RegisteredBuf, SharedBuf},
-    mistake::Mistake,
+    env::Mistake,
     sync::Mutex,
 };
 use futures::{StreamExt as _, TryStreamExt as _, future::join_all, stream};

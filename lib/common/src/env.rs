@@ -13,6 +13,7 @@
 
 mod first_poll;
 mod io_threads;
+mod mistake;
 mod polling;
 
 use std::{
@@ -36,9 +37,10 @@ pub use tokio::time::Instant;
 
 pub use self::{
     io_threads::{IoThreads, PerThread},
+    mistake::Mistake,
     polling::Polling,
 };
-use crate::{counts::Count, line_limit::LineLimit, mistake::Mistake, sync::Mutex};
+use crate::{counts::Count, line_limit::LineLimit, sync::Mutex};
 
 /// Nanoseconds since 1970-01-01 UTC. For display, never for decisions between processes.
 #[derive(

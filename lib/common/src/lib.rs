@@ -14,7 +14,6 @@ pub mod http;
 pub mod line_limit;
 pub mod logging;
 pub mod metrics;
-pub mod mistake;
 pub mod panics;
 pub mod private;
 pub mod shutdown;

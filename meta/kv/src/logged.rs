@@ -10,8 +10,7 @@ use std::{fmt, sync::Arc};
 use async_trait::async_trait;
 use bytes::Bytes;
 use common::{
-    env::{Env, Instant},
-    mistake::Mistake,
+    env::{Env, Instant, Mistake},
     sync::Mutex,
 };
 use tokio::sync::{mpsc, oneshot};

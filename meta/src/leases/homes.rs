@@ -7,8 +7,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use common::{
-    env::Instant,
-    mistake::Mistake,
+    env::{Instant, Mistake},
     worker::{Next, Worker},
 };
 use kv::{Kv, ReadMode, Transaction, transact_urgently};

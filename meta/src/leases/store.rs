@@ -19,7 +19,10 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use common::{env::Instant, mistake::Mistake, sync::Mutex};
+use common::{
+    env::{Instant, Mistake},
+    sync::Mutex,
+};
 use kv::{
     CommitVersion, ConflictSets, Frozen, KeyRange, Kv, KvError, RangeOptions, RangePage, Read,
     ReadMode, Reads, Transaction,

@@ -3,7 +3,10 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use client::{Found, StorageClient, WriteRange};
-use common::{buf::BufPool, env::Env, mistake::Mistake};
+use common::{
+    buf::BufPool,
+    env::{Env, Mistake},
+};
 use discovery::{MgmtdClient, RoutingCache};
 use kv::{Frozen, KeyRange, logged::entry_of_records};
 use types::{

@@ -2,7 +2,7 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
-use common::mistake::Mistake;
+use common::env::Mistake;
 use kv::{ReadMode, Transaction};
 use types::{
     acl::Acls,

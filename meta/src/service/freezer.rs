@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use common::{env::Env, mistake::Mistake};
+use common::env::{Env, Mistake};
 use futures::StreamExt as _;
 use futures::TryStreamExt as _;
 use futures::stream;

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use common::{env::Instant, mistake::Mistake};
+use common::env::{Instant, Mistake};
 use futures::future::join_all;
 use kv::{Kv as _, ReadMode};
 use net::Router;

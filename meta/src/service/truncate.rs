@@ -21,7 +21,10 @@ use std::{
     time::Duration,
 };
 
-use common::{env::Instant, mistake::Mistake, sync::Mutex};
+use common::{
+    env::{Instant, Mistake},
+    sync::Mutex,
+};
 use kv::{Kv as _, KvError, ReadMode, Transaction, transact};
 use tokio::sync::OwnedMutexGuard;
 use types::{id::InodeId, inode::Inode, status::StatusCode};

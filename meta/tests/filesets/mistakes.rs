@@ -4,7 +4,7 @@
 use std::{panic::AssertUnwindSafe, path::Path, time::Duration};
 
 use client::CloneOptions;
-use common::mistake::Mistake;
+use common::env::Mistake;
 use futures::{FutureExt as _, join};
 use kv::ReadMode;
 use meta::{

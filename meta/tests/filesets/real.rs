@@ -3,7 +3,7 @@
 use std::{path::Path, sync::Arc, time::Duration};
 
 use client::{FilesetRequest, FilesetTransport, Filesets};
-use common::{mistake::Mistake, shutdown::Shutdown};
+use common::{env::Mistake, shutdown::Shutdown};
 use futures::future::BoxFuture;
 use meta::{
     background::keeper::{Keeper, KeeperTiming},

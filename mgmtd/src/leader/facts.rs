@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use common::{env::Instant, mistake::Mistake};
+use common::env::{Instant, Mistake};
 use documented::DocumentedFields;
 use serde::{Deserialize, Serialize};
 use types::{

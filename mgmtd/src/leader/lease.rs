@@ -34,7 +34,10 @@ use std::{
     time::Duration,
 };
 
-use common::{env::Instant, mistake::Mistake, sync::Mutex};
+use common::{
+    env::{Instant, Mistake},
+    sync::Mutex,
+};
 use types::{
     id::NodeId,
     node::{Node, NodeKind, NodeStatus},

@@ -16,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-use common::mistake::Mistake;
+use common::env::Mistake;
 use types::{
     chain::Chain,
     id::{ChainId, JobId, NodeId, TargetId},

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use common::{env::Instant, mistake::Mistake};
+use common::env::{Instant, Mistake};
 use net::protection::{Identified, KeyError, new_secret};
 use types::{
     access::{Principal, PublicKey, Role, split_address},

@@ -19,8 +19,7 @@ use std::{
 
 use common::{
     buf::SharedBuf,
-    env::{Env, Instant, Task},
-    mistake::Mistake,
+    env::{Env, Instant, Mistake, Task},
     sync::Mutex,
 };
 use futures::future::join_all;

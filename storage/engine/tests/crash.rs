@@ -12,7 +12,10 @@ use std::{
     time::Duration,
 };
 
-use common::{env::Env, mistake::Mistake, testing::by_effort};
+use common::{
+    env::{Env, Mistake},
+    testing::by_effort,
+};
 use engine::{Change, Engine, EngineConfig, EngineError, device::mem::PowerSwitch};
 use types::id::ChainId;
 

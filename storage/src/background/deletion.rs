@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use common::{mistake::Mistake, shutdown::ShutdownSignal};
+use common::{env::Mistake, shutdown::ShutdownSignal};
 use engine::Engine;
 use types::id::TargetId;
 

@@ -26,7 +26,7 @@ mod walk;
 
 use std::{sync::Arc, time::Duration};
 
-use common::{backoff::Backoff, mistake::Mistake, shutdown::ShutdownSignal};
+use common::{backoff::Backoff, env::Mistake, shutdown::ShutdownSignal};
 use engine::ReadVersion;
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream};
 use net::Bulk;

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use common::{
     buf::{RegisteredBuf, SharedBuf},
-    mistake::Mistake,
+    env::Mistake,
 };
 use futures::future::{join_all, try_join_all};
 use net::Bulk;

@@ -1,7 +1,7 @@
 //! Makes one version of one chunk, here and at every replica behind this one, and commits it (protocol W6 to W11).
 //! `replica::version` decides which steps are necessary, and this module performs them.
 
-use common::{env::Instant, mistake::Mistake};
+use common::env::{Instant, Mistake};
 use engine::{EngineError, Hashed, UpdateRequest};
 use types::{
     chunk::{ChunkId, ChunkMeta, Update},

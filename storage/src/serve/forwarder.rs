@@ -3,7 +3,11 @@
 
 use std::time::Duration;
 
-use common::{backoff::Backoff, buf::SharedBuf, env::Instant, mistake::Mistake};
+use common::{
+    backoff::Backoff,
+    buf::SharedBuf,
+    env::{Instant, Mistake},
+};
 use engine::{Hashed, ReadVersion};
 use types::{
     chain::ChainTarget,

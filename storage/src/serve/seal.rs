@@ -3,7 +3,7 @@
 //! The marker of a layer is the record of a removed chunk, whose version says what the layer is. Such a record needs no space on the
 //! disk, is kept for ever (W12), and is copied by a resync like any other.
 
-use common::{env::Instant, mistake::Mistake};
+use common::env::{Instant, Mistake};
 use futures::future::join_all;
 use types::{
     checksum::Checksum,

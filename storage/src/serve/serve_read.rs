@@ -4,7 +4,7 @@ mod batch;
 
 use std::time::Duration;
 
-use common::{env::Instant, mistake::Mistake};
+use common::env::{Instant, Mistake};
 use engine::{EngineError, ReadVersion};
 use net::{Incoming, Push, SharedBuf};
 use types::{

@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
-use common::{buf::SharedBuf, env::Instant, mistake::Mistake};
+use common::{
+    buf::SharedBuf,
+    env::{Instant, Mistake},
+};
 use engine::Hashed;
 use types::rpc::storage::Marker;
 use types::{

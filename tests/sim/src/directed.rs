@@ -6,7 +6,7 @@ pub mod layers;
 use std::time::Duration;
 
 use client::Client;
-use common::{env::Env, mistake::Mistake};
+use common::env::{Env, Mistake};
 use files::{Access, HandleId};
 use futures::future::{try_join, try_join_all};
 use net::Gone;

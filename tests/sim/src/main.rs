@@ -17,9 +17,8 @@ use std::{
 };
 
 use common::{
-    env::{Env, Instant, pause_thread},
+    env::{Env, Instant, Mistake, pause_thread},
     logging::{self, LogFormat},
-    mistake::Mistake,
     sync::Mutex,
 };
 use sim::{Load, Report};

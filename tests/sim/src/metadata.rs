@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use common::{mistake::Mistake, shutdown::Shutdown, sync::Mutex};
+use common::{env::Mistake, shutdown::Shutdown, sync::Mutex};
 use kv::{
     Kv,
     embedded::SyncPolicy,

@@ -4,8 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use common::{
     backoff::Backoff,
-    env::{Env, Task},
-    mistake::Mistake,
+    env::{Env, Mistake, Task},
     panics,
     shutdown::Shutdown,
 };

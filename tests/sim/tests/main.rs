@@ -3,7 +3,7 @@
 mod coded;
 mod scaling;
 
-use common::{mistake::Mistake, testing::by_effort};
+use common::{env::Mistake, testing::by_effort};
 use sim::Load;
 
 #[test]

@@ -11,8 +11,7 @@ use std::{
 use client::{Found, Layers, StorageClient, is_outdated};
 use common::{
     buf::{Payload, RegisteredBuf},
-    env::Instant,
-    mistake::Mistake,
+    env::{Instant, Mistake},
 };
 use futures::future::try_join;
 use types::{

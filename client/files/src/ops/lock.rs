@@ -1,6 +1,6 @@
 //! The operations on locks. `locks` says how they work.
 
-use common::{mistake::Mistake, trace};
+use common::{env::Mistake, trace};
 use discovery::OPERATION_LIMIT;
 use futures::future::BoxFuture;
 use types::{

@@ -5,7 +5,7 @@ use std::pin::pin;
 use client::Origin;
 use common::{
     buf::{RegisteredBuf, SharedBuf},
-    mistake::Mistake,
+    env::Mistake,
     trace,
 };
 use futures::future::BoxFuture;

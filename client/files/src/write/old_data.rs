@@ -13,7 +13,7 @@ use std::{
 };
 
 use client::MaySend;
-use common::{env::Instant, mistake::Mistake};
+use common::env::{Instant, Mistake};
 use types::{
     id::InodeId,
     lease::{CUT_OFF, TERM},

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use common::{backoff::Backoff, mistake::Mistake};
+use common::{backoff::Backoff, env::Mistake};
 use types::{
     id::InodeId,
     inode::Inode,

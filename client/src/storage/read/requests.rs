@@ -7,8 +7,7 @@ use std::{pin::pin, sync::Arc, time::Duration};
 
 use common::{
     buf::{BufPool, Destination, ProgramBuf, RegisteredBuf},
-    env::{Env, Instant, yield_to_ready_tasks},
-    mistake::Mistake,
+    env::{Env, Instant, Mistake, yield_to_ready_tasks},
     sync::Mutex,
     trace,
 };

@@ -14,7 +14,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use common::{env::Instant, mistake::Mistake, sync::Mutex};
+use common::{
+    env::{Instant, Mistake},
+    sync::Mutex,
+};
 use futures::{
     FutureExt as _,
     future::{Shared, try_join, try_join_all},

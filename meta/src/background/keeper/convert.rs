@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use common::mistake::Mistake;
+use common::env::Mistake;
 use kv::{Kv as _, ReadMode};
 use types::{
     code::Coding,

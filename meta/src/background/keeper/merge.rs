@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use common::{env::Instant, mistake::Mistake};
+use common::env::{Instant, Mistake};
 use futures::future::{BoxFuture, join_all};
 use kv::Kv as _;
 use kv::{ReadMode, Transaction};

@@ -3,8 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use common::{
-    env::Instant,
-    mistake::Mistake,
+    env::{Instant, Mistake},
     worker::{Next, Worker},
 };
 use kv::{KeyRange, transact};

@@ -14,8 +14,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use common::{
-    env::Instant,
-    mistake::Mistake,
+    env::{Instant, Mistake},
     worker::{Next, Worker},
 };
 use futures::future::join_all;

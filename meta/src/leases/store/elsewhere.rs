@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use common::mistake::Mistake;
+use common::env::Mistake;
 use futures::future::join_all;
 use kv::{KeyRange, KvError, RangeOptions, ReadMode, Reads};
 use types::{

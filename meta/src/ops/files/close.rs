@@ -9,7 +9,7 @@
 //! client writes meanwhile.
 
 use async_trait::async_trait;
-use common::mistake::Mistake;
+use common::env::Mistake;
 use kv::{ReadMode, Transaction};
 use types::{
     extension::Tag,

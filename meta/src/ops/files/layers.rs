@@ -2,7 +2,7 @@
 
 use crate::ops::history::membership;
 use async_trait::async_trait;
-use common::mistake::Mistake;
+use common::env::Mistake;
 use kv::{ReadMode, Transaction};
 use types::{
     fileset::Destination,

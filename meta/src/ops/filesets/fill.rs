@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use common::mistake::Mistake;
+use common::env::Mistake;
 use kv::{ReadMode, Transaction};
 use types::{
     dentry::Dentry,

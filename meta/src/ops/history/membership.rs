@@ -1,6 +1,6 @@
 //! Which filesets an inode is in (protocol VO1 to VO3, TS5).
 
-use common::mistake::Mistake;
+use common::env::Mistake;
 use kv::{ReadMode, Transaction};
 use types::{
     extension::Tag,

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use common::mistake::Mistake;
+use common::env::Mistake;
 use kv::{KeyRange, ReadMode, Transaction};
 use serde::{Deserialize, Serialize};
 use types::{

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use common::{env::Instant, mistake::Mistake};
+use common::env::{Instant, Mistake};
 use types::{
     chain::Chain,
     id::{ChainId, DiskId, NodeId, TargetId},

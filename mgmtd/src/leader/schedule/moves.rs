@@ -13,7 +13,7 @@
 
 use std::time::Duration;
 
-use common::mistake::Mistake;
+use common::env::Mistake;
 use types::{
     chain::Chain,
     id::TargetId,

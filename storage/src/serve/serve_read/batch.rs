@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use common::mistake::Mistake;
+use common::env::Mistake;
 use engine::{PlannedRead, Verify};
 use net::Incoming;
 use smallvec::SmallVec;

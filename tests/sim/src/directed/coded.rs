@@ -2,7 +2,10 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use common::{env::Env, mistake::Mistake, shutdown::Shutdown};
+use common::{
+    env::{Env, Mistake},
+    shutdown::Shutdown,
+};
 use engine::ChunkKey;
 use files::{Access, FileSystem, HandleId};
 use net::{Gone, LinkFaults};

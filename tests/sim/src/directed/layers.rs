@@ -3,7 +3,7 @@
 use std::{path::Path, time::Duration};
 
 use client::{Client, CloneOptions};
-use common::{env::Env, mistake::Mistake};
+use common::env::{Env, Mistake};
 use files::{Access, HandleId, LastName, WriteOptions};
 use futures::future::try_join;
 use types::{
