@@ -21,7 +21,7 @@ from suite import TARGET, TOP, Cluster, isolate, penstock, run, script, seconds
 
 IS_TRIAL = "--trial" in sys.argv
 DOCS = TARGET / "trial" if IS_TRIAL else TOP / "docs"
-ROUNDS, SIZE_MIB, FILES, TRANSACTIONS, NAMES = (1, 16, 40, 10, 200) if IS_TRIAL else (3, 256, 1000, 200, 20_000)
+ROUNDS, SIZE_MIB, FILES, TRANSACTIONS, NAMES = (1, 64, 40, 10, 1000) if IS_TRIAL else (3, 256, 1000, 200, 5000)
 SHORT = f"--size {SIZE_MIB} --rounds {ROUNDS} --seconds 1"
 # As in production: each commit of the namespace is durable on a chain, and no memory is shared.
 PRODUCTION = "--storage 3 --replicas 3 --kv chains --transport tcp"
