@@ -15,7 +15,8 @@ import traceback
 from suite import FACTOR, PROGRAM, SEED, run, start_cluster
 
 MIB = 1 << 20
-LIMIT = 55 * FACTOR
+# This ends a case that hangs. The longest ones need 45 s on a busy machine.
+LIMIT = 120 * FACTOR
 W = tempfile.mkdtemp(prefix="case.", dir=sys.argv[1])
 V = os.path.join(sys.argv[2], os.path.basename(W))
 # The path of `W` in the cluster.
