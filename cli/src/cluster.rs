@@ -167,7 +167,7 @@ impl Cluster {
         Ok(group)
     }
 
-    /// The details of the servers. There are none while the leader is of an earlier build.
+    /// The details of the servers. There are none if the leader does not answer.
     pub(crate) async fn details(&self) -> BTreeMap<NodeId, ServerDetails> {
         self.ask::<ListDetails>(&())
             .await

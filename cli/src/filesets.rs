@@ -19,7 +19,7 @@ use types::{
     fileset::{Conversion, Destination, FilesetInfo},
     id::ChainTableId,
     rpc::meta::{FilesetChange, FilesetsRequest, ListFilesets},
-    status::{Status, StatusCode},
+    status::Status,
 };
 
 use self::args::{CloneArgs, FilesetArgs, FilesetVerb};
@@ -235,11 +235,8 @@ fn conversion_text(conversion: &Conversion) -> String {
 }
 
 async fn print(env: &Env, top: &Path, info: &FilesetInfo, is_json: bool) -> anyhow::Result<()> {
-    let conversion = match connect(env).conversion(top).await {
-        // The mount or the server is older.
-        Err(status) if status.code == StatusCode::Unsupported => None,
-        found => found.map_err(failed("inspect", top))?,
-    };
+    let conversion = connect(env).conversion(top).await;
+    let conversion = conversion.map_err(failed("inspect", top))?;
     if is_json {
         let mut shown = serde_json::to_value(info)?;
         shown["conversion"] = serde_json::to_value(conversion)?;

@@ -147,11 +147,7 @@ fn configure<R: role::Role>(args: &ServeArgs) -> anyhow::Result<Option<(R, Setti
                 "--print-config shows what such a file holds; a new server of a protected cluster needs --join",
             );
         }
-        Err(
-            error @ (ConfigError::UnknownKey { .. }
-            | ConfigError::Removed { .. }
-            | ConfigError::Invalid(_)),
-        ) => {
+        Err(error @ (ConfigError::UnknownKey { .. } | ConfigError::Invalid(_))) => {
             return Err(Usage(format!("{}: {error}", file.unwrap_or_default().display())).into());
         }
     };

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use common::{
-    config::{Config, Fields, RemovedKey},
+    config::{Config, Fields},
     logging::LogFormat,
 };
 use documented::DocumentedFields;
@@ -187,11 +187,6 @@ impl MetaConfig {
 }
 
 impl Config for MetaConfig {
-    const REMOVED: &'static [RemovedKey] = &[RemovedKey {
-        name: "leases",
-        harmless: "true",
-        reason: "all metadata servers on FoundationDB serve with leases now, so `leases = false` no longer exists",
-    }];
     const TABLES: &'static [Fields] = &[Fields::of::<EmbeddedConfig>("embedded")];
 }
 

@@ -291,11 +291,6 @@ pub enum MetaError {
         /// What it is.
         what: &'static str,
     },
-    /// ENOTSUP
-    #[error(
-        "this is not possible until the upgrade is finished; see `penstock admin upgrade --help`"
-    )]
-    UpgradeUnfinished,
     /// EAGAIN at the time limit
     #[error("{what}")]
     InProgress {
@@ -376,8 +371,6 @@ pub enum Need {
     Settle(FilesetId),
     /// A snapshot is being taken, for which writers wait.
     PauseEnd,
-    /// The level of the cluster.
-    Level,
     /// The operation creates this many inodes.
     Inodes(usize),
     /// The operation adds to a quota or cache that is nearly full.
@@ -449,7 +442,6 @@ impl MetaError {
             Self::NoSnapshot => StatusCode::NotFound,
             Self::NotInTrash => StatusCode::NotFound,
             Self::NotRestorable { .. } => StatusCode::NotPermitted,
-            Self::UpgradeUnfinished => StatusCode::NotSupported,
             Self::InProgress { .. } => StatusCode::InProgress,
             Self::ChainAway { .. } => StatusCode::ChainAway,
             Self::TooNew(_) => StatusCode::Unsupported,

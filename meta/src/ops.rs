@@ -48,7 +48,7 @@ use types::{
 
 use self::naming::Naming;
 use crate::{
-    error::{MetaError, Need},
+    error::MetaError,
     leases::{OpenElsewhere, Opened},
     limiters::GrowthPermit,
     rules::{chain_picker::ChainPicker, permission::Ownership},
@@ -208,10 +208,6 @@ pub struct Context<'a> {
     pub queued: AtomicBool,
     /// Set when a task was added or a pause has ended, so that those who wait for that are woken.
     pub has_tasks: AtomicBool,
-    /// The cluster has at least this level.
-    pub level: u16,
-    /// That is the answer to `Need::Level`.
-    pub knows_level: bool,
     /// Set when the response is that of an earlier attempt, so that it may be old.
     pub replayed: AtomicBool,
     /// Set when the client may not list a directory. It gets no lease then, because the notices of a lease contain names.
@@ -292,24 +288,6 @@ impl Context<'_> {
     pub(crate) fn add_task(&self, txn: &mut dyn Transaction, task: Task) {
         store::filesets::tasks::add(txn, task, self.now_ns);
         self.has_tasks.store(true, Ordering::Relaxed);
-    }
-
-    /// Whether all servers know layers and filesets (protocol OP21).
-    fn has_layers(&self) -> Result<bool, MetaError> {
-        self.has_level(types::release::LAYERS_LEVEL)
-    }
-
-    fn has_level(&self, level: u16) -> Result<bool, MetaError> {
-        let has = self.level >= level;
-        (has || self.knows_level)
-            .then_some(has)
-            .ok_or(MetaError::Needs(Need::Level))
-    }
-
-    fn require_layers(&self) -> Result<(), MetaError> {
-        self.has_layers()?
-            .then_some(())
-            .ok_or(MetaError::UpgradeUnfinished)
     }
 
     /// Removes an inode that has no names and no sessions left. The collector removes its chunks. If other clients have the file

@@ -20,7 +20,7 @@ pub mod truncate;
 
 use std::sync::{
     Arc,
-    atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering},
+    atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
 use common::env::{Env, Instant};
@@ -37,7 +37,6 @@ use types::{
         Caller,
         meta::{SetAttr, SetAttrRequest, StatFs, StatFsReply, Sync, SyncRequest},
     },
-    status::StatusCode,
     user::Identity,
 };
 
@@ -102,8 +101,6 @@ pub struct Namespace {
     pause_ended: Notify,
     /// Held during a step of a walk.
     walking: tokio::sync::Mutex<()>,
-    /// The level of the cluster when it was last asked for. It never falls.
-    level: AtomicU16,
     /// Wakes the garbage collector.
     pub(crate) garbage: Notify,
     /// Snapshots of the store that clients read for backups.
@@ -145,7 +142,6 @@ impl Namespace {
             tasks: Default::default(),
             pause_ended: Notify::new(),
             walking: Default::default(),
-            level: AtomicU16::new(0),
             garbage: Notify::new(),
             snapshots: Arc::new(Snapshots::new(env)),
             ids: Arc::new(InodeIds::new(env, kv, cluster.clone())),
@@ -390,8 +386,6 @@ impl Namespace {
             admissions: Vec::new(),
             queued: AtomicBool::new(false),
             has_tasks: AtomicBool::new(false),
-            level: self.level.load(Ordering::Relaxed),
-            knows_level: false,
             replayed: AtomicBool::new(false),
             hides_names: AtomicBool::new(false),
             locks_are_kept: false,
@@ -453,16 +447,6 @@ impl Namespace {
         Ok((last.map_or(0, |last| last.file_length(layout)), held))
     }
 
-    async fn ask_for_level(&self, deadline: Instant) -> Result<u16, MetaError> {
-        let level = match self.cluster.level(deadline).await {
-            // An older manager leads.
-            Err(status) if status.code == StatusCode::Unsupported => 0,
-            level => level?,
-        };
-        self.level.fetch_max(level, Ordering::Relaxed);
-        Ok(level)
-    }
-
     async fn provide(
         &self,
         ctx: &mut Context<'_>,
@@ -512,9 +496,6 @@ impl Namespace {
             Need::Walk(id) => self.finish_walk(id, deadline).await?,
             Need::Settle(fileset) => self.settle(fileset, deadline).await?,
             Need::PauseEnd => self.until_pause_may_end().await,
-            Need::Level => {
-                (ctx.level, ctx.knows_level) = (self.ask_for_level(deadline).await?, true)
-            }
             Need::Inodes(count) => {
                 while ctx.more_inodes.len() < count {
                     ctx.more_inodes.push(self.ids.next(None, deadline).await?);

@@ -92,8 +92,6 @@ async fn in_context<T>(work: impl AsyncFnOnce(&Context<'_>) -> T) -> T {
         replayed: AtomicBool::new(false),
         hides_names: AtomicBool::new(false),
         has_tasks: Default::default(),
-        level: types::release::LEVEL,
-        knows_level: true,
         locks_are_kept: false,
         open_elsewhere: Arc::default(),
     };

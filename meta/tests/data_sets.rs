@@ -342,7 +342,7 @@ async fn a_refresh_applies_what_has_changed() {
         world.import(other, &objects, 7).await.fingerprint,
         set.fingerprint
     );
-    assert!(![first, Some(0)].contains(&set.fingerprint));
+    assert!(![first, 0].contains(&set.fingerprint));
     objects.insert("t/labels".to_owned(), ("1".to_owned(), 5));
 
     // Nothing is written if nothing has changed.

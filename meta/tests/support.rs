@@ -90,10 +90,6 @@ impl Cluster for FakeCluster {
         Ok(RoutingVersion(before + 1))
     }
 
-    async fn level(&self, _deadline: Instant) -> Result<u16, Status> {
-        Ok(types::release::LEVEL)
-    }
-
     async fn clients(&self, _deadline: Instant) -> Result<Vec<ClientSession>, Status> {
         let clients = self.clients.lock().clone();
         let session = |client| ClientSession {

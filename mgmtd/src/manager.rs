@@ -21,7 +21,7 @@ use types::{
     capability::Secret,
     id::{ClientId, NodeId},
     node::NodeKind,
-    release::LEVEL,
+    release,
     routing::RoutingInfo,
     rpc::mgmtd::{
         CreateChainsReply, CreateChainsRequest, CreateGroupsRequest, Heartbeat, HeartbeatReply,
@@ -217,7 +217,13 @@ impl Manager {
         }
         if named.is_ok() {
             named = self
-                .propose(Command::Found { id, level: LEVEL }, deadline)
+                .propose(
+                    Command::Found {
+                        id,
+                        level: release::level(),
+                    },
+                    deadline,
+                )
                 .await;
         }
         if let Err(error) = &named {
@@ -502,9 +508,6 @@ impl Manager {
     ) -> Result<CreateChainsReply, Status> {
         let &CreateGroupsRequest { table, count, code } = request;
         let command = move |cluster: &Cluster, layout: Placement| {
-            if cluster.level < types::release::CODES_LEVEL {
-                return Err(settings::unfinished_upgrade());
-            }
             cluster.check_form(table, Some(code))?;
             let groups = layout.place_groups(count, code)?;
             Ok(Command::CreateGroups {

@@ -47,7 +47,7 @@ use crate::{
 };
 
 /// The version of the format of the data directory.
-const DATA_FORMAT: u32 = 3;
+const DATA_FORMAT: u32 = 4;
 
 /// Why a manager does not start.
 #[derive(Debug, thiserror::Error)]

@@ -45,7 +45,7 @@ const TASK_LIMIT: Duration = Duration::from_secs(2);
 const CONNECT_LIMIT: Duration = Duration::from_secs(30);
 
 /// The version of the format of the data directory.
-const DATA_FORMAT: u32 = 1;
+const DATA_FORMAT: u32 = 2;
 
 /// Why a mover does not start.
 #[derive(Debug, thiserror::Error)]

@@ -121,7 +121,7 @@ impl Tasks {
             .pop()
             .flatten();
         let described = described.ok_or_else(|| {
-            let message = "it belongs to no data set, or to one that an earlier build has added; remove that and add it again";
+            let message = "it belongs to no data set";
             Status::new(StatusCode::InvalidArgument, message)
         })?;
         let set = self.lists.set(described.data_set).await?;

@@ -2,10 +2,7 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use common::{
-    config::{Config, RemovedKey},
-    logging::LogFormat,
-};
+use common::{config::Config, logging::LogFormat};
 use documented::DocumentedFields;
 use engine::{DeviceKind, EngineConfig};
 use serde::{Deserialize, Serialize};
@@ -136,13 +133,7 @@ impl StorageConfig {
     }
 }
 
-impl Config for StorageConfig {
-    const REMOVED: &'static [RemovedKey] = &[RemovedKey {
-        name: "sync",
-        harmless: "always",
-        reason: "\"on_fsync\" lost data that programs had synced, and every write is now durable before it is acknowledged",
-    }];
-}
+impl Config for StorageConfig {}
 
 #[cfg(test)]
 mod tests {

@@ -9,7 +9,6 @@ use common::{
     trace::{self, Subject, TraceId},
 };
 use discovery::gather::{Entry, Gather, SMALL_MAX, Sender, UPDATE_BYTES_MAX, Waiting, given_up};
-use futures::future::join_all;
 use net::{Bulk, Endpoint, Parts};
 use tokio::sync::oneshot;
 use types::{
@@ -19,7 +18,7 @@ use types::{
         BulkIndex, Caller,
         storage::{ForwardAll, ForwardAllReply, ForwardReply, ForwardRequest, ForwardUpdate},
     },
-    status::{Status, StatusCode},
+    status::Status,
 };
 
 type Answer = Result<ForwardReply, Status>;
@@ -124,10 +123,8 @@ impl Forwards {
     }
 
     async fn send_all(&self, all: &[Outgoing], waiting: &Waiting<Answer>) {
-        let alone =
-            |(place, outgoing)| async move { waiting.tell(place, self.send_alone(outgoing).await) };
         let [first, _, ..] = all else {
-            return alone((0, &all[0])).await;
+            return waiting.tell(0, self.send_alone(&all[0]).await);
         };
         let (mut bulk, mut until) = (Bulk::default(), first.until);
         let numbered = all.iter().map(|outgoing| {
@@ -154,14 +151,9 @@ impl Forwards {
             until,
             hand_on,
         );
-        match called.await {
-            // During a rolling upgrade, the successor may not have this method yet.
-            Err((status, _)) if status.code == StatusCode::Unsupported => {
-                drop(join_all(all.iter().enumerate().map(alone)).await)
-            }
-            Err((status, _)) => waiting.tell_rest(|| Err(status.clone())),
-            // A change without a result ends as `given_up`.
-            Ok(()) => {}
+        // A change without a result ends as `given_up`.
+        if let Err((status, _)) = called.await {
+            waiting.tell_rest(|| Err(status.clone()));
         }
     }
 }

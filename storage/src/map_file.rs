@@ -109,7 +109,7 @@ pub(crate) fn keep(
             let stored = StoredMap {
                 map: RoutingInfo::clone(&map),
                 keys: keys.clone(),
-                node: Some(node),
+                node,
             };
             write(&env, &file, &dir, stored).await;
             tokio::select! {

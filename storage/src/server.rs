@@ -48,7 +48,7 @@ use crate::{
 };
 
 /// The version of the layout of a storage node's directory.
-const DATA_VERSION: u32 = 1;
+const DATA_VERSION: u32 = 2;
 /// The most disks that one node can have: `DiskIndex` is a byte.
 const DISKS_MAX: usize = 256;
 

@@ -410,7 +410,7 @@ async fn wait_for_step(
         );
     }
     bail!(
-        "the node of target {target} did not take it out of service within {} s; does it run an older release?",
+        "the node of target {target} did not take it out of service within {} s; see its log",
         STEP_LIMIT.as_secs()
     )
 }

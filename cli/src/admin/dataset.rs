@@ -46,7 +46,7 @@ struct View<'a> {
     files: u64,
     bytes: u64,
     /// It is the same in all clusters that have the same versions of the same objects.
-    fingerprint: Option<String>,
+    fingerprint: String,
     /// About how many of these bytes are on the disks of the cluster.
     stored_bytes: u64,
     /// Percent of the bytes that programs have read and that were here.
@@ -74,7 +74,7 @@ impl<'a> View<'a> {
             source: &set.source,
             state: state_of(set, now_s),
             failure: set.problem(now_s),
-            fingerprint: set.fingerprint.map(|sum| format!("{sum:016x}")),
+            fingerprint: format!("{:016x}", set.fingerprint),
             files: set.files,
             bytes: set.bytes,
             stored_bytes: stored(set, used),
@@ -464,12 +464,7 @@ async fn show(client: &Client, path: &str, json: bool) -> anyhow::Result<()> {
                 None => "nothing yet".to_owned(),
             },
         ),
-        (
-            "version",
-            view.fingerprint
-                .clone()
-                .unwrap_or_else(|| "unknown".to_owned()),
-        ),
+        ("version", view.fingerprint.clone()),
         ("last used", view.last_used()),
         (
             "bucket",

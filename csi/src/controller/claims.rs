@@ -219,7 +219,7 @@ impl Claims {
             .await?
             .is_none()
         {
-            // An older release has made the claim.
+            // Only a fileset has snapshots. If the claim cannot become one, the error says why.
             let what = (FilesetChange::default(), wanted.claim.clone());
             call.ask::<SetFileset>(&At {
                 directory: at.directory,

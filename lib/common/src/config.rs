@@ -15,8 +15,6 @@ use serde::{Serialize, de::DeserializeOwned};
 
 /// The settings of a role.
 pub trait Config: Serialize + DeserializeOwned + Default + DocumentedFields {
-    /// The keys that earlier releases had.
-    const REMOVED: &'static [RemovedKey] = &[];
     /// The fields that are tables with keys of their own.
     const TABLES: &'static [Fields] = &[];
 }
@@ -82,17 +80,6 @@ pub fn keys<C: Config>() -> Vec<Key> {
     Fields::of::<C>("").keys("", &defaults, C::TABLES)
 }
 
-/// A key that does not exist any more.
-#[derive(Debug)]
-pub struct RemovedKey {
-    /// Its name.
-    pub name: &'static str,
-    /// The value that describes what happens now. It is ignored, so that existing files still work.
-    pub harmless: &'static str,
-    /// Why it was removed.
-    pub reason: &'static str,
-}
-
 /// Why a configuration was refused.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
@@ -111,14 +98,6 @@ pub enum ConfigError {
         key: String,
         /// The most similar existing key.
         nearest: Option<String>,
-    },
-    /// A key of an earlier release asks for something that does not exist any more.
-    #[error("`{key}`: this setting was removed, because {reason}; delete it")]
-    Removed {
-        /// The key.
-        key: &'static str,
-        /// Why it was removed.
-        reason: &'static str,
     },
     /// The text is not TOML, or a value has the wrong type.
     #[error("the configuration is not valid: {0}")]
@@ -162,18 +141,7 @@ pub fn parse<C: Config>(text: &str) -> Result<C, ConfigError> {
 ///
 /// # Errors
 /// See `ConfigError`.
-pub fn from_table<C: Config>(mut given: toml::Table) -> Result<C, ConfigError> {
-    for removed in C::REMOVED {
-        let (key, reason) = (removed.name, removed.reason);
-        if given.remove(key).is_some_and(|value| {
-            value
-                .as_str()
-                .map_or_else(|| value.to_string(), str::to_owned)
-                != removed.harmless
-        }) {
-            return Err(ConfigError::Removed { key, reason });
-        }
-    }
+pub fn from_table<C: Config>(given: toml::Table) -> Result<C, ConfigError> {
     check_keys(&given, &keys::<C>(), "")?;
     Ok(given.try_into()?)
 }

@@ -118,11 +118,16 @@ impl DataDir {
                 source,
             }
         };
+        // A refused directory stays as it is, and the next steps change its mode and its LOCK file.
+        // Only the second check, under the lock, can accept it.
+        let version_path = path.join("VERSION");
+        if let Ok(found) = fs::read_to_string(&version_path) {
+            check_version(path, &found, role, format_version)?;
+        }
         // The operator may have moved the directory and replaced it by a symbolic link.
         let resolved = path.canonicalize().unwrap_or_else(|_| path.to_owned());
         private::make_directory(&resolved, private::OWNER_ONLY)
             .map_err(fail("use the directory", path))?;
-        let version_path = path.join("VERSION");
         let lock_path = path.join("LOCK");
         let lock = take_lock(path, &lock_path)?;
         let created = match fs::read_to_string(&version_path) {
@@ -401,6 +406,8 @@ fn replace_durably(dir: &Path, path: &Path, bytes: &[u8]) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
     use super::*;
 
     #[test]
@@ -458,6 +465,26 @@ mod tests {
         assert!(matches!(error, DataDirError::Foreign { .. }));
         fs::remove_file(dir.path().join("thesis.tex")).unwrap();
         assert!(DataDir::open(dir.path(), "storage", 1).unwrap().is_new());
+    }
+
+    #[test]
+    fn a_directory_of_another_format_is_not_changed() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path();
+        fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
+        fs::write(path.join("VERSION"), "penstock disk 1\n").unwrap();
+        let refuse = || {
+            for open in [DataDir::open, DataDir::open_existing] {
+                let refused = open(path, "disk", 2).unwrap_err();
+                assert!(matches!(refused, DataDirError::Version { .. }));
+            }
+        };
+        refuse();
+        assert_eq!(fs::read_dir(path).unwrap().count(), 1);
+        fs::write(path.join("LOCK"), "0\n").unwrap();
+        refuse();
+        assert_eq!(fs::read(path.join("LOCK")).unwrap(), b"0\n");
+        assert_eq!(fs::metadata(path).unwrap().mode() & 0o777, 0o755);
     }
 
     #[test]

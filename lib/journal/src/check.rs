@@ -123,8 +123,7 @@ impl Position {
         };
         Stamp::decode(stamp).is_some_and(|stamp| {
             let last = self.version.replace(stamp.version);
-            let mut both = last.zip(stamp.previous).into_iter();
-            both.all(|(last, previous)| last == previous) && batch.sequence >= stamp.sequence_min
+            last.is_none_or(|last| last == stamp.previous) && batch.sequence >= stamp.sequence_min
         })
     }
 }

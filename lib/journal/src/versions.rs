@@ -17,25 +17,23 @@ pub const VERSION_KEY: &[u8] = b"\xff/version";
 /// In the directory of the database: the version (8) and its CRC32C (4), little-endian.
 pub(crate) const SYNCED_FILE: &str = "SYNCED";
 
-/// The value of `VERSION_KEY`: three little-endian numbers. Earlier builds have written only the first one.
+/// The value of `VERSION_KEY`: three little-endian numbers.
 pub(crate) struct Stamp {
     pub(crate) version: u64,
     /// The version of the batch before this one.
-    pub(crate) previous: Option<u64>,
+    pub(crate) previous: u64,
     /// The sequence number of the batch is at least this.
     pub(crate) sequence_min: u64,
 }
 
 impl Stamp {
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
-        let (version, previous, sequence_min) = match bytes.as_chunks() {
-            ([version], []) => (version, None, &[0; 8]),
-            ([version, previous, sequence_min], []) => (version, Some(previous), sequence_min),
-            _ => return None,
+        let ([version, previous, sequence_min], []) = bytes.as_chunks() else {
+            return None;
         };
         Some(Self {
             version: u64::from_le_bytes(*version),
-            previous: previous.copied().map(u64::from_le_bytes),
+            previous: u64::from_le_bytes(*previous),
             sequence_min: u64::from_le_bytes(*sequence_min),
         })
     }
@@ -97,7 +95,7 @@ fn store_synced(file: io::Result<File>, version: u64, path: &Path) -> Option<(Fi
     Some((written.inspect_err(warn).ok()?, version))
 }
 
-/// The last version that is known to be synced. It is 0 without the file, as in a database of an earlier build.
+/// The last version that is known to be synced. It is 0 without the file, as in a new database.
 pub(crate) fn load_synced(dir: &Path) -> u64 {
     let path = dir.join(SYNCED_FILE);
     let bytes = match fs::read(&path) {

@@ -34,7 +34,7 @@ const LIMIT: Duration = Duration::from_secs(4);
 const ATTEMPT: Duration = Duration::from_millis(500);
 /// The pause between claims while the id is taken.
 const TAKEN_PAUSE: Duration = Duration::from_millis(200);
-/// The pause between claims while an upgrade is not finished.
+/// The pause between claims while the node is not in the map.
 const POSTPONED_PAUSE: Duration = Duration::from_secs(2);
 
 /// What a claim needs to know about the data directory of a server.
@@ -223,10 +223,6 @@ impl Claiming {
                 .await
             {
                 Ok(reply) => return reply,
-                // The manager is of an older release.
-                Err(status) if status.code == StatusCode::Unsupported => {
-                    return ClaimReply::Postponed;
-                }
                 Err(status) => self.explain(format!(
                     "the managers have not granted the node id: {status}"
                 )),

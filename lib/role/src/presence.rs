@@ -65,7 +65,7 @@ impl Reporter for Presence {
         self.answered = match answer.as_ref().map_err(|status| status.code) {
             Ok(()) => Some(heartbeat.number),
             // This leader does not know that heartbeat.
-            Err(StatusCode::Conflict | StatusCode::Unsupported) if self.answered.is_some() => {
+            Err(StatusCode::Conflict) if self.answered.is_some() => {
                 self.answered = None;
                 return answer;
             }

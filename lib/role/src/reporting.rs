@@ -5,7 +5,7 @@ use std::time::Duration;
 use common::{config, env::Env, logging};
 use types::{
     node::NodeKind,
-    release::{LEVEL, RELEASE},
+    release::{self, RELEASE},
     report::{ServerDetails, ServerReport},
     setting::{Effect, SettingValues},
     timeouts::REPORT_INTERVAL,
@@ -34,7 +34,7 @@ pub(crate) async fn run<R: Role>(reports: Reports, env: Env, mut settings: Setti
             node: reports.identity.0,
             kind: reports.identity.1,
             release: RELEASE.to_owned(),
-            level: LEVEL,
+            level: release::level(),
             settings: reported.clone(),
             measured: (reports.measure)(&mut details),
         };

@@ -5,9 +5,8 @@ use std::{fs, io, path::Path};
 use serde::{Deserialize, Serialize};
 use types::{
     checksum::Checksum,
-    codec::{self, DecodeError, Versioned},
+    codec::{self, Versioned},
     id::NodeId,
-    older,
     routing::RoutingInfo,
     rpc::access::PrincipalList,
 };
@@ -19,23 +18,12 @@ pub struct StoredMap {
     pub map: RoutingInfo,
     /// The newest list of keys.
     pub keys: PrincipalList,
-    /// The node that has written the file. Versions before 4 do not have it.
-    pub node: Option<NodeId>,
+    /// The node that has written the file.
+    pub node: NodeId,
 }
 
 impl Versioned for StoredMap {
-    const VERSION: u16 = 4;
-
-    fn from_older(version: u16, body: &[u8]) -> Option<Result<Self, DecodeError>> {
-        let body = [body, &[0]].concat();
-        let body = match version {
-            1 => older::with_new_map(&body),
-            2 => older::with_stored_namespace(&body),
-            3 => Ok(body),
-            _ => return None,
-        };
-        Some(body.and_then(|body| codec::decode_body(&body)))
-    }
+    const VERSION: u16 = 5;
 }
 
 impl StoredMap {
@@ -81,14 +69,8 @@ mod tests {
         let bytes = stored.to_bytes();
         assert_eq!(
             bytes[..bytes.len() - 4],
-            [4, 0, 5, 1, 6, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0]
+            [5, 0, 5, 1, 6, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0]
         );
-        let third = [3, 0, 5, 1, 6, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0];
-        assert_eq!(codec::decode::<StoredMap>(&third).unwrap(), stored);
-        for version in [1, 2] {
-            let older = [version, 0, 5, 1, 6, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0];
-            assert_eq!(codec::decode::<StoredMap>(&older).unwrap(), stored);
-        }
         assert_eq!(StoredMap::from_bytes(&bytes).unwrap(), stored);
         for index in 0..bytes.len() {
             let mut damaged = bytes.clone();

@@ -6,7 +6,6 @@ pub mod code;
 pub mod job;
 pub mod layout;
 pub mod node;
-pub mod older;
 pub mod routing;
 pub mod routing_delta;
 pub mod setting;

@@ -1,6 +1,6 @@
 //! Versioned encodings: a version of two bytes (little-endian), followed by postcard (specification:
-//! postcard.jamesmunns.com/wire-format). When a stored type changes, its version is increased, and a decoder for the
-//! old version is kept.
+//! postcard.jamesmunns.com/wire-format). When a stored type changes, its version is increased.
+//! Any other version is refused (ADR 0052).
 //!
 //! A type implements `Versioned` in its own module.
 
@@ -13,11 +13,6 @@ const USUAL_BYTES: usize = 256;
 pub trait Versioned: Serialize + DeserializeOwned {
     /// The version that `encode` writes.
     const VERSION: u16;
-
-    /// Decodes the body of an older version; `None` for versions that this release does not know.
-    fn from_older(_version: u16, _body: &[u8]) -> Option<Result<Self, DecodeError>> {
-        None
-    }
 }
 
 /// Why bytes could not be decoded.
@@ -69,10 +64,10 @@ pub fn decode<T: Versioned>(bytes: &[u8]) -> Result<T, DecodeError> {
     if found == T::VERSION {
         return decode_body(body);
     }
-    T::from_older(found, body).unwrap_or(Err(DecodeError::Version {
+    Err(DecodeError::Version {
         found,
         expected: T::VERSION,
-    }))
+    })
 }
 
 /// Encodes `value` without a version. This is for bodies whose version is sent separately (RPC frames).

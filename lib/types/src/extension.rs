@@ -148,14 +148,32 @@ impl Tag {
 
 /// A record or message has a tag that this release neither knows nor may ignore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "this {what} needs release {needs} of Penstock (extension {number}), but this program has release {}; upgrade it",
-    crate::release::RELEASE
-)]
 pub struct TooNew {
     what: &'static str,
     number: u16,
     needs: Release,
+}
+
+impl fmt::Display for TooNew {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self {
+            what,
+            number,
+            needs,
+        } = self;
+        let own = crate::release::RELEASE;
+        // All builds on the way to a release have its name.
+        if needs.to_string() == own {
+            return write!(
+                f,
+                "this {what} needs a later build of Penstock {own} than this program (extension {number}); upgrade it"
+            );
+        }
+        write!(
+            f,
+            "this {what} needs release {needs} of Penstock (extension {number}), but this program has release {own}; upgrade it"
+        )
+    }
 }
 
 impl From<TooNew> for Status {
@@ -365,6 +383,18 @@ mod tests {
         let status = Status::from(Extensions::marks(&[NEWER]).check("file").unwrap_err());
         assert_eq!(status.code, StatusCode::Unsupported);
         assert!(status.message.starts_with("this file needs release 9.1.0"));
+    }
+
+    #[test]
+    fn an_unknown_tag_of_this_release_asks_for_a_later_build() {
+        let mut own = crate::release::RELEASE.split('.');
+        let needs = Release([(); 3].map(|()| own.next().unwrap().parse().unwrap()));
+        let error = TooNew {
+            what: "file",
+            number: 300,
+            needs,
+        };
+        assert!(error.to_string().contains("needs a later build"), "{error}");
     }
 
     #[test]

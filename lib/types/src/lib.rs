@@ -29,8 +29,8 @@ mod key;
 
 pub use self::{
     cluster::{
-        chain, claim, code, job, layout, node, older, routing, routing_delta, setting,
-        stored_namespace, target,
+        chain, claim, code, job, layout, node, routing, routing_delta, setting, stored_namespace,
+        target,
     },
     namespace::{
         acl, data_set, dentry, fileset, inode, layer, lease, limit, lock, session, upload, user,

@@ -3,23 +3,14 @@
 /// The name of this release.
 pub const RELEASE: &str = env!("CARGO_PKG_VERSION");
 
-/// The highest level that this release knows. A cluster writes only what all releases with its level can read.
-///
-/// | level | first release | what it allows |
-/// | --- | --- | --- |
-/// | 0 | builds before 0.2.0 | |
-/// | 1 | 0.2.0 | settings in the managers' log, and jobs that change the number of replicas or relieve full disks |
-/// | 2 | 0.2.0 | standing invitations |
-/// | 3 | 0.2.0 | layers and filesets |
-/// | 4 | 0.2.0 | erasure coding, and tables of filesets |
-/// | 5 | 0.2.0 | claims of node ids |
-pub const LEVEL: u16 = 5;
+/// A text that occurs once in the file of a program, and the level as two bytes, little-endian.
+/// The suite `upgrade` raises the level in a copy of that file, so it has to compile nothing.
+static LEVEL_STAMP: [u8; 18] = *b"penstock-level: \x01\x00";
 
-/// The level that layers and filesets need. Older servers would remove shared chunks, and would take updates of sealed layers.
-pub const LAYERS_LEVEL: u16 = 3;
-
-/// The level that groups and the tables of filesets need. Older servers would neither rebuild shards nor remove them.
-pub const CODES_LEVEL: u16 = 4;
-
-/// The level from which the map names the process that holds each node id. Older managers cannot read these entries of the log.
-pub const HOLDERS_LEVEL: u16 = 5;
+/// The highest level that this release knows. A cluster writes only what all releases with its
+/// level can read. The first release has level 1.
+pub fn level() -> u16 {
+    // Otherwise the compiler would put the number into the code.
+    let [.., low, high] = *std::hint::black_box(&LEVEL_STAMP);
+    u16::from_le_bytes([low, high])
+}

@@ -18,7 +18,7 @@ pub struct ServerReport {
     pub kind: NodeKind,
     /// Its `release::RELEASE`.
     pub release: String,
-    /// Its `release::LEVEL`.
+    /// Its `release::level`.
     pub level: u16,
     /// The settings that it has got from the managers.
     pub settings: Vec<SettingState>,
@@ -73,7 +73,7 @@ pub struct Traffic {
     pub written: u64,
 }
 
-/// What a server sends after each report, to be shown to operators. Managers of earlier builds do not take it.
+/// What a server sends after each report, to be shown to operators.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerDetails {
     /// Its setting `name`, or the name of its machine.

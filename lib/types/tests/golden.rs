@@ -52,13 +52,6 @@ fn hex(bytes: &[u8]) -> String {
     })
 }
 
-fn unhex(text: &str) -> Vec<u8> {
-    let pairs = (0..text.len()).step_by(2).map(|at| &text[at..at + 2]);
-    pairs
-        .map(|pair| u8::from_str_radix(pair, 16).unwrap())
-        .collect()
-}
-
 #[track_caller]
 fn persisted<T: Versioned + PartialEq + std::fmt::Debug>(value: &T, golden: &str) {
     let bytes = encode(value);
@@ -185,14 +178,10 @@ fn acls() {
 }
 
 #[test]
-fn an_inode_of_version_5_is_in_no_tree() {
+fn an_inode_in_a_tree() {
     let mut symlink = inode(InodeData::Symlink {
         target: b"a/b".to_vec(),
     });
-    let older = [
-        5, 0, 0xac, 2, 10, 20, 0xa4, 3, 1, 2, 4, 3, 4, 0, 0, 0, 0, 2, 3, b'a', b'/', b'b',
-    ];
-    assert_eq!(decode(&older).as_ref(), Ok(&symlink));
     symlink.tree = Some(InodeId(9));
     persisted(
         &symlink,
@@ -201,40 +190,10 @@ fn an_inode_of_version_5_is_in_no_tree() {
 }
 
 #[test]
-fn an_inode_of_version_6_is_counted_by_a_bit_in_its_time_of_creation() {
+fn a_counted_inode() {
     let mut symlink = inode(InodeData::Symlink { target: vec![b'a'] });
-    let older = |birth: &[u8]| {
-        let before = [6, 0, 0xac, 2, 10, 20, 0xa4, 3, 1, 2, 4, 3];
-        decode::<Inode>(&[&before, birth, &[0, 0, 0, 0, 2, 1, b'a', 0]].concat())
-    };
-    assert_eq!(older(&[4]).as_ref(), Ok(&symlink));
     symlink.set_counted(true);
-    let counted = [0x84, 0x80, 0x80, 0x80, 0x80, 0x80, 0x80, 0x80, 0x80, 1];
-    assert_eq!(older(&counted).as_ref(), Ok(&symlink));
     persisted(&symlink, "0800ac020a14a4030102040304000000020161000100");
-}
-
-#[test]
-fn records_without_extensions_are_converted() {
-    let older = "0700ac020a14a40301020403040000010000050601028080400403820200070000000009";
-    let mut file = inode(InodeData::File {
-        length: 5,
-        truncate_version: TruncateVersion(6),
-        layout: layout(),
-        truncating: None,
-        holes: 7,
-        written_by: WrittenBy::default(),
-    });
-    for flag in [
-        InodeFlags::COUNTED,
-        InodeFlags::HOLES_KNOWN,
-        InodeFlags::HAS_LOCKS,
-        InodeFlags::HAS_EXTRAS,
-    ] {
-        file.flags.set(flag, true);
-    }
-    assert_eq!(decode(&unhex(older)), Ok(file));
-    assert_eq!(decode(&unhex("0100010280804004038202")), Ok(layout()));
 }
 
 #[test]

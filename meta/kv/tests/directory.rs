@@ -54,11 +54,11 @@ async fn another_version_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     support::close(support::open(dir.path()).await).await;
     let version = dir.path().join("VERSION");
-    assert_eq!(fs::read_to_string(&version).unwrap(), "penstock kv 1\n");
-    fs::write(&version, "penstock kv 2\n").unwrap();
+    assert_eq!(fs::read_to_string(&version).unwrap(), "penstock kv 2\n");
+    fs::write(&version, "penstock kv 1\n").unwrap();
     let error = refusal(dir.path()).await.to_string();
     assert!(
-        error.contains("`penstock kv 2`") && error.contains("`penstock kv 1`"),
+        error.contains("`penstock kv 1`") && error.contains("`penstock kv 2`"),
         "{error}"
     );
 }
@@ -77,7 +77,7 @@ async fn a_foreign_directory_is_refused() {
 #[tokio::test]
 async fn an_incomplete_engine_is_created_again() {
     let dir = tempfile::tempdir().unwrap();
-    fs::write(dir.path().join("VERSION"), "penstock kv 1\n").unwrap();
+    fs::write(dir.path().join("VERSION"), "penstock kv 2\n").unwrap();
     let half = dir.path().join("engine.new");
     fs::create_dir(&half).unwrap();
     fs::write(half.join("0.jnl"), "").unwrap();

@@ -23,7 +23,7 @@ pub const MAP: &str = "map.json";
 /// The list of files that had holes. It is missing if a chain did not answer.
 pub const HOLES: &str = "holes.records";
 /// The version of the format. It is increased when a release can no longer read older backups.
-pub const FORMAT: u32 = 1;
+pub const FORMAT: u32 = 2;
 
 /// The description of a backup. It is written last, so only a complete backup has one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

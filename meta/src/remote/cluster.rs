@@ -24,9 +24,6 @@ pub trait Cluster: Send + Sync + fmt::Debug + 'static {
     /// A number that is given out only once.
     async fn take_version(&self, deadline: Instant) -> Result<RoutingVersion, Status>;
 
-    /// The level of the cluster (see `release::LEVEL`).
-    async fn level(&self, deadline: Instant) -> Result<u16, Status>;
-
     /// The clients that are alive.
     async fn clients(&self, deadline: Instant) -> Result<Vec<ClientSession>, Status>;
 }

@@ -15,7 +15,7 @@ use types::{
     routing::RoutingInfo,
     rpc::mover::EncodeRequest,
     rpc::{
-        mgmtd::{GetLevel, GetSpace, ListClientSessions, SpaceReply, TakeVersion},
+        mgmtd::{GetSpace, ListClientSessions, SpaceReply, TakeVersion},
         storage::{FoundChunk, LastChunk, ListFilesReply, Marker, MeasureFilesReply},
     },
     session::ClientSession,
@@ -157,10 +157,6 @@ impl Cluster for RemoteCluster {
 
     async fn take_version(&self, deadline: Instant) -> Result<RoutingVersion, Status> {
         self.mgmtd.call::<TakeVersion>(&(), deadline).await
-    }
-
-    async fn level(&self, deadline: Instant) -> Result<u16, Status> {
-        self.mgmtd.call::<GetLevel>(&(), deadline).await
     }
 
     async fn clients(&self, deadline: Instant) -> Result<Vec<ClientSession>, Status> {

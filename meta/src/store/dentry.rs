@@ -27,14 +27,13 @@ struct Stamped(Dentry, u64);
 
 impl Versioned for Stamped {
     const VERSION: u16 = 2;
-
-    fn from_older(version: u16, body: &[u8]) -> Option<Result<Self, codec::DecodeError>> {
-        (version == Dentry::VERSION).then(|| codec::decode_body(body).map(|dentry| Self(dentry, 0)))
-    }
 }
 
 /// Decodes a value: the entry and its stamp.
 pub fn read(key: &[u8], value: &[u8]) -> Result<(Dentry, u64), MetaError> {
+    if value.starts_with(&Dentry::VERSION.to_le_bytes()) {
+        return Ok((decode(key, value)?, 0));
+    }
     decode(key, value).map(|Stamped(dentry, stamp)| (dentry, stamp))
 }
 

@@ -14,7 +14,7 @@ use std::ops::Range;
 use kv::{KeyRange, RangeOptions, ReadMode, Transaction, key};
 use serde::{Deserialize, Serialize};
 use types::{
-    codec::{self, DecodeError, Versioned},
+    codec::{self, Versioned},
     dentry::Name,
     id::InodeId,
     inode::{Inode, InodeData},
@@ -102,7 +102,7 @@ pub type OwnedName = (InodeId, Vec<u8>);
 pub struct LimitMember {
     /// What it counts for.
     pub tops: Tops,
-    /// What `data_of` returns for the inode, or more, up to its length: version 1 of this record had the length.
+    /// What `data_of` returns for the inode.
     pub data: u64,
     /// The bytes of data that writers may give the file.
     pub reserved: u64,
@@ -127,24 +127,6 @@ pub struct LimitMember {
 
 impl Versioned for LimitMember {
     const VERSION: u16 = 2;
-
-    fn from_older(version: u16, body: &[u8]) -> Option<Result<Self, DecodeError>> {
-        type First = (Tops, u64, u64, Option<OwnedName>, u64, u64);
-        let first = (version == 1).then(|| codec::decode_body::<First>(body))?;
-        // The bytes stay as they were counted, so the counters remain their sums.
-        let convert = |(tops, length, reserved, name, used_ns, turnover): First| Self {
-            tops,
-            data: length,
-            reserved,
-            cached: length,
-            removal: name.as_ref().map_or(Removal::Never, |_| Removal::InTurn),
-            names: name.into_iter().collect(),
-            used_ns,
-            turnover,
-            ..Self::default()
-        };
-        Some(first.map(convert))
-    }
 }
 
 impl LimitMember {
@@ -565,15 +547,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_of_version_1_counts_as_it_did() {
+    fn the_encoding_of_a_member_does_not_change() {
         // Quota 5, cache 6, length 300, 400 bytes reserved, the name `a` in directory 7, used at 8, turnover 9.
-        let first = b"\x01\x00\x01\x05\x01\x06\xac\x02\x90\x03\x01\x07\x01a\x08\x09";
-        let member: LimitMember = codec::decode(first).unwrap();
+        let pinned = b"\x02\x00\x01\x05\x01\x06\xac\x02\x90\x03\x00\x00\xac\x02\x01\x07\x01a\x02\x00\x08\x09";
+        let member: LimitMember = codec::decode(pinned).unwrap();
         assert_eq!(LimitKind::ALL.map(|it| member.amount(it).bytes), [400, 300]);
         assert_eq!(member.names, [(InodeId(7), b"a".to_vec())]);
         assert_eq!((member.turn_ns(), member.turnover), (Some(8), 9));
-        let second =
-            b"\x02\x00\x01\x05\x01\x06\xac\x02\x90\x03\x00\x00\xac\x02\x01\x07\x01a\x02\x00\x08\x09";
-        assert_eq!(codec::encode(&member), second);
+        assert_eq!(codec::encode(&member), pinned);
     }
 }

@@ -13,8 +13,6 @@ use crate::error::MetaError;
 pub(crate) const PREFIX: [u8; 4] = *b"DOBJ";
 pub(crate) const DIRECTORY: [u8; 4] = *b"DDIR";
 pub(crate) const USED: [u8; 4] = *b"DLRU";
-/// Earlier builds have written these keys during a refresh.
-pub(crate) const GONE: [u8; 4] = *b"DGON";
 
 /// A file with its key.
 pub type Keyed = (String, ObjectFile);
@@ -54,7 +52,7 @@ pub fn clear(txn: &mut dyn Transaction, set: InodeId, object: &str) {
 
 /// Forgets all files of a data set.
 pub fn clear_all(txn: &mut dyn Transaction, set: InodeId) {
-    for prefix in [PREFIX, DIRECTORY, USED, GONE] {
+    for prefix in [PREFIX, DIRECTORY, USED] {
         txn.clear_range(KeyRange::prefix(&inode_key(prefix, set)));
     }
 }

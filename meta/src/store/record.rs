@@ -135,7 +135,6 @@ pub fn read(key: &[u8], value: &[u8]) -> Result<Record, MetaError> {
         | id_block::PREFIX
         | data_set::USE
         | object::PREFIX
-        | object::GONE
         | object::DIRECTORY
         | object::USED
         | upload::PREFIX

@@ -17,7 +17,7 @@ use types::{
     id::{ChainId, DiskIndex, NodeId, TargetId},
     job::Goal,
     node::NodeStatus,
-    release::{LEVEL, RELEASE},
+    release::{self, RELEASE},
     report::QuotaUse,
     routing::RoutingInfo,
     rpc::mgmtd::{DiskSpace, SpaceReply},
@@ -322,7 +322,8 @@ impl Timers {
         facts.details = self.reports.details(&cluster.routing);
         facts.filesets = self.reports.filesets(now);
         facts.unreachable = self.reports.unreachable(now, &cluster.routing);
-        let is_upgrading = cluster.level < LEVEL || facts.other_releases(cluster).next().is_some();
+        let is_upgrading =
+            cluster.level < release::level() || facts.other_releases(cluster).next().is_some();
         facts.upgrading = self
             .upgrading
             .update(now, is_upgrading.then_some(()).into_iter())

@@ -136,7 +136,6 @@ impl Manager {
         asked: Asked,
         deadline: Instant,
     ) -> Result<Acted, Status> {
-        self.check_level(&action)?;
         self.lead(|_, _, _| ())?;
         tracing::debug!(?action, "action of an operator");
         let command = Command::Act { action, asked };

@@ -4,7 +4,7 @@ use common::env::Instant;
 use types::{
     id::{ClientId, NodeId},
     node::NodeStatus,
-    release::{LEVEL, RELEASE},
+    release::{self, RELEASE},
     report::ServerReport,
     rpc::{Rpc, mgmtd::ChangeSetting},
     setting::{Setting, SettingValues},
@@ -82,11 +82,6 @@ impl Manager {
         Ok(settings::list(&cluster, &facts.reports))
     }
 
-    /// The level of the cluster.
-    pub(crate) fn level(&self) -> Result<u16, Status> {
-        self.lead(|_, cluster, _| cluster.level)
-    }
-
     /// Raises the level of the cluster, if all servers know it.
     pub(crate) async fn finish_upgrade(
         &self,
@@ -95,7 +90,8 @@ impl Manager {
         deadline: Instant,
     ) -> Result<(), Status> {
         let (cluster, facts) = self.facts()?;
-        if cluster.level >= LEVEL {
+        let level = release::level();
+        if cluster.level >= level {
             return Ok(());
         }
         let members = self.member.members();
@@ -104,7 +100,7 @@ impl Manager {
             facts
                 .reports
                 .get(id)
-                .is_some_and(|report| report.level >= LEVEL)
+                .is_some_and(|report| report.level >= level)
         };
         let Some(id) = cluster
             .routing
@@ -114,7 +110,7 @@ impl Manager {
             .find(|id| !is_ready(id))
         else {
             return self
-                .act(Action::RaiseLevel(LEVEL), asked, deadline)
+                .act(Action::RaiseLevel(level), asked, deadline)
                 .await
                 .map(drop);
         };
@@ -123,7 +119,7 @@ impl Manager {
                 // A new leader has not got all reports yet, so the caller tries again.
                 Some(NodeStatus::Alive) => Status::new(
                     StatusCode::NotReady,
-                    format!("node {id} has not reported that it runs release {RELEASE}"),
+                    format!("node {id} has not reported level {level} of release {RELEASE}"),
                 ),
                 _ => Status::new(
                     StatusCode::Conflict,
@@ -132,18 +128,4 @@ impl Manager {
             },
         )
     }
-
-    /// Refuses an action that managers of the previous release could not read.
-    pub(super) fn check_level(&self, action: &Action) -> Result<(), Status> {
-        match self.lead(|_, cluster, _| action.level() <= cluster.level)? {
-            true => Ok(()),
-            false => Err(unfinished_upgrade()),
-        }
-    }
-}
-
-pub(super) fn unfinished_upgrade() -> Status {
-    let message =
-        "this is not possible until the upgrade is finished; see `penstock admin upgrade --help`";
-    Status::new(StatusCode::Conflict, message)
 }

@@ -17,7 +17,7 @@ use types::{
             AddManager, AddPrincipal, AddStandingInvitation, AddTarget, AnnounceKey, AppendTable,
             ChangeJobs, ChangeSetting, ClaimNode, CreateChains, CreateGroups, EndClientSession,
             EnlistManager, EnlistManagerRequest, ExtendClientSession, FinishUpgrade, FollowRouting,
-            ForceLastServing, GetLevel, GetManagers, GetOverview, GetSpace, GetTop, Heartbeat,
+            ForceLastServing, GetManagers, GetOverview, GetSpace, GetTop, Heartbeat,
             HeartbeatReply, Join, ListClientSessions, ListClients, ListDetails, ListEvents,
             ListKeyless, ListLeftovers, ListLosses, ListSettings, ManagersReply, PlanRebalance,
             RecordNamespace, RecordStoredNamespace, RecoverAdmin, RemoveManager, RemovePrincipal,
@@ -193,9 +193,8 @@ fn report_routes(manager: &Arc<Manager>) -> Router {
 fn observer_routes(manager: &Arc<Manager>) -> Router {
     let with = || manager.clone();
     let (servers, details, usages, clients) = (with(), with(), with(), with());
-    let (tops, events, leftovers, levels, filesets) = (with(), with(), with(), with(), with());
+    let (tops, events, leftovers, filesets) = (with(), with(), with(), with());
     Router::new()
-        .on::<GetLevel, _, _>(move |(), _| std::future::ready(levels.level()))
         .on::<SendDetails, _, _>(move |(node, kind, details), incoming| {
             let allowed = check_node(incoming.identified.as_deref(), node, kind);
             std::future::ready(allowed.and_then(|()| servers.take_details(node, kind, details)))

@@ -47,7 +47,6 @@ fn carry_out(cluster: &mut Cluster, command: &Command) -> Outcome {
         Command::Observe(observation) => Ok(observe(cluster, observation, next)),
         Command::ForgetManager(node) => forget_manager(cluster, *node, next),
         Command::TakeVersion => Ok(true),
-        Command::NameCluster(id) => name_cluster(cluster, *id, 0),
         Command::Found { id, level } => name_cluster(cluster, *id, *level),
         Command::RecordNamespace(id) => record_namespace(cluster, *id),
         Command::RecordStoredNamespace(request) => record_stored(cluster, request),
@@ -201,7 +200,7 @@ fn replace_chain(cluster: &mut Cluster, new: &Chain) -> bool {
     let Some(old) = cluster.routing.chains.get(&new.id) else {
         return false;
     };
-    // An entry that was read from the log has no extensions, and must have the same effect.
+    // A decision is only about the targets of the chain.
     let new = Chain {
         extensions: old.extensions.clone(),
         ..new.clone()
@@ -497,10 +496,17 @@ mod tests {
         let mut cluster = Cluster::default();
         let (own, other) = (ClusterId(5), ClusterId(6));
         for _ in 0..2 {
-            let named = run(&mut cluster, &Command::NameCluster(own));
+            let named = run(&mut cluster, &Command::Found { id: own, level: 1 });
             assert_eq!(named, Outcome::Done(RoutingVersion(1)));
         }
-        let refused = run(&mut cluster, &Command::NameCluster(other)).accepted();
+        let refused = run(
+            &mut cluster,
+            &Command::Found {
+                id: other,
+                level: 1,
+            },
+        )
+        .accepted();
         assert_eq!(refused.unwrap_err().code, StatusCode::Conflict);
         assert_eq!(cluster.routing.cluster, Some(own));
     }

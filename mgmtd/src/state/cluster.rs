@@ -12,10 +12,9 @@ use serde::{Deserialize, Serialize};
 use types::{
     chain::{Chain, ChainTable, ChainTarget},
     code::Code,
-    codec::{self, DecodeError, Versioned},
+    codec::Versioned,
     id::{ChainId, ChainTableId, DiskId, NodeId, TargetId},
     node::{Node, NodeKind, NodeStatus},
-    older,
     routing::RoutingInfo,
     rpc::{mgmtd::StepDown, operator::Loss},
     setting::SettingKey,
@@ -60,7 +59,7 @@ pub(crate) struct Cluster {
     pub(crate) access: Access,
     /// The jobs that move replicas.
     pub(crate) jobs: Jobs,
-    /// What may be written to the log (see `release::LEVEL`).
+    /// What may be written to the log (see `release::level`).
     pub(crate) level: u16,
     /// The settings of servers, as TOML.
     pub(crate) settings: BTreeMap<SettingKey, String>,
@@ -73,29 +72,6 @@ pub(crate) const NEVER_SERVED: ChainVersion = ChainVersion(0);
 
 impl Versioned for Cluster {
     const VERSION: u16 = 11;
-
-    fn from_older(version: u16, body: &[u8]) -> Option<Result<Self, DecodeError>> {
-        // Version 4 ends before `access`, version 5 after its first three fields, version 6 before its last one, version 7 before `level`,
-        // and version 8 before `lineage`. Default values are encoded as zeros. Up to version 9, the map has no extensions, and up
-        // to version 10 no files of the namespace.
-        let empty = codec::encode_body(&(Access::default(), Jobs::default(), [0_u8; 3]));
-        let missing = match version {
-            4 => &empty[..],
-            5 => &empty[3..],
-            6 => &empty[7..],
-            7 => &empty[empty.len() - 3..],
-            8 => &empty[empty.len() - 1..],
-            9 => &[],
-            10 => {
-                return Some(
-                    older::with_stored_namespace(body).and_then(|body| codec::decode_body(&body)),
-                );
-            }
-            _ => return None,
-        };
-        let body = older::with_new_map(&[body, missing].concat());
-        Some(body.and_then(|body| codec::decode_body(&body)))
-    }
 }
 
 impl Default for Cluster {
@@ -410,7 +386,10 @@ pub(crate) fn id_conflict(routing: &RoutingInfo, new: NodeId, kind: NodeKind) ->
 
 #[cfg(test)]
 mod tests {
-    use types::id::{ClientId, DiskIndex, RequestId};
+    use types::{
+        codec,
+        id::{ClientId, DiskIndex, RequestId},
+    };
 
     use super::*;
     use crate::state::{
@@ -454,21 +433,6 @@ mod tests {
         assert_eq!(codec::decode::<Cluster>(&bytes).unwrap(), cluster);
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         let pinned = "0b00030000010707000103613a310101720100010101070201010901010101010100010100010301030101010002020107030104050101010101010100000000000000000000000000000000000000000002010002ae88fabb0a";
-        let previous = "0a00030000010707000103613a3101017201000101010702010109010101010101000101000103010301010102020107030104050101010101010100000000000000000000000000000000000000000002010002ae88fabb0a";
         assert_eq!(hex, pinned);
-        let older = "0900030000010707000103613a310101720101010107020101090101010101010001010103010301010102020107030104050101010101010100000000000000000000000000000000000000000002010002ae88fabb0a";
-        let [previous, bytes] = [previous, older].map(|hex| {
-            let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
-            (0..hex.len()).step_by(2).map(byte).collect::<Vec<u8>>()
-        });
-        assert_eq!(codec::decode::<Cluster>(&previous).unwrap(), cluster);
-        assert_eq!(codec::decode::<Cluster>(&bytes).unwrap(), cluster);
-        // Versions before 9 lack fields at the end.
-        let lineage = codec::encode_body(&std::mem::take(&mut cluster.lineage));
-        let body = &bytes[2..bytes.len() - lineage.len()];
-        for (version, missing) in [(4, 18), (5, 15), (6, 11), (7, 2), (8, 0)] {
-            let older = [&[version, 0], &body[..body.len() - missing]].concat();
-            assert_eq!(codec::decode::<Cluster>(&older).unwrap(), cluster);
-        }
     }
 }

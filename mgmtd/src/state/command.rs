@@ -53,8 +53,6 @@ pub(crate) enum Command {
     ForgetManager(NodeId),
     /// Raises the version of the state. The caller uses it as a unique number.
     TakeVersion,
-    /// Sets the id of the cluster. This is the first command of the logs that builds before 0.2.0 have begun.
-    NameCluster(ClusterId),
     /// Records the namespace that a metadata server has created.
     RecordNamespace(NamespaceId),
     /// Sets the first list of those who may connect.
@@ -225,19 +223,6 @@ pub(crate) enum Action {
     },
 }
 
-impl Action {
-    /// The level that the cluster needs before this may be put into the log, even if it is then refused (protocol OP21).
-    pub(crate) fn level(&self) -> u16 {
-        match self {
-            Self::StartJob(goal) => goal.level(),
-            Self::Configure(..) => 1,
-            Self::Enter { .. } => 2,
-            Self::Admit { principal, .. } if principal.is_standing_invitation() => 2,
-            _ => 0,
-        }
-    }
-}
-
 /// The result of an action that was carried out.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Acted {
@@ -275,7 +260,6 @@ pub(crate) struct Observation {
     /// Targets that their nodes have opened for the first time, or on another disk than before.
     pub(crate) opened: Vec<(TargetId, DiskId)>,
     /// The new chains. Each is one version ahead of the chain that it replaces, whose extensions it gets.
-    #[serde(with = "types::older::plain_chains")]
     pub(crate) chains: Vec<Chain>,
 }
 

@@ -11,7 +11,7 @@ use types::{
     chain::Chain,
     id::{NodeId, TargetId},
     node::{NodeKind, NodeStatus},
-    release::LEVEL,
+    release,
     routing::RoutingInfo,
     rpc::access::PrincipalList,
     target::PublicState,
@@ -82,7 +82,7 @@ pub(crate) fn rebuild(
     cluster.next_target += TARGETS_SKIPPED;
     cluster.answered.clear();
     replace_managers(&mut cluster, manager, keys);
-    let present: BTreeSet<NodeId> = files.iter().filter_map(|it| it.node).collect();
+    let present: BTreeSet<NodeId> = files.iter().map(|it| it.node).collect();
     let (mut missing, mut uncertain) = (BTreeSet::new(), 0);
     for chain in newest.chains.values() {
         let lacking = stop_chain(&mut cluster, chain.clone(), &present);
@@ -142,7 +142,7 @@ fn from_map(map: &RoutingInfo, old: Option<&Cluster>) -> Cluster {
             .values()
             .map(|chain| (chain.id, count(chain)))
             .collect(),
-        level: LEVEL,
+        level: release::level(),
         ..Cluster::default()
     };
     if let Some(old) = old {
@@ -286,7 +286,7 @@ mod tests {
             (chain.version.next(), transition::in_order(&chain.targets));
         [(1, old), (2, new.clone()), (3, new)].map(|(node, map)| StoredMap {
             map,
-            node: Some(NodeId(node)),
+            node: NodeId(node),
             ..StoredMap::default()
         })
     }

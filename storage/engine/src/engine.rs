@@ -64,7 +64,7 @@ pub use crate::{slots::Space, state::CheckReport, stored::ChunkKey};
 /// The role that the `VERSION` file of a disk names.
 const ROLE: &str = "disk";
 /// Increases when a release can no longer read the format of earlier releases.
-const FORMAT_VERSION: u32 = 3;
+const FORMAT_VERSION: u32 = 4;
 
 /// Locks the directory of a disk. Creates it when it is missing or empty. Blocks the thread.
 ///

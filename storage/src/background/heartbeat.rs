@@ -223,10 +223,8 @@ impl Heartbeats {
 
     fn failed(&mut self, status: &Status, sent: Instant) {
         let node = &*self.node;
-        // A new leader does not know the other targets, and a manager of an older release does not know the tag.
-        if matches!(status.code, StatusCode::Conflict | StatusCode::Unsupported)
-            && self.answered.take().is_some()
-        {
+        // A new leader does not know the other targets.
+        if status.code == StatusCode::Conflict && self.answered.take().is_some() {
             self.quiet_until = None;
             return node.report_soon();
         }

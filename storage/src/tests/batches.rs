@@ -53,49 +53,44 @@ async fn of_appends_at_one_place_one_wins_also_when_it_is_repeated() {
     }
 }
 
-/// BA7. The second successor is one of an earlier release, except that it has made the changes that it refuses.
+/// BA7.
 #[tokio::test]
 async fn small_updates_are_forwarded_together() {
-    for is_old in [false, true] {
-        let (cluster, end) = (Cluster::start(2).await, Shutdown::new());
-        let relay = Relay::new(cluster.endpoint().clone(), "mem://node-2");
-        drop(
-            cluster
-                .endpoint()
-                .serve("mem://relay", relay.clone(), end.signal())
-                .await
-                .unwrap(),
-        );
-        cluster.set_address(2, "mem://relay");
-        cluster.set_chain(&[(1, Serving), (2, Serving)]);
-        for id in [1, 2] {
-            cluster.wait_chain(id).await;
-        }
-        let counts = Arc::new(Mutex::new((0, 0)));
-        let counted = counts.clone();
-        relay.set(Some(Arc::new(move |method, body| {
-            let is_batch = method == Method::of::<ForwardAll>();
-            counted.lock().0 += u32::from(is_batch);
-            counted.lock().1 += u32::from(method == Method::of::<ForwardUpdate>());
-            match is_batch && is_old {
-                true => Err(Status::new(StatusCode::Unsupported, "no such method")),
-                false => Ok(body),
-            }
-        })));
-        let update = |index: u16| {
-            (
-                cluster.write_item(chunk(index.into()), 0, b"good", tag(index, 1)),
-                b"good".as_slice(),
-            )
-        };
-        let updates: Vec<_> = (0..8).map(update).collect();
-        assert_eq!(
-            outcomes(&cluster.update_many(1, &updates, SOON).await.unwrap()),
-            [Ok(1); 8]
-        );
-        assert_eq!(*counts.lock(), (1, if is_old { 8 } else { 0 }));
-        assert_eq!(content(&cluster, 2, 7).await, b"good");
+    let (cluster, end) = (Cluster::start(2).await, Shutdown::new());
+    let relay = Relay::new(cluster.endpoint().clone(), "mem://node-2");
+    drop(
+        cluster
+            .endpoint()
+            .serve("mem://relay", relay.clone(), end.signal())
+            .await
+            .unwrap(),
+    );
+    cluster.set_address(2, "mem://relay");
+    cluster.set_chain(&[(1, Serving), (2, Serving)]);
+    for id in [1, 2] {
+        cluster.wait_chain(id).await;
     }
+    let counts = Arc::new(Mutex::new((0, 0)));
+    let counted = counts.clone();
+    relay.set(Some(Arc::new(move |method, body| {
+        let is_batch = method == Method::of::<ForwardAll>();
+        counted.lock().0 += u32::from(is_batch);
+        counted.lock().1 += u32::from(method == Method::of::<ForwardUpdate>());
+        Ok(body)
+    })));
+    let update = |index: u16| {
+        (
+            cluster.write_item(chunk(index.into()), 0, b"good", tag(index, 1)),
+            b"good".as_slice(),
+        )
+    };
+    let updates: Vec<_> = (0..8).map(update).collect();
+    assert_eq!(
+        outcomes(&cluster.update_many(1, &updates, SOON).await.unwrap()),
+        [Ok(1); 8]
+    );
+    assert_eq!(*counts.lock(), (1, 0));
+    assert_eq!(content(&cluster, 2, 7).await, b"good");
 }
 
 #[tokio::test]

@@ -66,7 +66,7 @@ messages! {
     meta::SetQuota, meta::SetCache, meta::Recount, meta::ListLimits, meta::GetQuota, meta::Reserve, meta::NoteUses,
     meta::Unreserve, meta::Answer, meta::GetLimits,
     meta::ProvideTree, meta::FindInnerTree, meta::RaiseLimits, meta::RemoveInnerTree,
-    meta::Thaw, meta::ShareLayers, meta::GetLayerCapability, meta::IsLayerUsed, storage::SealLayers, manager::GetLevel,
+    meta::Thaw, meta::ShareLayers, meta::GetLayerCapability, meta::IsLayerUsed, storage::SealLayers,
     manager::SendFilesets, manager::ClaimNode,
     meta::SetFileset, meta::GetFileset, meta::RemoveFileset, meta::ListFilesets, meta::CreateSnapshot, meta::RemoveSnapshot,
     meta::ListSnapshots, meta::DiffSnapshots, meta::BeginClone, meta::ContinueClone, meta::ProvideClone,

@@ -33,18 +33,31 @@ fn refused(role: &str, config: &str) -> Ended {
     )
 }
 
+/// An archive with the names, bytes, modes and times of all that is in a directory.
+fn archive(dir: &Path) -> Vec<u8> {
+    let mut tar = Command::new("tar");
+    tar.args(["--create", "--sort=name", "."]).current_dir(dir);
+    let output = tar.output().expect("tar starts");
+    assert!(output.status.success(), "{output:?}");
+    output.stdout
+}
+
 #[test]
-fn a_data_directory_of_another_version_is_refused() {
-    for role in ["mgmtd", "meta", "storage"] {
-        let dir = tempfile::tempdir_in(binary::scratch()).expect("a directory can be made");
-        fs::create_dir(dir.path().join("data")).expect("a directory can be made");
-        fs::write(
-            dir.path().join("data/VERSION"),
-            format!("penstock {role} 999\n"),
-        )
-        .expect("a file can be written");
-        let ended = refused(role, &config(dir.path(), role));
-        ended.expect_error(1, &[&format!("`penstock {role} 999`"), "use the release"]);
+fn a_data_directory_of_another_version_is_refused_and_not_changed() {
+    for (role, older) in [("mgmtd", 3), ("meta", 7), ("storage", 1)] {
+        for format in [older, 999] {
+            let dir = tempfile::tempdir_in(binary::scratch()).expect("a directory can be made");
+            let data = dir.path().join("data");
+            let version = format!("penstock {role} {format}");
+            fs::create_dir(&data).expect("a directory can be made");
+            for (name, text) in [("VERSION", version.as_str()), ("LOCK", "0")] {
+                fs::write(data.join(name), format!("{text}\n")).expect("a file can be written");
+            }
+            let before = archive(&data);
+            let ended = refused(role, &config(dir.path(), role));
+            ended.expect_error(1, &[&format!("`{version}`"), "use the release"]);
+            assert!(archive(&data) == before, "`{version}` was changed");
+        }
     }
 }
 

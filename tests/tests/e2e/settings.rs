@@ -22,7 +22,7 @@ fn settings_apply_at_once_or_after_a_restart() {
     for (words, reason) in [
         ("storage.resync_percnt 30", "did you mean `resync_percent`"),
         ("storage.resync_percent 101", "from 1 to 100"),
-        ("storage.sync on_fsync", "this setting was removed"),
+        ("storage.sync on_fsync", "unknown key `sync`"),
         ("storage.listen here", "only be set in the file"),
         ("mgmtd.lease_ms 1", "only be set in the file"),
         ("meta.log storage=loud", "not a log filter"),
@@ -127,8 +127,7 @@ fn synced_data_survives_a_kill_with_each_device_and_a_stored_on_fsync() {
     let cluster = Cluster::up(&["--storage", "2", "--replicas", "1", "--chains", "2"]);
     cluster.kill_all();
     cluster.configure("storage-1", "device", "\"direct\"");
-    cluster.configure("storage-1", "sync", "\"always\"");
-    // As an earlier release has stored it for the managers.
+    // A stored setting that this program does not know has no effect.
     let stored = cluster.dir().join("storage-2/data/SETTINGS");
     fs::write(stored, "sync = '\"on_fsync\"'\n").expect("a file can be written");
     cluster.dev_up(&[]).expect_ok("dev up");
@@ -141,5 +140,5 @@ fn synced_data_survives_a_kill_with_each_device_and_a_stored_on_fsync() {
     cluster.configure("storage-1", "sync", "\"on_fsync\"");
     cluster
         .dev(&["start", "storage-1"])
-        .expect_error(1, &["this setting was removed"]);
+        .expect_error(1, &["unknown key `sync`"]);
 }

@@ -70,8 +70,6 @@ struct LocksRecord {
     handles: Vec<HandleId>,
     held: Held,
     is_stored: bool,
-    /// Older builds neither write nor read it, so it has to be the last field.
-    #[serde(deserialize_with = "unanswered::or_none")]
     unanswered: Vec<FileLock>,
 }
 
@@ -537,18 +535,5 @@ mod tests {
         assert_eq!(locks.all(file), [(second, wanted)]);
         locks.released(second, 0, 9);
         assert_eq!(take(third), LocalLock::Done);
-    }
-
-    /// Checks protocol HD4.
-    #[test]
-    fn the_locks_of_an_older_build_are_taken_over() {
-        let (holder, mut held) = ((InodeId(5), LockOwner(1)), Held::default());
-        held.locks.lock(lock(0, 9));
-        let handover = Handover::create().unwrap();
-        let _kept = handover.keep(Kind::Locks, &(holder, vec![HandleId(1)], held, true));
-        assert_eq!(
-            after_a_kill(&handover).all(holder.0),
-            [(holder, lock(0, 9))]
-        );
     }
 }

@@ -115,11 +115,11 @@ fn a_gap_at_the_end_of_an_older_journal_is_found() {
 }
 
 #[test]
-fn a_store_of_an_earlier_build_opens_and_is_checked_from_then_on() {
+fn a_store_without_its_synced_version_opens_and_is_checked_from_then_on() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path()).unwrap();
     store.tree.insert("without a version", "").unwrap();
-    store.tree.insert(VERSION_KEY, 1_u64.to_le_bytes()).unwrap();
+    store.write(1);
     drop(store);
     fs::remove_file(dir.path().join(SYNCED_FILE)).unwrap();
     Store::open(dir.path()).unwrap().write(2);

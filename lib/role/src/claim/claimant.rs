@@ -58,7 +58,6 @@ impl Claimant {
                 self.has_served = true;
                 return ClaimStep::Serve;
             }
-            ClaimReply::Replaced => return ClaimStep::End,
             ClaimReply::Taken { holder, heard } => (holder, heard),
         };
         let is_replaced = holder.is_some_and(|holder| match self.since {

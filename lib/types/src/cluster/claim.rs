@@ -41,7 +41,7 @@ pub struct Claim {
 pub enum ClaimReply {
     /// The caller is the holder, since this version of the map.
     Granted(RoutingVersion),
-    /// The node is not in the map yet, or an upgrade is not finished. The caller may serve, and asks again later.
+    /// The node is not in the map yet. The caller may serve, and asks again later.
     Postponed,
     /// The claim has not named the present holder, or another process may still serve.
     Taken {
@@ -50,6 +50,4 @@ pub enum ClaimReply {
         /// The last heartbeat of the node that this leader has accepted, unless it was of the caller.
         heard: Option<HeartbeatNumber>,
     },
-    /// An upgrade is not finished, and this leader has accepted a later process.
-    Replaced,
 }

@@ -97,11 +97,6 @@ impl Goal {
             Self::Heal | Self::Rebalance | Self::Relieve | Self::Replicas { .. } => None,
         }
     }
-
-    /// The level that a cluster needs for it (see `release::LEVEL`).
-    pub fn level(self) -> u16 {
-        u16::from(matches!(self, Self::Relieve | Self::Replicas { .. }))
-    }
 }
 
 impl fmt::Display for Goal {

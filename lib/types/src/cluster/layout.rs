@@ -8,8 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     chunk::ChunkId,
-    codec,
-    codec::{DecodeError, Versioned},
+    codec::Versioned,
     extension::Extensions,
     id::{ChainTableId, InodeId},
     version::ChainTableVersion,
@@ -46,30 +45,6 @@ pub struct Layout {
 
 impl Versioned for Layout {
     const VERSION: u16 = 2;
-
-    fn from_older(version: u16, body: &[u8]) -> Option<Result<Self, DecodeError>> {
-        (version == 1).then(|| codec::decode_body::<OlderLayout>(body).map(Self::from))
-    }
-}
-
-/// Version 1 of a layout.
-#[derive(Deserialize)]
-pub(crate) struct OlderLayout(ChainTableId, ChainTableVersion, u32, u32, u32, u64);
-
-impl From<OlderLayout> for Layout {
-    fn from(
-        OlderLayout(table, table_version, chunk_size, stripe_size, base, seed): OlderLayout,
-    ) -> Self {
-        Self {
-            table,
-            table_version,
-            chunk_size,
-            stripe_size,
-            base,
-            seed,
-            extensions: Extensions::NONE,
-        }
-    }
 }
 
 /// The part of a byte range of a file that is in one chunk.

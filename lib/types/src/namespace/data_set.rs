@@ -1,12 +1,10 @@
 //! Data sets: directories whose files are the objects of a bucket (protocol DS1 to DS27). Only the processes of the role
 //! `mover` know buckets. All others see files whose chunks may not be here yet.
 
-mod older;
-
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    codec::{DecodeError, Versioned},
+    codec::Versioned,
     id::{ChainTableId, InodeId},
 };
 
@@ -199,16 +197,12 @@ pub struct DataSet {
     pub failure: Option<String>,
     /// Why fetches for programs have failed last, and when, in seconds since 1970. `None` if they have succeeded since.
     pub fetch_failure: Option<(String, u64)>,
-    /// The sum of the hashes of the keys, lengths and entity tags of all files. `None` if an earlier build has added the data set.
-    pub fingerprint: Option<u64>,
+    /// The sum of the hashes of the keys, lengths and entity tags of all files.
+    pub fingerprint: u64,
 }
 
 impl Versioned for DataSet {
     const VERSION: u16 = 2;
-
-    fn from_older(version: u16, body: &[u8]) -> Option<Result<Self, DecodeError>> {
-        (version == 1).then(|| older::decode(body))
-    }
 }
 
 /// A failure of fetches is shown for this many seconds, unless they fail again.

@@ -1,14 +1,12 @@
 //! Inodes: the attributes of files, directories, symlinks and special files. Their names are stored in directory
 //! entries.
 
-mod older;
-
 use serde::{Deserialize, Serialize};
 
 use super::acl::Acls;
 use crate::{
     cluster::layout::Layout,
-    codec::{DecodeError, Versioned},
+    codec::Versioned,
     extension::{Extensions, Tag, TooNew},
     id::{ClientId, InodeId},
     layer::Stack,
@@ -295,10 +293,6 @@ pub struct Inode {
 
 impl Versioned for Inode {
     const VERSION: u16 = 8;
-
-    fn from_older(version: u16, body: &[u8]) -> Option<Result<Self, DecodeError>> {
-        older::inode(version, body)
-    }
 }
 
 impl Inode {

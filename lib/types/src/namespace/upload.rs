@@ -3,11 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::inode::{Inode, InodeData, WrittenBy};
-use crate::{
-    codec::{self, DecodeError, Versioned},
-    id::InodeId,
-    version::TruncateVersion,
-};
+use crate::{codec::Versioned, id::InodeId, version::TruncateVersion};
 
 /// The most problems that are described.
 pub const PROBLEMS_MAX: usize = 20;
@@ -96,16 +92,6 @@ impl UploadedFile {
 
 impl Versioned for UploadedFile {
     const VERSION: u16 = 3;
-
-    fn from_older(version: u16, body: &[u8]) -> Option<Result<Self, DecodeError>> {
-        // Default values are encoded as zeros.
-        let added: &[u8] = match version {
-            1 => &[0; 3],
-            2 => &[0; 2],
-            _ => return None,
-        };
-        Some(codec::decode_body(&[body, added].concat()))
-    }
 }
 
 /// A directory whose finished files appear in a bucket.
@@ -145,11 +131,6 @@ pub struct Upload {
 
 impl Versioned for Upload {
     const VERSION: u16 = 2;
-
-    fn from_older(version: u16, body: &[u8]) -> Option<Result<Self, DecodeError>> {
-        // Default values are encoded as zeros.
-        (version == 1).then(|| codec::decode_body(&[body, &[0; 6]].concat()))
-    }
 }
 
 /// An upload is behind when finished files have been waiting without a break for this many seconds.

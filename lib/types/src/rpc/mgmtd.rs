@@ -124,8 +124,6 @@ methods! { Mgmtd:
     ListSettings = 42, "mgmtd.list_settings", () => Vec<Setting>, by VIEWERS;
     /// Raises the level of the cluster to that of this release. Servers cannot go back to an older release afterwards.
     FinishUpgrade = 43, "mgmtd.finish_upgrade", () => (), by ADMINS;
-    /// The level of the cluster (see `release::LEVEL`).
-    GetLevel = 55, "mgmtd.get_level", () => u16, by META;
     /// Names the servers that a client cannot reach although they are alive.
     ReportUnreachable = 44, "mgmtd.report_unreachable", (ClientId, Vec<NodeId>) => (), by CLIENTS;
     /// Like `WatchRouting`, for a storage node. It is refused if the managers' map does not descend from the one that the node has (protocol RM2).

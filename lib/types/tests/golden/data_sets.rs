@@ -2,11 +2,6 @@
 
 use super::*;
 
-#[track_caller]
-fn still_read<T: Versioned + PartialEq + std::fmt::Debug>(value: &T, golden: &str) {
-    assert_eq!(&decode::<T>(&unhex(golden)).unwrap(), value);
-}
-
 fn options() -> DataSetOptions {
     DataSetOptions {
         uid: 5,
@@ -45,7 +40,7 @@ fn listing() -> Listing {
 
 #[test]
 fn data_sets() {
-    let old = DataSet {
+    let set = DataSet {
         directory: InodeId(300),
         parent: InodeId(1),
         path: "/d".to_owned(),
@@ -56,23 +51,14 @@ fn data_sets() {
         files: 7,
         bytes: 8,
         listing: listing(),
-        eviction: None,
+        eviction: Some(eviction()),
         failure: Some("no".to_owned()),
-        fetch_failure: None,
-        fingerprint: None,
+        fetch_failure: Some(("f".to_owned(), 4)),
+        fingerprint: 5,
     };
-    still_read(
-        &old,
-        "0100ac0201022f640773333a2f2f6c2f0506a40380808002010201ac020001020100010708016b090a0b0c0d0101012f00010102612f03612f6201ac020403ac0201026e6f",
-    );
     persisted(
-        &DataSet {
-            eviction: Some(eviction()),
-            fetch_failure: Some(("f".to_owned(), 4)),
-            fingerprint: Some(5),
-            ..old
-        },
-        "0200ac0201022f640773333a2f2f6c2f0506a40380808002010201ac020001100001010708090a0b0c0d0101012f000102612f03612f6203ac0201026e6f010166040105",
+        &set,
+        "0200ac0201022f640773333a2f2f6c2f0506a40380808002010201ac020001100001010708090a0b0c0d0101012f000102612f03612f6203ac0201026e6f0101660405",
     );
     persisted(
         &ObjectFile {
@@ -207,20 +193,12 @@ fn uploads() {
         problems: vec![("k".to_owned(), "r".to_owned())],
         failure: None,
         ends: true,
-        ..Upload::default()
-    };
-    still_read(
-        &upload,
-        "0100ac02022f640773333a2f2f6c2f01020301016b01720001",
-    );
-    let upload = Upload {
         is_data_set: true,
         left_out: 4,
         left_out_keys: vec!["l".to_owned()],
         complete: Some(("c".to_owned(), 5)),
         busy_since_s: Some(6),
         is_overtaken: true,
-        ..upload
     };
     persisted(
         &upload,
@@ -230,14 +208,6 @@ fn uploads() {
 
 #[test]
 fn uploaded_files() {
-    still_read(
-        &uploaded(),
-        "010001ac020105010000000165010169ac02010501000000",
-    );
-    still_read(
-        &uploaded(),
-        "020001ac020105010000000165010169ac0201050100000000",
-    );
     persisted(
         &uploaded(),
         "030001ac020105010000000165010169ac02010501000000000000",

@@ -63,12 +63,6 @@ fn routing() {
         &map,
         "0901ac020105010101000103683a31000000010b0b010001010101010102020b000c04020c0b000101010101010100",
     );
-    // Managers and storage nodes have stored maps without extensions, at the start of a record.
-    let older = unhex(
-        "0901ac020105010101000103683a310000010b0b010001010101010102020b000c04020c0b0101010101010107",
-    );
-    let converted = types::older::with_new_map(&older).unwrap();
-    assert_eq!(decode_body(&converted), Ok((map, 7_u8)));
 }
 
 #[test]

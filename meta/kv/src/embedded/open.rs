@@ -36,7 +36,7 @@ use crate::transaction::CommitVersion;
 /// The role in the `VERSION` file.
 const ROLE: &str = "kv";
 /// Increased when a release can no longer read the format of an earlier one.
-const FORMAT_VERSION: u32 = 1;
+const FORMAT_VERSION: u32 = 2;
 const ENGINE_DIR: &str = "engine";
 const NEW_ENGINE_DIR: &str = "engine.new";
 

@@ -109,7 +109,7 @@ impl Trees {
         Ok(())
     }
 
-    /// Moves records to the tree for short-lived ones that an earlier release, or one with fewer ranges, has written to
+    /// Moves records to the tree for short-lived ones that a process with fewer ranges has written to
     /// the other tree.
     fn move_records(&self, database: &Database) -> Result<(), fjall::Error> {
         for range in &self.short_lived_ranges {

@@ -51,7 +51,7 @@ impl Operation for AddDataSet {
             eviction: None,
             failure: None,
             fetch_failure: None,
-            fingerprint: Some(0),
+            fingerprint: 0,
         };
         resolve::check_name(set.name().as_bytes())?;
         let above = resolve::directory(txn, ctx.identity(), parent, ReadMode::Serializable).await?;

@@ -379,9 +379,7 @@ impl<'a> Import<'a> {
         let set = &mut self.set;
         set.files += 1;
         set.bytes = set.bytes.saturating_add(*length);
-        set.fingerprint = set
-            .fingerprint
-            .map(|sum| sum.wrapping_add(hash(key, &file)));
+        set.fingerprint = set.fingerprint.wrapping_add(hash(key, &file));
     }
 
     fn new_inode(&mut self, data: InodeData, mode: u32) -> Result<Inode, MetaError> {
@@ -446,7 +444,7 @@ fn hash(key: &str, file: &ObjectFile) -> u64 {
 fn uncount(set: &mut DataSet, key: &str, file: &ObjectFile) {
     set.files = set.files.saturating_sub(1);
     set.bytes = set.bytes.saturating_sub(file.length);
-    set.fingerprint = set.fingerprint.map(|sum| sum.wrapping_sub(hash(key, file)));
+    set.fingerprint = set.fingerprint.wrapping_sub(hash(key, file));
 }
 
 /// The last name in a key.

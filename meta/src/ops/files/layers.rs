@@ -65,7 +65,6 @@ impl Operation for Thaw {
         let mut stack = file.stack();
         stack.lacks_seal &= !ctx.env.makes_mistake(Mistake::NoLateSeal);
         if stack.lacks_seal || stack.top.is_some() && stack.top == request.sealed {
-            ctx.require_layers()?;
             return Err(MetaError::Needs(Need::Freeze(file.id)));
         }
         if stack.top.is_none() {
@@ -118,10 +117,7 @@ impl Operation for ShareLayers {
             .offset
             .saturating_add(request.length)
             .min(source.length());
-        if end <= request.offset
-            || !can_share(txn, ctx, &source, &file, request.offset).await?
-            || !ctx.has_layers()?
-        {
+        if end <= request.offset || !can_share(txn, ctx, &source, &file, request.offset).await? {
             return Ok(None);
         }
         // The holes of a part are not known.

@@ -60,7 +60,6 @@ impl Operation for BeginClone {
         request: &At<CloneRequest>,
     ) -> Result<CloneProgress, MetaError> {
         let (parent, request, who) = (request.directory, &request.what, ctx.identity());
-        ctx.require_layers()?;
         if request.owner.is_some() && who.uid != 0 {
             return Err(MetaError::NotPermitted {
                 reason: "only root can give a clone to another user",
@@ -400,7 +399,6 @@ impl Operation for ProvideClone {
         {
             return ProvideTree::run(txn, ctx, tree).await;
         }
-        ctx.require_layers()?;
         if tree.limits.cache_bytes.is_some() {
             return Err(MetaError::InvalidArgument {
                 reason: "a cache cannot be a clone",

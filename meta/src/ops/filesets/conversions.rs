@@ -8,7 +8,6 @@ use types::{
     fileset::{Conversion, Converted, Destination, FilesetId},
     id::InodeId,
     inode::{FileKind, Inode},
-    release::CODES_LEVEL,
     rpc::meta::{At, GetConversion, SetConversion},
 };
 
@@ -54,9 +53,6 @@ impl Operation for SetConversion {
                 reason: "only root can choose the table of a fileset",
             });
         }
-        ctx.has_level(CODES_LEVEL)?
-            .then_some(())
-            .ok_or(MetaError::UpgradeUnfinished)?;
         let id = fileset::of_top(&top)?.ok_or(snapshots::NO_FILESET)?;
         fileset::load(txn, id).await?.ok_or(snapshots::NO_FILESET)?;
         let refused = |reason| Err(MetaError::InvalidArgument { reason });

@@ -102,7 +102,6 @@ pub(crate) async fn begin(
     if fileset::of_top(top)?.is_some() {
         return Ok(());
     }
-    ctx.require_layers()?;
     if membership::is_left_out(txn, top).await? {
         return Err(MetaError::InvalidArgument {
             reason: "a cache directory or a data set cannot be a fileset",

@@ -72,7 +72,7 @@ impl Operation for ProvideTree {
         if wanted.cache_bytes.is_some() {
             let cache = labelled(wanted.cache_bytes, None);
             set(txn, ctx, LimitKind::Cache, top, cache).await?;
-        } else if ctx.has_layers()? {
+        } else {
             // So its first snapshot needs no walk (protocol KU26).
             let mut top = store::inode::require(txn, top, ReadMode::Serializable).await?;
             membership::begin(txn, ctx, &mut top, FilesetId(ctx.fresh.0), &request.label).await?;

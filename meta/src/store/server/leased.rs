@@ -14,7 +14,7 @@ use crate::{
 
 pub(crate) const PREFIX: [u8; 4] = *b"LEAS";
 
-/// Where a client has its term. Earlier builds stored no value, which is read as the default.
+/// Where a client has its term.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Home {
     /// The server.
@@ -27,13 +27,6 @@ pub struct Home {
 
 impl Versioned for Home {
     const VERSION: u16 = 1;
-}
-
-fn home(key: &[u8], value: &[u8]) -> Result<Home, MetaError> {
-    match value.is_empty() {
-        true => Ok(Home::default()),
-        false => decode(key, value),
-    }
 }
 
 fn key(client: ClientId) -> [u8; 20] {
@@ -70,7 +63,7 @@ pub async fn load(
     let mut homes = Vec::with_capacity(keys.len());
     for key in keys {
         let value = txn.get(&key, mode).await?;
-        homes.push(value.map(|value| home(&key, &value)).transpose()?);
+        homes.push(value.map(|value| decode(&key, &value)).transpose()?);
     }
     Ok(homes)
 }
@@ -80,7 +73,7 @@ pub async fn all(txn: &mut dyn Transaction) -> Result<Vec<(ClientId, Home)>, Met
     let items = kv::read_all(txn, KeyRange::prefix(&PREFIX), ReadMode::Snapshot).await?;
     items
         .iter()
-        .map(|(key, value)| Ok((client(key)?, home(key, value)?)))
+        .map(|(key, value)| Ok((client(key)?, decode(key, value)?)))
         .collect()
 }
 
@@ -91,8 +84,8 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn clients_are_listed_until_they_are_cleared_also_those_of_earlier_builds() {
-        let (kv, [one, other, old]) = (MemKv::new(), [1, 2, 1 << 100].map(ClientId));
+    async fn clients_are_listed_until_they_are_cleared() {
+        let (kv, [one, other]) = (MemKv::new(), [1, 1 << 100].map(ClientId));
         let home = Home {
             process: ProcessId(5),
             moves: 300,
@@ -103,10 +96,6 @@ mod tests {
         store(&mut *txn, one, Some(&home));
         store(&mut *txn, other, Some(&home));
         store(&mut *txn, one, None);
-        txn.set(&key(old), b"");
-        assert_eq!(
-            all(&mut *txn).await,
-            Ok(vec![(other, home), (old, Home::default())])
-        );
+        assert_eq!(all(&mut *txn).await, Ok(vec![(other, home)]));
     }
 }

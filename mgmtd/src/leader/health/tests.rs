@@ -4,7 +4,7 @@ use common::env::WallTime;
 use types::{
     health::Severity,
     job::{Goal, JobChange},
-    release::{LEVEL, RELEASE},
+    release::{self, RELEASE},
     report::{Measurements, ServerReport},
 };
 
@@ -120,7 +120,7 @@ fn reports_of_servers_and_clients_become_checks() {
         node: NodeId(1),
         kind: NodeKind::Storage,
         release: RELEASE.to_owned(),
-        level: LEVEL,
+        level: release::level(),
         settings: Vec::new(),
         measured: Measurements::default(),
     };

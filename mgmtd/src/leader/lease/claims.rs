@@ -12,7 +12,6 @@ use types::{
     extension::Tag,
     id::{BootId, NodeId},
     node::{Node, NodeKind, NodeStatus},
-    release::HOLDERS_LEVEL,
     routing::RoutingInfo,
     rpc::mgmtd::Heartbeat,
     status::{Status, StatusCode},
@@ -30,8 +29,6 @@ const BOOTS_REMEMBERED: usize = 16;
 pub(super) struct Processes {
     /// The last ones, newest first by their first requests. This decides while the map names no holder.
     boots: VecDeque<BootId>,
-    /// The last one whose heartbeat was refused because it was replaced.
-    replaced: Option<BootId>,
     /// The last claim that went into the log, and when.
     proposed: Option<(Claim, Instant)>,
     /// The holder that a claim in the log replaces although it may still run, and until when it is refused.
@@ -87,11 +84,7 @@ impl LeaseTable {
             .is_some_and(|(it, at)| it == *claim && now < at + timeout);
         let (holder, known) = (node.holder(), self.heard.nodes.get(&node.id));
         let is_held = holder.is_some_and(|it| it.boot == claim.boot);
-        if cluster.level < HOLDERS_LEVEL
-            || is_held
-            || is_proposed
-            || holder.map(|it| it.since) != claim.replaces
-        {
+        if is_held || is_proposed || holder.map(|it| it.since) != claim.replaces {
             return None;
         }
         let needs_failure = match holder {
@@ -119,16 +112,6 @@ impl LeaseTable {
     pub(crate) fn claim_reply(&self, claim: &Claim, cluster: &Cluster) -> ClaimReply {
         match claimed_node(claim, cluster).map(Node::holder) {
             None => ClaimReply::Postponed,
-            Some(_) if cluster.level < HOLDERS_LEVEL => {
-                match self
-                    .processes
-                    .get(&claim.node)
-                    .is_some_and(|it| it.replaced == Some(claim.boot))
-                {
-                    true => ClaimReply::Replaced,
-                    false => ClaimReply::Postponed,
-                }
-            }
             Some(Some(holder)) if holder.boot == claim.boot => ClaimReply::Granted(holder.since),
             Some(holder) => ClaimReply::Taken {
                 holder,
@@ -161,7 +144,7 @@ impl LeaseTable {
 
     /// Checks that no other process has the id of the sender, or is getting it.
     pub(super) fn check_holder(
-        &mut self,
+        &self,
         now: Instant,
         heartbeat: &Heartbeat,
         routing: &RoutingInfo,
@@ -173,9 +156,6 @@ impl LeaseTable {
             None if heartbeat.kind == NodeKind::Mgmtd || self.has_just_begun(node) => false,
             None => self.has_successor(node, boot) || has_lost_its_address(heartbeat, routing),
         };
-        if is_replaced {
-            self.processes.entry(node).or_default().replaced = Some(boot);
-        }
         // Its reports could let a target serve, and would then count for the data of the other process.
         let leaving = self.processes.get(&node).and_then(|it| it.leaving);
         let is_leaving = leaving.is_some_and(|(it, until)| it == holder && now < until);

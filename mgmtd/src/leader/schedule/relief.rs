@@ -29,8 +29,7 @@ impl Planner<'_> {
             .take(DISKS_MAX)
             .filter_map(|at| self.largest_movable(*at))
             .collect();
-        let may_start = !jobs.is_paused && Goal::Relieve.level() <= self.cluster.level;
-        if may_start && !leaving.is_empty() && jobs.with_goal(Goal::Relieve).is_none() {
+        if !jobs.is_paused && !leaving.is_empty() && jobs.with_goal(Goal::Relieve).is_none() {
             self.steps.push(Step::Start(Goal::Relieve));
         }
         leaving
@@ -91,17 +90,16 @@ impl Planner<'_> {
 mod tests {
     use crate::leader::schedule::tests::{CAPACITY, CHAIN_BYTES, Model, at};
 
-    /// OP7, OP9 and OP21. The space of a target that has moved is freed only later.
+    /// OP7 and OP9. The space of a target that has moved is freed only later.
     #[test]
     fn a_full_disk_gives_away_as_few_targets_as_necessary() {
-        for (level, others_percent, left) in [(1, 50, 4), (1, 85, 6), (0, 50, 6)] {
+        for (others_percent, left) in [(50, 4), (85, 6)] {
             let mut model = Model::new(4, 1, 0).with_chains(8, 3);
             for node in 2..=4 {
                 model.disk(node, 0).used_bytes = CAPACITY * others_percent / 100;
             }
             model.disk(1, 0).used_bytes = CAPACITY * 90 / 100 + CHAIN_BYTES;
             model.facts.overfull.insert(at(1, 0));
-            model.cluster.level = level;
             model.run();
             assert_eq!(model.targets_on(1), left);
             assert!(model.is_complete() && model.cluster.jobs.active().next().is_none());

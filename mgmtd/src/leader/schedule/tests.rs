@@ -46,10 +46,7 @@ impl Model {
     /// Nodes from 1 on, spread over `racks` racks unless that is 0.
     pub(crate) fn new(nodes: u32, disks: u8, racks: u32) -> Self {
         let mut model = Self {
-            cluster: Cluster {
-                level: types::release::LEVEL,
-                ..Cluster::default()
-            },
+            cluster: Cluster::default(),
             facts: Facts {
                 is_complete: true,
                 ..Facts::default()

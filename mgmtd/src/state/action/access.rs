@@ -400,7 +400,10 @@ mod tests {
         apply(&mut cluster, &other).accepted().unwrap();
         assert_eq!(cluster.access.principals.len(), 3);
         let mut open = Cluster::default();
-        let name = Command::NameCluster(types::id::ClusterId(1));
+        let name = Command::Found {
+            id: types::id::ClusterId(1),
+            level: 1,
+        };
         apply(&mut open, &name).accepted().unwrap();
         assert!(apply(&mut open, &other).accepted().is_err());
         for wrong in [

@@ -4,7 +4,6 @@
 
 use std::sync::Arc;
 
-use serde::{Deserialize, Deserializer};
 use types::lock::{FileLock, OwnedLocks};
 
 /// A request that is under way. If it is dropped, its lock stays unanswered.
@@ -66,9 +65,4 @@ impl Unanswered {
             self.0.extend(left.ranges().iter().copied().map(Arc::new));
         }
     }
-}
-
-/// Reads a list at the end of a record, which may end before it.
-pub(super) fn or_none<'de, D: Deserializer<'de>>(record: D) -> Result<Vec<FileLock>, D::Error> {
-    Ok(Vec::deserialize(record).unwrap_or_default())
 }

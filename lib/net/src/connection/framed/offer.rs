@@ -68,8 +68,7 @@ impl Offer {
         }
     }
 
-    /// Whether connecting without the offer may work after this failure. A server of an earlier release closes the
-    /// connection when it gets an offer.
+    /// Whether connecting without the offer may work after this failure.
     pub(super) fn may_cause(&self, reason: &CloseReason) -> bool {
         match (self, reason) {
             (Self::Nothing, _)

@@ -346,11 +346,18 @@ async fn a_peer_that_stalls_is_closed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn peers_without_a_common_version_get_the_reason() {
+    let (older, newer) = (frame::VERSION_MIN - 1, frame::VERSION_MAX + 1);
+    expect_refusal_of_versions(older, older).await;
+    expect_refusal_of_versions(newer, newer + 2).await;
+}
+
+async fn expect_refusal_of_versions(version_min: u16, version_max: u16) {
+    let versions = format!("{version_min} to {version_max}");
     let fixture = Fixture::new(NetConfig::default());
     let (_server, address) = fixture.serve("127.0.0.1:0").await;
-    let newer = Hello {
-        version_min: 7,
-        version_max: 9,
+    let other = Hello {
+        version_min,
+        version_max,
         lane: Lane::Calls,
         outstanding_max: 8,
         cluster: 0,
@@ -358,10 +365,10 @@ async fn peers_without_a_common_version_get_the_reason() {
         rdma: None,
         ends_encryption: false,
     };
-    // A newer client gets a Goodbye from this server.
+    // Such a client gets a Goodbye from this server.
     let mut stream = TcpStream::connect(&address).await.unwrap();
     stream
-        .write_all(&greeting::hello_frame(&newer))
+        .write_all(&greeting::hello_frame(&other))
         .await
         .unwrap();
     let mut header = [0; HEADER_LENGTH];
@@ -371,11 +378,15 @@ async fn peers_without_a_common_version_get_the_reason() {
     let mut reason = vec![0; header.body_length as usize];
     stream.read_exact(&mut reason).await.unwrap();
     let reason = String::from_utf8(reason).unwrap();
-    assert!(reason.contains("the client 7 to 9"), "{reason}");
-    // A newer server answers this client with its own Hello or with a Goodbye.
-    let (header, body) = greeting::goodbye("this server speaks protocol versions 7 to 9");
+    assert!(
+        reason.contains(&format!("the client {versions}")),
+        "{reason}"
+    );
+    // Such a server answers this client with its own Hello or with a Goodbye.
+    let (header, body) =
+        greeting::goodbye(&format!("this server speaks protocol versions {versions}"));
     let goodbye = [&header.encode()[..], &body].concat();
-    for answer in [greeting::hello_frame(&newer), goodbye] {
+    for answer in [greeting::hello_frame(&other), goodbye] {
         let (address, _accepting) = scripted(&fixture.env, answer, Vec::new()).await;
         let client = fixture.endpoint();
         let status = fixture
@@ -383,7 +394,7 @@ async fn peers_without_a_common_version_get_the_reason() {
             .await
             .unwrap_err();
         assert_eq!(status.code, StatusCode::Unsupported, "{status}");
-        assert!(status.message.contains("7 to 9"), "{status}");
+        assert!(status.message.contains(&versions), "{status}");
     }
 }
 

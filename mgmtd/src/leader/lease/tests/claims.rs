@@ -7,7 +7,6 @@ use role::{ClaimStep, Claimant};
 use types::{
     claim::{Claim, ClaimReply},
     id::DirectoryLockId,
-    release::HOLDERS_LEVEL,
 };
 
 use super::*;
@@ -25,12 +24,17 @@ fn claimant(boot: u64, lock: u64) -> Claimant {
     })
 }
 
+/// A process that has begun to serve before its node was in the map.
+fn early_claimant(boot: u64, lock: u64) -> Claimant {
+    let mut early = claimant(boot, lock);
+    assert_eq!(early.take(ClaimReply::Postponed), ClaimStep::Serve);
+    early
+}
+
 impl World {
     /// Boot 1 holds node 1, with lock 1.
     fn held(mut self) -> (Self, Claimant) {
-        let mut first = claimant(1, 1);
-        assert_eq!(self.ask(&mut first), ClaimStep::Serve);
-        self.cluster.level = HOLDERS_LEVEL;
+        let mut first = early_claimant(1, 1);
         assert!(matches!(self.ask(&mut first), ClaimStep::Hold(_)));
         (self, first)
     }
@@ -115,8 +119,7 @@ async fn a_holder_is_refused_while_the_entry_of_its_successor_is_written() {
 #[tokio::test(start_paused = true)]
 async fn a_process_that_has_served_without_a_claim_gives_way_to_another_directory_only() {
     for (lock, ends) in [(1, false), (2, true)] {
-        let (mut world, mut early) = (World::settled(), claimant(2, lock));
-        assert_eq!(world.ask(&mut early), ClaimStep::Serve);
+        let (world, mut early) = (World::settled(), early_claimant(2, lock));
         assert_eq!(world.held().0.ask(&mut early) == ClaimStep::End, ends);
     }
 }
@@ -134,21 +137,23 @@ async fn managers_that_have_lost_the_last_claim_grant_it_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn during_an_upgrade_the_later_process_wins_and_the_earlier_one_ends() {
-    let (mut world, mut earlier) = (World::settled(), claimant(2, 1));
-    assert_eq!(world.ask(&mut earlier), ClaimStep::Serve);
-    assert_eq!(world.ask(&mut claimant(3, 1)), ClaimStep::Serve);
+async fn before_the_first_grant_the_later_process_wins_and_the_earlier_one_ends() {
+    let mut world = World::settled();
+    let mut earlier = early_claimant(2, 1);
+    let mut later = early_claimant(3, 2);
+    assert_eq!(world.ask(&mut earlier), ClaimStep::Wait);
+    assert_eq!(world.ask(&mut later), ClaimStep::Wait);
     assert_eq!(
         [3, 2, 3, 2].map(|it| world.accepts(it)),
         [true, true, true, false]
     );
+    assert!(matches!(world.ask(&mut later), ClaimStep::Hold(_)));
     assert_eq!(world.ask(&mut earlier), ClaimStep::End);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_process_whose_entry_is_slow_does_not_give_way_to_its_own_heartbeats() {
     let (mut world, mut first) = (World::settled(), claimant(1, 1));
-    world.cluster.level = HOLDERS_LEVEL;
     world
         .table
         .claim(world.now, &first.claim, &world.cluster)
@@ -160,7 +165,7 @@ async fn a_process_whose_entry_is_slow_does_not_give_way_to_its_own_heartbeats()
 }
 
 #[tokio::test(start_paused = true)]
-async fn during_an_upgrade_a_new_leader_knows_a_replaced_node_by_its_address() {
+async fn before_the_first_grant_a_new_leader_knows_a_replaced_node_by_its_address() {
     let mut world = World::settled();
     world
         .cluster
@@ -179,7 +184,7 @@ async fn during_an_upgrade_a_new_leader_knows_a_replaced_node_by_its_address() {
         world.send(&heartbeat).unwrap_err().code,
         StatusCode::StaleHeartbeat
     );
-    assert_eq!(world.ask(&mut claimant(1, 1)), ClaimStep::End);
+    assert_eq!(world.ask(&mut early_claimant(1, 1)), ClaimStep::Wait);
 }
 
 struct Process {
