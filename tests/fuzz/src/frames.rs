@@ -274,8 +274,9 @@ fn frame(kind: u8, fields: Fields, body: &[u8]) -> Vec<u8> {
     [&header[..], &content, &vec![7; payload]].concat()
 }
 
+/// It offers all versions of the protocol, so that it is still accepted when the version rises.
 fn hello(lane: u8) -> [u8; 16] {
-    [2, 0, 2, 0, lane, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0]
+    [0, 0, 255, 255, lane, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0]
 }
 
 fn caller() -> Caller {
