@@ -18,7 +18,7 @@ use common::{
 use discovery::{ClusterConfig, MgmtdClient, RoutingCache};
 use net::{Endpoint, NetConfig, Transports};
 use types::{
-    extension::Extensions,
+    envelope::RequestFields,
     id::{ClientId, NodeId, RequestId},
     node::Node,
     report::ServerDetails,
@@ -147,7 +147,7 @@ impl Cluster {
             request: RequestId(0),
             identity: Identity::root(),
             grant: None,
-            extensions: Extensions::NONE,
+            fields: RequestFields::default(),
         };
         let address = node.addresses.first().map_or("", String::as_str);
         self.endpoint

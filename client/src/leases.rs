@@ -24,7 +24,6 @@ use common::{
 use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use handover::{Counter, Handover, monotonic_ns};
 use types::{
-    extension::{Extensions, Tag},
     lease::{Fact, MARGIN, TERM},
     rpc::meta::{FollowReply, FollowRequest, StillOpen},
     status::Status,
@@ -125,7 +124,7 @@ struct State {
     /// The value of `term_began` for which `MetaLeases::note_asked` was called.
     asked: Option<u64>,
     /// Names the present term in requests.
-    term: Extensions,
+    term: Option<u64>,
 }
 
 impl State {
@@ -161,7 +160,7 @@ impl MetaLeases {
             cuts: Cuts::default(),
             reported: None,
             asked: None,
-            term: Extensions::NONE,
+            term: None,
         };
         Self {
             env: env.clone(),
@@ -244,9 +243,9 @@ impl MetaLeases {
     }
 
     /// Like `asks`, and also returns the term that the request has to name (protocol UN4).
-    pub(crate) fn asks_in_term(&self) -> (Since, Extensions) {
+    pub(crate) fn asks_in_term(&self) -> (Since, Option<u64>) {
         let state = self.state.lock();
-        (self.since(state.number), state.term.clone())
+        (self.since(state.number), state.term)
     }
 
     /// Takes the facts of a reply on which the server has granted no lease. They count like notices that have overtaken the reply.
@@ -470,7 +469,7 @@ impl MetaLeases {
     async fn end(&self, meta: &MetaClient, last: &FollowReply) {
         {
             let mut state = self.state.lock();
-            (state.validity, state.term) = (Validity::None, Extensions::NONE);
+            (state.validity, state.term) = (Validity::None, None);
         }
         if last.term != 0 {
             let request = FollowRequest {
@@ -509,7 +508,7 @@ impl MetaLeases {
         let number = state.next();
         if reply.term != last_term || !matches!(state.validity, Validity::Leased(_)) {
             state.term_began = number;
-            let _fits = state.term.set(Tag::TERM, &reply.term).is_ok();
+            state.term = Some(reply.term);
         }
         // A new client has no old data.
         let away = reply.away.filter(|_| state.validity != Validity::None);

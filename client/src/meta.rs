@@ -18,9 +18,8 @@ use handover::Handover;
 use net::{Bulk, EncodedRequest, Endpoint};
 use types::{
     capability::{Capability, Right},
-    extension::{Extensions, Tag},
+    envelope::{ReplyLease, RequestFields},
     id::{ClientId, InodeId},
-    lease::Fact,
     rpc::{
         Caller, Rpc,
         meta::{
@@ -234,15 +233,10 @@ impl MetaClient {
     ) -> Result<M::Response, Status> {
         let request = EncodedRequest::of::<M>(request);
         let response = self
-            .call_encoded(
-                identity,
-                Body::Encoded(&request),
-                Extensions::NONE,
-                deadline,
-            )
+            .call_encoded(identity, Body::Encoded(&request), None, deadline)
             .await?;
-        let (response, extensions) = EncodedRequest::decode_reply::<M>(&response)?;
-        self.learn_capabilities(&extensions);
+        let (response, fields) = EncodedRequest::decode_reply::<M>(&response)?;
+        self.learn_capabilities(fields.capabilities);
         Ok(response)
     }
 
@@ -263,14 +257,14 @@ impl MetaClient {
             since = leases.asks();
         }
         let value = match response.and_then(|it| EncodedRequest::decode_reply::<M>(&it)) {
-            Ok((response, extensions)) => {
-                self.learn_capabilities(&extensions);
-                if extensions.has(Tag::CACHEABLE)
-                    && let Ok(except) = extensions.get::<Vec<Fact>>(Tag::EXCEPT)
-                {
-                    except.iter().for_each(|facts| leases.except(facts));
+            Ok((response, fields)) => {
+                self.learn_capabilities(fields.capabilities);
+                if let Some(lease) = fields.lease {
+                    if !fields.except.is_empty() {
+                        leases.except(&fields.except);
+                    }
                     since = since.cacheable();
-                    since.has_write_lease = extensions.has(Tag::WRITE_LEASE);
+                    since.has_write_lease = lease == ReplyLease::Write;
                 }
                 Ok(response)
             }
@@ -297,14 +291,13 @@ impl MetaClient {
         deadline: Instant,
     ) -> Result<(FollowReply, Option<u64>), Status> {
         let own = Identity::of_client();
-        let response = self.call_encoded(&own, Body::Follow(&request), Extensions::NONE, deadline);
-        let (reply, extensions) = EncodedRequest::decode_reply::<Follow>(&response.await?)?;
-        Ok((reply, extensions.get(Tag::HEARD_AT).ok().flatten()))
+        let response = self.call_encoded(&own, Body::Follow(&request), None, deadline);
+        let (reply, fields) = EncodedRequest::decode_reply::<Follow>(&response.await?)?;
+        Ok((reply, fields.heard_ns))
     }
 
-    /// Capabilities that cannot be decoded are asked for when they are needed.
-    fn learn_capabilities(&self, reply: &Extensions) {
-        if let Ok(Some(issued)) = reply.get::<Vec<(InodeId, Capability)>>(Tag::CAPABILITIES) {
+    fn learn_capabilities(&self, issued: Vec<(InodeId, Capability)>) {
+        if !issued.is_empty() {
             self.granted().learn(issued);
         }
     }
@@ -314,11 +307,11 @@ impl MetaClient {
         &'a self,
         identity: &'a Identity,
         body: Body<'a>,
-        extensions: Extensions,
+        term: Option<u64>,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<Bytes, Status>> {
         Box::pin(async move {
-            let asked = self.call_until_answered(identity, body, extensions, deadline);
+            let asked = self.call_until_answered(identity, body, term, deadline);
             trace::enter(&self.shared.env, body.encoded(0).name, pin!(asked)).await
         })
     }
@@ -327,7 +320,7 @@ impl MetaClient {
         &self,
         identity: &Identity,
         body: Body<'_>,
-        extensions: Extensions,
+        term: Option<u64>,
         deadline: Instant,
     ) -> Result<Bytes, Status> {
         let (shared, request) = (&*self.shared, body.encoded(0));
@@ -348,14 +341,15 @@ impl MetaClient {
             request: id,
             identity: identity.clone(),
             grant: None,
-            extensions,
+            fields: RequestFields {
+                term,
+                ..RequestFields::default()
+            },
         };
         let mut retries = Retries::new(&shared.env, &shared.routing, request.name, deadline);
         let (mut about, follows) = (self.about, matches!(body, Body::Follow(_)));
         loop {
-            if std::mem::replace(&mut is_repeated, true) {
-                let _fits = caller.extensions.set(Tag::REPEATED, &()).is_ok();
-            }
+            caller.fields.is_repeated = std::mem::replace(&mut is_repeated, true);
             let map = shared.routing.current();
             let chosen = shared.servers.choose(&map, about.take());
             let result = match &chosen {
@@ -437,7 +431,8 @@ mod tests {
             addresses: vec![format!("node-{id}")],
             tags: Vec::new(),
             status,
-            extensions: Extensions::NONE,
+            holder: None,
+            extensions: types::extension::Extensions::NONE,
         };
         (NodeId(id), node)
     }
@@ -488,11 +483,7 @@ mod tests {
                 .iter()
                 .all(|caller| caller.request == callers[0].request)
         );
-        let repeated = Vec::from_iter(
-            callers[1..]
-                .iter()
-                .map(|it| it.extensions.has(Tag::REPEATED)),
-        );
+        let repeated = Vec::from_iter(callers[1..].iter().map(|it| it.fields.is_repeated));
         assert_eq!(repeated, [true, true, false]);
         assert_ne!(callers[3].request, callers[0].request);
     }

@@ -39,7 +39,7 @@ use net::Endpoint;
 use tokio::sync::Semaphore;
 use types::{
     capability::{Capability, Right},
-    extension::Extensions,
+    envelope::RequestFields,
     id::{ClientId, InodeId, RequestId},
     routing::RoutingInfo,
     rpc::Caller,
@@ -208,7 +208,7 @@ impl Shared {
             request: RequestId(self.next_request.fetch_add(1, Ordering::Relaxed)),
             identity: Identity::root(),
             grant: None,
-            extensions: Extensions::NONE,
+            fields: RequestFields::default(),
         }
     }
 

@@ -3,10 +3,10 @@
 use types::{
     chain::Chain,
     code::Group,
-    extension::Extensions,
     id::{ChainId, InodeId, NodeId, TargetId},
     layout::{CHUNK_SIZE_MAX, ChunkRange, FILE_LENGTH_MAX, Layout},
     node::Node,
+    rare::Rare,
     routing::RoutingInfo,
     status::{Detail, Status, StatusCode},
 };
@@ -17,27 +17,27 @@ pub(crate) fn chain_of<'a>(
     layout: &Layout,
     index: u32,
 ) -> Result<&'a Chain, Status> {
-    layout.extensions.check("file")?;
+    layout.rare.extensions.check("file")?;
     let chain = layout.chain_of(map, index);
     supported(chain.ok_or_else(|| unknown_table(layout))?)
 }
 
 fn supported(chain: &Chain) -> Result<&Chain, Status> {
-    chain.extensions.check("chain")?;
+    chain.rare.extensions.check("chain")?;
     Ok(chain)
 }
 
 /// The chains of a file with this layout, in the order of its stripe: chunk `i` is on chain `i mod stripe`. For a coded layer,
 /// these are the members of its groups.
 pub(crate) fn columns_of(map: &RoutingInfo, layout: &Layout) -> Result<Vec<ChainId>, Status> {
-    layout.extensions.check("file")?;
+    layout.rare.extensions.check("file")?;
     let chains = Some(layout.chains(map)).filter(|chains| !chains.is_empty());
     chains.ok_or_else(|| unknown_table(layout))
 }
 
 /// The group of a stripe of a coded layer.
 pub(crate) fn group_of(map: &RoutingInfo, layout: &Layout, stripe: u32) -> Result<Group, Status> {
-    layout.extensions.check("file")?;
+    layout.rare.extensions.check("file")?;
     layout
         .group_of(map, stripe)
         .ok_or_else(|| unknown_table(layout))
@@ -60,7 +60,7 @@ pub(crate) fn only_on(map: &RoutingInfo, chain: ChainId) -> Result<Layout, Statu
         stripe_size: 1,
         base,
         seed: 0,
-        extensions: Extensions::NONE,
+        rare: Rare::NONE,
     })
 }
 

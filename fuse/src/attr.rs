@@ -187,8 +187,8 @@ fn time(nanoseconds: i64) -> (u64, u32) {
 mod tests {
     use types::{
         acl::Acls,
-        extension::Extensions,
         inode::{InodeData, InodeFlags, Times},
+        rare::Rare,
     };
 
     use super::*;
@@ -214,7 +214,7 @@ mod tests {
                 target: vec![b'x'; 513],
             },
             tree: None,
-            extensions: Extensions::NONE,
+            rare: Rare::NONE,
         };
         let attr = of(&inode);
         assert_eq!((attr.ino, attr.size, attr.blocks), (9, 513, 2));

@@ -32,7 +32,6 @@ use async_trait::async_trait;
 use kv::Transaction;
 use types::{
     dentry::Name,
-    extension::Tag,
     id::{InodeId, NodeId, SessionId},
     inode::{FileKind, Inode, InodeData, InodeFlags, Times},
     lease::Fact,
@@ -372,7 +371,7 @@ fn new_inode(ctx: &Context<'_>, owner: Ownership, data: InodeData) -> Inode {
         data_set: None,
         data,
         tree: owner.tree,
-        extensions: owner.extensions,
+        rare: owner.rare,
     }
 }
 
@@ -395,7 +394,7 @@ async fn new_name(
 async fn shown(txn: &mut dyn Transaction, inode: Inode) -> Result<Inode, MetaError> {
     let mut inode = store::with_content(txn, inode).await?;
     if inode.is_in_snapshot() && inode.nlink > 0 {
-        inode.nlink = store::filesets::extension(&inode, Tag::NAMES)?.unwrap_or(inode.nlink);
+        inode.nlink = inode.rare.name_count.unwrap_or(inode.nlink);
     }
     if let InodeData::File { truncating, .. } = &mut inode.data {
         *truncating = None;

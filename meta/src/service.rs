@@ -28,7 +28,7 @@ use futures::future::BoxFuture;
 use kv::{Kv, Transaction, transact};
 use tokio::sync::Notify;
 use types::{
-    extension::Extensions,
+    envelope::RequestFields,
     id::{ClientId, InodeId, ProcessId, RequestId, SessionId},
     inode::{Inode, InodeData},
     layer::Stack,
@@ -540,7 +540,7 @@ pub(crate) fn own_caller(client: ClientId) -> Caller {
         request: RequestId(0),
         identity: Identity::root(),
         grant: None,
-        extensions: Extensions::NONE,
+        fields: RequestFields::default(),
     }
 }
 

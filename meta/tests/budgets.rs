@@ -15,12 +15,8 @@ use std::{
 use common::shutdown::Shutdown;
 use kv::embedded::SyncPolicy;
 use meta::Role as _;
-use types::{
-    extension::Tag,
-    rpc::meta::{
-        Close, CloseRequest, Create, CreateRequest, Follow, FollowRequest, Hold, Unlink,
-        UnlinkRequest,
-    },
+use types::rpc::meta::{
+    Close, CloseRequest, Create, CreateRequest, Follow, FollowRequest, Hold, Unlink, UnlinkRequest,
 };
 
 use crate::{
@@ -100,7 +96,7 @@ async fn round(outside: &Outside, server: &meta::Running) -> [[u64; 2]; 2] {
         .await
         .unwrap()
         .term;
-    outside.extensions.lock().set(Tag::TERM, &term).unwrap();
+    outside.fields.lock().term = Some(term);
     let made = common::sync::Mutex::new(Vec::new());
     let creates = spent(async |number| {
         let session = types::id::SessionId(number.into());

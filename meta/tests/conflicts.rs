@@ -17,7 +17,7 @@ use meta::{
     },
 };
 use types::{
-    extension::Extensions,
+    envelope::RequestFields,
     id::{ClientId, InodeId, LockOwner, NodeId, RequestId, SessionId},
     lock::{FileLock, LockMode},
     rpc::{
@@ -73,7 +73,7 @@ async fn in_context<T>(work: impl AsyncFnOnce(&Context<'_>) -> T) -> T {
         request: RequestId(2),
         identity: Identity::root(),
         grant: None,
-        extensions: Extensions::NONE,
+        fields: RequestFields::default(),
     };
     let picker = ChainPicker::new(1 << 20, 1, 0);
     let ctx = Context {
@@ -500,7 +500,7 @@ async fn a_stored_result_adds_its_own_key() {
         request: RequestId(2),
         identity: Identity::root(),
         grant: None,
-        extensions: Extensions::NONE,
+        fields: RequestFields::default(),
     };
     let mut txn = world.kv.begin();
     let replayed = meta::store::idempotency::replay::<SetXattr>(&mut *txn, &caller).await;

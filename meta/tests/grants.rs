@@ -3,11 +3,11 @@
 use meta::rules::{grant, grant::Use, permission, permission::Access};
 use types::{
     acl::{Acls, ExtendedAcl, NamedRights},
-    extension::Extensions,
     grant::{Account, Grant},
     id::InodeId,
     id_set::IdSet,
     inode::{Inode, InodeData, InodeFlags, Times},
+    rare::Rare,
     user::{Groups, Identity},
 };
 
@@ -30,7 +30,7 @@ fn directory(owner: u32, mode: u32, acl: Option<ExtendedAcl>) -> Inode {
             layout: None,
         },
         tree: None,
-        extensions: Extensions::NONE,
+        rare: Rare::NONE,
     }
 }
 

@@ -6,7 +6,7 @@ use common::{buf::BufPool, panics, shutdown::Shutdown};
 use net::{Bulk, Endpoint, MemNetwork, NetConfig, Transports};
 use test_peers::{Case, Hostile, Victim, assault, peak_memory};
 use types::{
-    extension::Extensions,
+    envelope::RequestFields,
     id::{ClientId, InodeId, LockOwner, RequestId, SessionId},
     inode::{InodeFlags, Modified},
     layout::Layout,
@@ -251,7 +251,7 @@ async fn invalid_requests_to_every_method_damage_neither_the_store_nor_files_of_
             request: RequestId(request),
             identity: stranger.clone(),
             grant: None,
-            extensions: Extensions::NONE,
+            fields: RequestFields::default(),
         };
         let victim = Victim {
             env: &world.env,

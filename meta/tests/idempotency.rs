@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use meta::{background::prune, ops::Operation};
 use types::{
-    extension::{Extensions, Tag},
+    envelope::RequestFields,
     id::LockOwner,
     lock::{FileLock, LockMode},
     rpc::{
@@ -264,7 +264,10 @@ async fn a_late_attempt_does_not_take_effect_after_the_client_has_got_an_error()
     for is_first_faster in [false, true] {
         let first = world.caller(&Identity::root());
         let second = Caller {
-            extensions: Extensions::marks(&[Tag::REPEATED]),
+            fields: RequestFields {
+                is_repeated: true,
+                ..RequestFields::default()
+            },
             ..first.clone()
         };
         let run = |caller| namespace.run::<Unlink>(caller, world.deadline(), &request);

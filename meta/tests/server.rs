@@ -13,7 +13,7 @@ use common::{backoff::Backoff, buf::BufPool, env::Env, shutdown::Shutdown, sync:
 use meta::{MetaConfig, Role as _, Running};
 use net::{Endpoint, NetConfig, Router, Transports};
 use types::{
-    extension::Extensions,
+    envelope::RequestFields,
     id::{ClientId, ClusterId, DiskIndex, NamespaceId, NodeId, RequestId},
     node::NodeKind,
     routing::RoutingInfo,
@@ -40,7 +40,7 @@ type Recorded = Arc<Mutex<Option<NamespaceId>>>;
 pub(crate) struct Outside {
     pub(crate) env: Env,
     /// Those of all requests.
-    pub(crate) extensions: Mutex<Extensions>,
+    pub(crate) fields: Mutex<RequestFields>,
     endpoint: Endpoint,
     manager: String,
     heartbeats: Arc<Mutex<Vec<Heartbeat>>>,
@@ -71,7 +71,7 @@ impl Outside {
             recorded,
             shutdown,
             next: AtomicU64::new(1),
-            extensions: Mutex::new(Extensions::NONE),
+            fields: Mutex::default(),
         }
     }
 
@@ -99,7 +99,7 @@ impl Outside {
             request: RequestId(number.fetch_add(1, Ordering::Relaxed)),
             identity: Identity::root(),
             grant: None,
-            extensions: self.extensions.lock().clone(),
+            fields: self.fields.lock().clone(),
         };
         let deadline = self.env.now() + Duration::from_secs(10);
         let address = server.address();

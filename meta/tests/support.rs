@@ -30,12 +30,13 @@ use meta::{
 };
 use types::{
     chain::{Chain, ChainTable},
-    extension::Extensions,
+    envelope::RequestFields,
     id::{
         ChainId, ClientId, ClusterId, DiskIndex, InodeId, NamespaceId, NodeId, ROOT_INODE,
         RequestId, SessionId, TargetId,
     },
     inode::{Inode, Modified, SpecialKind},
+    rare::Rare,
     routing::RoutingInfo,
     rpc::{
         Caller,
@@ -167,7 +168,7 @@ impl World {
             version: ChainVersion(1),
             targets: Vec::new(),
             preferred: Vec::new(),
-            extensions: Extensions::NONE,
+            rare: Rare::NONE,
         };
         let map = RoutingInfo {
             chains: chain.map(|id| (id, headless(id))).into_iter().collect(),
@@ -344,7 +345,7 @@ impl World {
             request: RequestId::new(channel, number),
             identity: who.clone(),
             grant: None,
-            extensions: Extensions::NONE,
+            fields: RequestFields::default(),
         }
     }
 

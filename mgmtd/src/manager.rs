@@ -594,6 +594,7 @@ fn check_size(heartbeat: &Heartbeat) -> Result<(), Status> {
         heartbeat.resyncs.len(),
         heartbeat.cut_off.len(),
         heartbeat.deleted.len(),
+        heartbeat.digests.len(),
     ];
     if let Some(targets) = told.into_iter().find(|count| *count > TARGETS_MAX) {
         return invalid(format!(

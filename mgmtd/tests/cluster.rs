@@ -22,6 +22,7 @@ use net::{Endpoint, MemNetwork, NetConfig, Transports};
 use tempfile::TempDir;
 use types::{
     chain::Chain,
+    envelope::RequestFields,
     extension::Extensions,
     id::{BootId, ChainId, ChainTableId, ClientId, DiskId, DiskIndex, NodeId, RequestId, TargetId},
     node::NodeKind,
@@ -260,7 +261,7 @@ impl Asker {
             request: RequestId(request),
             identity: Identity::root(),
             grant: None,
-            extensions: Extensions::NONE,
+            fields: RequestFields::default(),
         }
     }
 
@@ -448,6 +449,8 @@ impl Heart {
             cluster: None,
             principals: RoutingVersion(0),
             deleted: Vec::new(),
+            changes_since: None,
+            digests: Vec::new(),
             extensions: Extensions::NONE,
         };
         let sent = self.env.now();
@@ -544,6 +547,8 @@ pub(crate) fn plain_heartbeat(id: u32, boot: u64, number: u64) -> Heartbeat {
         cluster: None,
         principals: RoutingVersion(0),
         deleted: Vec::new(),
+        changes_since: None,
+        digests: Vec::new(),
         extensions: Extensions::NONE,
     }
 }

@@ -6,6 +6,7 @@ use common::panics;
 use net::Bulk;
 use test_peers::{Case, Hostile, Victim, assault, peak_memory};
 use types::{
+    envelope::RequestFields,
     extension::Extensions,
     id::{BootId, ChainId, ChainTableId, ClientId, DiskId, DiskIndex, NodeId, RequestId, TargetId},
     job::{Goal, JobChange},
@@ -77,6 +78,8 @@ fn heartbeat() -> Heartbeat {
         cluster: None,
         principals: RoutingVersion(0),
         deleted: Vec::new(),
+        changes_since: None,
+        digests: Vec::new(),
         extensions: Extensions::NONE,
     }
 }
@@ -219,7 +222,7 @@ async fn attack(group: &Group, cases: &[Case]) {
         request: RequestId(2),
         identity: Identity::root(),
         grant: None,
-        extensions: Extensions::NONE,
+        fields: RequestFields::default(),
     };
     let address = address(0);
     let victim = Victim {

@@ -21,7 +21,7 @@ use net::Endpoint;
 use tokio::sync::{Notify, mpsc, watch};
 use types::{
     chunk::ChunkId,
-    extension::Extensions,
+    envelope::RequestFields,
     id::{ChainId, ClientId, DiskIndex, NodeId, RequestId, TargetId},
     rpc::{Caller, mgmtd::StepDown},
     status::{Detail, Status, StatusCode},
@@ -198,7 +198,7 @@ impl Node {
             request: RequestId(self.next_request.fetch_add(1, Ordering::Relaxed)),
             identity: Identity::root(),
             grant: None,
-            extensions: Extensions::NONE,
+            fields: RequestFields::default(),
         }
     }
 

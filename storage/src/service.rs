@@ -7,7 +7,7 @@ use types::{
     capability::Right,
     checksum::Checksum,
     chunk::Update,
-    extension::{Extensions, encode_reply_with},
+    envelope::encode_reply_with,
     rpc::{
         BulkIndex,
         storage::{
@@ -61,7 +61,7 @@ pub(crate) fn router(node: &Arc<Node>) -> Router {
                 let reply = serve_read::read_all(&node, &request, &incoming).await;
                 node.polling.expect_work();
                 let bytes = reply.results.len() * size_of::<ReadDone>();
-                Ok(encode_reply_with(&reply, &Extensions::NONE, bytes))
+                Ok(encode_reply_with(&reply, None, bytes))
             }
         })
         .on::<QueryLastChunk, _, _>(move |request, incoming| {

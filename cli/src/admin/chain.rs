@@ -530,8 +530,8 @@ fn say_losses(losses: &[LossLine]) {
 mod tests {
     use types::{
         chain::{Chain, ChainTarget},
-        extension::Extensions,
         id::DiskIndex,
+        rare::Rare,
         target::Target,
     };
 
@@ -549,7 +549,7 @@ mod tests {
                 state: PublicState::LastServing,
             }],
             preferred: vec![id],
-            extensions: Extensions::NONE,
+            rare: Rare::NONE,
         };
         let target = Target {
             id,

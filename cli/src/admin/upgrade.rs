@@ -258,6 +258,7 @@ mod tests {
         chain::{Chain, ChainTarget},
         extension::Extensions,
         id::{ChainId, DiskIndex, TargetId},
+        rare::Rare,
         target::Target,
         version::ChainVersion,
     };
@@ -283,6 +284,7 @@ mod tests {
                     addresses,
                     tags,
                     status,
+                    holder: None,
                     extensions: Extensions::NONE,
                 },
             );
@@ -312,7 +314,7 @@ mod tests {
                 version,
                 targets,
                 preferred,
-                extensions: Extensions::NONE,
+                rare: Rare::NONE,
             },
         );
         let releases = routing

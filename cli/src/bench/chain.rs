@@ -11,9 +11,9 @@ use measure::{
     table::Goal,
 };
 use types::{
-    extension::Extensions,
     id::{ChainTableId, InodeId},
     layout::Layout,
+    rare::Rare,
     version::ChainTableVersion,
 };
 
@@ -65,7 +65,7 @@ impl Library {
                 stripe_size: 1,
                 base: 0,
                 seed: 0,
-                extensions: Extensions::NONE,
+                rare: Rare::NONE,
             },
             chunks: args.size,
         };

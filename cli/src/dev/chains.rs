@@ -78,6 +78,7 @@ mod tests {
         extension::Extensions,
         id::{ChainId, NodeId, TargetId},
         node::Node,
+        rare::Rare,
         target::PublicState,
         version::ChainVersion,
     };
@@ -106,6 +107,7 @@ mod tests {
             addresses: vec![],
             tags: vec![],
             status: NodeStatus::Alive,
+            holder: None,
             extensions: Extensions::NONE,
         };
         routing.nodes.insert(node.id, node);
@@ -118,7 +120,7 @@ mod tests {
                 state: PublicState::LastServing,
             }],
             preferred: vec![],
-            extensions: Extensions::NONE,
+            rare: Rare::NONE,
         };
         routing.chains.insert(chain.id, chain.clone());
         assert!(obstacle(&routing, &shape).unwrap().contains("chain 7"));

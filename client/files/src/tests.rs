@@ -20,7 +20,7 @@ use discovery::{MgmtdClient, RoutingCache};
 use handover::Handover;
 use net::{Endpoint, MemNetwork, NetConfig, Router, Transports};
 use types::{
-    extension::{Extensions, Tag},
+    envelope::ReplyFields,
     id::{ClientId, LockOwner, ROOT_INODE, SessionId},
     inode::{Inode, WrittenBy},
     lease::Fact,
@@ -66,7 +66,7 @@ async fn fixture_over(storage: impl FnOnce(&Env, &SharedWorld) -> Router) -> Fix
             ..StatFsReply::default()
         },
         other_locks: 0,
-        opened: Extensions::NONE,
+        opened: ReplyFields::default(),
         flags: types::inode::InodeFlags::NONE,
         is_written: false,
         written_by: WrittenBy::default(),

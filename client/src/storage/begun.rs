@@ -11,9 +11,8 @@ use serde::{Deserialize, Serialize};
 use types::{
     checksum::Checksum,
     chunk::{ChunkId, Update, UpdateTag},
-    extension::Tag,
     id::InodeId,
-    layout::Layout,
+    layout::{LayerUse, Layout},
     rpc::storage::Guard,
     status::{Status, StatusCode},
 };
@@ -23,6 +22,8 @@ use crate::storage::{StorageClient, write_request::Job};
 /// An update as the next process finds it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Begun {
+    /// The file. The id of the chunk names only its top layer.
+    file: InodeId,
     layout: Layout,
     chunk: ChunkId,
     update: Update,
@@ -89,13 +90,7 @@ pub struct BegunUpdate(Found<Begun>);
 impl BegunUpdate {
     /// The file.
     pub fn inode(&self) -> InodeId {
-        let Begun { layout, chunk, .. } = &self.0.content;
-        layout
-            .extensions
-            .get(Tag::FILE)
-            .ok()
-            .flatten()
-            .unwrap_or(chunk.inode)
+        self.0.content.file
     }
 
     /// If it is a part of an append: the number of the record that counts the bytes, and how many are in the file if the
@@ -163,6 +158,10 @@ impl super::Shared {
         let job = cancellation.as_ref().unwrap_or(job);
         let payload = job.buffer();
         let begun = Begun {
+            file: match job.layout.rare.layer {
+                Some(LayerUse::TopOf(file)) => file,
+                Some(LayerUse::Frozen) | None => job.chunk.inode,
+            },
             layout: job.layout.clone(),
             chunk: job.chunk,
             update: job.update,

@@ -8,7 +8,6 @@ use futures::{StreamExt as _, TryStreamExt as _, future::join_all, stream};
 use types::{
     chunk::ChunkId,
     code::{BLOCK, Coding},
-    extension::Tag,
     id::InodeId,
     layer::{Layer, Stack},
     layout::Layout,
@@ -79,7 +78,7 @@ impl StorageClient {
         // Until the map has the table.
         self.columns(&layer.layout).await?;
         let (mut plain, frozen) = (layer.layout.clone(), sources.clone());
-        plain.extensions.remove(Tag::CODING);
+        plain.rare.edit().coding = None;
         let sources = &Layers::new(
             layer.id,
             Stack {

@@ -16,11 +16,10 @@ use futures::{StreamExt as _, TryStreamExt as _, future::join_all, stream};
 use types::{
     chain::Chain,
     chunk::{ChunkId, Update},
-    extension::Tag,
     id::{ChainId, InodeId},
     inode::Inode,
     layer::{Layer, Stack},
-    layout::{ChunkRange, Layout},
+    layout::{ChunkRange, LayerUse, Layout},
     rpc::storage::{
         BATCH_LENGTH_MAX, FoundChunk, Guard, LastChunk, Marker, SealLayers, SealRequest,
     },
@@ -48,8 +47,8 @@ pub fn is_outdated(status: &Status) -> bool {
 pub struct Layers {
     file: InodeId,
     stack: Stack,
-    /// The stack as the inode has it.
-    encoded: Option<Vec<u8>>,
+    /// Whether the inode stores the stack. That of an ordinary file does not.
+    has_layers: bool,
     is_valid: bool,
     /// That of the top.
     layout: Layout,
@@ -65,18 +64,17 @@ impl Layers {
     /// The layers of a file, also of an ordinary one. `None` for other inodes.
     pub fn of(file: &Inode) -> Option<Self> {
         Some(Self {
-            encoded: file.extensions.bytes(Tag::LAYERS).map(<[u8]>::to_vec),
+            has_layers: file.has_layers(),
             ..Self::new(file.id, file.stack(), file.layout()?.clone())
         })
     }
 
     pub(super) fn new(file: InodeId, stack: Stack, mut layout: Layout) -> Self {
-        let is_valid = stack.is_valid(&layout)
-            && layout.is_valid()
-            && layout.extensions.set(Tag::FILE, &file).is_ok();
+        let is_valid = stack.is_valid(&layout) && layout.is_valid();
+        layout.rare.edit().layer = Some(LayerUse::TopOf(file));
         Self {
             file,
-            encoded: None,
+            has_layers: false,
             is_valid,
             layout,
             frozen: stack
@@ -102,7 +100,7 @@ impl Layers {
 
     /// Whether these attributes have the same stack.
     pub fn is_of(&self, file: &Inode) -> bool {
-        self.encoded.as_deref() == file.extensions.bytes(Tag::LAYERS)
+        self.has_layers.then_some(&self.stack) == file.rare.layers.as_ref()
     }
 
     /// The uppermost layer, its layout for reads, and its limit. If it has all bytes of a range below that, they are those of the file.

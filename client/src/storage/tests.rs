@@ -18,6 +18,7 @@ use types::{
     id::{ChainId, ChainTableId, ClientId, DiskIndex, InodeId, NodeId, TargetId},
     layout::Layout,
     node::{Node, NodeKind, NodeStatus},
+    rare::Rare,
     routing::RoutingInfo,
     status::{Outcome, Status, StatusCode},
     target::{PublicState, Target},
@@ -110,7 +111,7 @@ pub(super) fn layout() -> Layout {
         stripe_size: 2,
         base: 0,
         seed: 1,
-        extensions: Extensions::NONE,
+        rare: Rare::NONE,
     }
 }
 
@@ -127,6 +128,7 @@ pub(super) fn map(version: u64, head: u32) -> RoutingInfo {
             addresses: vec![format!("mem://n{id}")],
             tags: Vec::new(),
             status: NodeStatus::Alive,
+            holder: None,
             extensions: Extensions::NONE,
         };
         map.nodes.insert(node.id, node);
@@ -153,7 +155,7 @@ pub(super) fn map(version: u64, head: u32) -> RoutingInfo {
             version: ChainVersion(u32::try_from(version).unwrap()),
             targets: targets.collect(),
             preferred: Vec::new(),
-            extensions: Extensions::NONE,
+            rare: Rare::NONE,
         };
         map.chains.insert(chain.id, chain);
     }
@@ -596,13 +598,16 @@ fn operations_can_be_spawned() {
 /// Checks protocol OP30.
 #[tokio::test(start_paused = true)]
 async fn layouts_chains_and_nodes_of_a_later_release_are_refused() {
-    let (number, needs) = (900, Some(Release([9, 0, 0])));
-    let newer = Extensions::marks(&[Tag { number, needs }]);
+    let tag = Tag::required(900, Release([9, 0, 0]));
+    let mut newer = Extensions::NONE;
+    newer.set(&tag, &()).unwrap();
     for what in ["file", "chain", "node"] {
         let (mut fixture, mut map) = (Fixture::new().await, map(2, 1));
         match what {
-            "file" => fixture.layout.extensions = newer.clone(),
-            "chain" => (map.chains.values_mut()).for_each(|it| it.extensions = newer.clone()),
+            "file" => fixture.layout.rare.edit().extensions = newer.clone(),
+            "chain" => {
+                (map.chains.values_mut()).for_each(|it| it.rare.edit().extensions = newer.clone())
+            }
             _ => (map.nodes.values_mut()).for_each(|it| it.extensions = newer.clone()),
         }
         fixture.routing.offer(map);

@@ -12,9 +12,9 @@ use ring_server::{Link, Program, RingServer};
 use types::{
     acl::Acls,
     dentry::Name,
-    extension::Extensions,
     id::InodeId,
     inode::{FileKind, Inode, InodeData, InodeFlags, Times},
+    rare::Rare,
     status::{Status, StatusCode},
     user::Identity,
 };
@@ -66,7 +66,7 @@ fn inode(id: InodeId, mode: u32, data: InodeData) -> Inode {
         data_set: None,
         data,
         tree: None,
-        extensions: Extensions::NONE,
+        rare: Rare::NONE,
     }
 }
 

@@ -372,9 +372,9 @@ mod tests {
     use common::env::Env;
     use types::{
         acl::Acls,
-        extension::Extensions,
         id::ROOT_INODE,
         inode::{InodeData, InodeFlags, Times},
+        rare::Rare,
     };
 
     use super::*;
@@ -400,7 +400,7 @@ mod tests {
             data_set: None,
             data: InodeData::Symlink { target: Vec::new() },
             tree: None,
-            extensions: Extensions::NONE,
+            rare: Rare::NONE,
         }
     }
 

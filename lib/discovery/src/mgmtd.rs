@@ -26,7 +26,7 @@ use net::{Bulk, EncodedRequest, Endpoint, NetConfig, Transports};
 use tokio::sync::watch;
 use types::{
     access::{PublicKey, has_key, split_address},
-    extension::Extensions,
+    envelope::RequestFields,
     id::{ClientId, ClusterId, RequestId},
     node::{Node, NodeStatus},
     routing::RoutingInfo,
@@ -235,7 +235,7 @@ impl MgmtdClient {
             request: RequestId(shared.next_request.fetch_add(1, Ordering::Relaxed)),
             identity: Identity::root(),
             grant: None,
-            extensions: Extensions::NONE,
+            fields: RequestFields::default(),
         };
         let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(200));
         let (started, mut refusal) = (shared.env.now(), None);

@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 use types::{
     access::without_key,
     codec::{self, DecodeError},
-    extension::Extensions,
+    envelope::ReplyFields,
     id::{ClientId, ClusterId},
     rpc::{Caller, Rpc},
     status::{Status, StatusCode},
@@ -97,15 +97,16 @@ impl EncodedRequest {
         decode::<M>(response)
     }
 
-    /// Like `decode_response`, and also returns the extensions of the reply.
+    /// Like `decode_response`, and also returns the fields of its envelope.
     ///
     /// # Errors
     /// `Malformed`; `Unsupported` if the reply needs a newer release.
-    pub fn decode_reply<M: Rpc>(body: &Bytes) -> Result<(M::Response, Extensions), Status> {
-        let decoded = codec::decode_body::<(M::Response, Extensions)>(body);
-        let reply = decoded.map_err(|error| malformed::<M>(&error))?;
-        reply.1.check("reply")?;
-        Ok(reply)
+    pub fn decode_reply<M: Rpc>(body: &Bytes) -> Result<(M::Response, ReplyFields), Status> {
+        let decoded = codec::decode_body::<(M::Response, Option<ReplyFields>)>(body);
+        let (response, fields) = decoded.map_err(|error| malformed::<M>(&error))?;
+        let fields = fields.unwrap_or_default();
+        fields.extensions.check("reply")?;
+        Ok((response, fields))
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use common::env::{Env, Instant};
 use futures::future::join_all;
-use types::{extension::Extensions, id::RequestId, rpc::Caller, status::Status, user::Identity};
+use types::{envelope::RequestFields, id::RequestId, rpc::Caller, status::Status, user::Identity};
 
 use crate::{
     buf::Bulk,
@@ -39,7 +39,7 @@ fn caller(endpoint: &Endpoint) -> Caller {
         request: RequestId(0),
         identity: Identity::root(),
         grant: None,
-        extensions: Extensions::NONE,
+        fields: RequestFields::default(),
     }
 }
 

@@ -25,7 +25,7 @@ use tokio::sync::{Barrier, Semaphore};
 use types::{
     access::{Principal, Role},
     checksum::Checksum,
-    extension::Extensions,
+    envelope::RequestFields,
     id::{ClientId, RequestId},
     rpc::{BulkIndex, Caller, Rpc, Service},
     status::{Status, StatusCode},
@@ -338,7 +338,7 @@ fn caller() -> Caller {
             groups: Groups::Known(vec![4, 20]),
         },
         grant: None,
-        extensions: Extensions::NONE,
+        fields: RequestFields::default(),
     }
 }
 

@@ -13,7 +13,7 @@ use tokio::{
 };
 use types::{
     access::{Policy, Principal, Role, Roles, without_key},
-    extension::Extensions,
+    envelope::RequestFields,
     id::{ClientId, RequestId},
     rpc::{Caller, Rpc, Service},
     status::{Status, StatusCode},
@@ -106,7 +106,7 @@ async fn ask<M: Rpc<Request = ()>>(
         request: RequestId(1),
         identity: Identity::root(),
         grant: None,
-        extensions: Extensions::NONE,
+        fields: RequestFields::default(),
     };
     let deadline = fixture.env.now() + LIMIT;
     endpoint.ask::<M>(address, &caller, &(), deadline).await

@@ -9,7 +9,6 @@ use common::{
 };
 use discovery::{MgmtdClient, RoutingCache};
 use types::{
-    extension::Tag,
     rpc::mgmtd::{Heartbeat, SendHeartbeat},
     status::{Status, StatusCode},
     version::HeartbeatNumber,
@@ -48,12 +47,8 @@ impl Reporter for Presence {
         let is_unclaimed = map
             .nodes
             .get(&heartbeat.node)
-            .is_some_and(|it| it.holder().is_none());
-        heartbeat.extensions.remove(Tag::CHANGES_SINCE);
-        if let Some(number) = self.answered.filter(|_| is_unclaimed) {
-            let set = heartbeat.extensions.set(Tag::CHANGES_SINCE, &number);
-            set.expect("a number fits into an empty list");
-        }
+            .is_some_and(|it| it.holder.is_none());
+        heartbeat.changes_since = self.answered.filter(|_| is_unclaimed);
     }
 
     async fn send(&mut self, heartbeat: &Heartbeat, sent: Instant) -> Result<(), Status> {

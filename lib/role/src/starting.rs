@@ -304,6 +304,8 @@ impl Starting {
             cluster: None,
             principals: RoutingVersion(0),
             deleted: Vec::new(),
+            changes_since: None,
+            digests: Vec::new(),
             extensions: Extensions::NONE,
         };
         let reporter = Confirming {

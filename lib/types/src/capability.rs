@@ -17,7 +17,7 @@ pub enum Right {
     Write,
 }
 
-/// So many capabilities fit into the extensions of a reply.
+/// The most capabilities in one reply. They take less than 4 KiB.
 pub const ATTACHED_MAX: usize = 120;
 
 /// What a capability allows.

@@ -6,10 +6,9 @@
 //! **A program must call `Extensions::check` before it acts on a record.** A tag that changes the meaning of other fields names the
 //! first release that knows it, and older ones refuse the record.
 
-use std::{fmt, sync::Arc};
+use std::{fmt, marker::PhantomData, sync::Arc};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::DeserializeOwned};
-use smallvec::SmallVec;
 
 use crate::{
     codec::{self, DecodeError},
@@ -30,119 +29,36 @@ impl fmt::Display for Release {
     }
 }
 
-/// Names an extension.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Tag {
+/// The numbers of the tags that this release knows, as in `docs/internals/format/extensions.md`. All that the first
+/// release needs is an ordinary field.
+const KNOWN: &[u16] = &[];
+
+/// Names an extension whose value is a `T`.
+#[derive(Debug)]
+pub struct Tag<T> {
     /// It is unique among all kinds of records, and is never used again.
-    pub number: u16,
+    number: u16,
     /// The first release that knows the tag. `None` if older releases may ignore it.
-    pub needs: Option<Release>,
+    needs: Option<Release>,
+    value: PhantomData<fn() -> T>,
 }
 
-impl Tag {
-    /// In a reply of a metadata server: the client may cache what it says (protocol LE3). It has no value.
-    pub const CACHEABLE: Self = Self::optional(1);
-    /// In the same reply: the client has the write lease of the file that it has opened (protocol LE10). It has no value.
-    pub const WRITE_LEASE: Self = Self::optional(2);
-    /// In a reply of a metadata server: a `Vec<(InodeId, Capability)>` for a client with a grant (protocol AU12).
-    pub const CAPABILITIES: Self = Self::optional(3);
-    /// In a request to a metadata server: the client's term, as a `u64`. Only in this term does it get leases (protocol UN4).
-    pub const TERM: Self = Self::optional(4);
-    /// In a reply with `CACHEABLE`: a `Vec<Fact>` about directories that the client must not cache all the same (protocol UN4).
-    pub const EXCEPT: Self = Self::optional(5);
-    /// In a read of chunks: the client compares the bytes with their checksum, and reads them again without this tag if they differ. So the
-    /// storage node need not look at them (protocol ZC4). It has no value.
-    pub const CLIENT_VERIFIES: Self = Self::optional(6);
-    /// In a heartbeat: a `HeartbeatNumber`. The heartbeat has only the targets that have changed since that one was answered (protocol M10).
-    pub const CHANGES_SINCE: Self = Self::required(7);
-    /// In a heartbeat: a `Vec<(TargetId, ContentDigest)>` for some of its targets that have served last (protocol S6).
-    pub const DIGESTS: Self = Self::optional(8);
-
-    /// In the reply to a `Follow`: when the request has arrived, in nanoseconds since 1970 on the clock of the server, as a `u64` (protocol LE12).
-    pub const HEARD_AT: Self = Self::optional(9);
-
-    /// In an inode of an inner tree: the top of the outer tree, as an `InodeId` (protocol KU3).
-    pub const OUTER_TREE: Self = Self::required(10);
-
-    /// In an inode: the `Stack` of a file that is not ordinary (protocol LY1).
-    pub const LAYERS: Self = Self::required(11);
-    /// In a read of chunks: a bit for each range whose layer is frozen, as `[u64; 4]` (protocol LY9). A client also
-    /// marks the layouts of such layers with it, without a value.
-    pub const FROZEN: Self = Self::optional(12);
-    /// In the layout of a top layer, only within a client: the file, as an `InodeId`.
-    pub const FILE: Self = Self::optional(13);
-    /// In an inode: the filesets that it is in, and its stamp (protocol VO2, SN5).
-    pub const FILESETS: Self = Self::required(14);
-    /// In the top directory of a fileset: its `FilesetId`.
-    pub const FILESET_TOP: Self = Self::required(15);
-    /// In a directory that is filled from a snapshot: from where (protocol CL2).
-    pub const ORIGIN: Self = Self::required(16);
-    /// In the directory `.snapshots`: the `FilesetId` (protocol SN8).
-    pub const SNAPSHOTS: Self = Self::required(17);
-    /// In a directory in `.snapshots`: which snapshot it shows, who has taken it, and when.
-    pub const SNAPSHOT_TOP: Self = Self::required(18);
-    /// In a file of a snapshot: how many names it had, as a `u32`. They get their records one by one (protocol CL6).
-    pub const NAMES: Self = Self::optional(19);
-    /// In an inode without a name: when it got into the trash, in nanoseconds since 1970, as a `u64` (protocol TS1).
-    pub const TRASHED: Self = Self::required(20);
-    /// In a directory: how often it has come back from the trash, as a `u64`. A kernel then knows that it is not the
-    /// removed one.
-    pub const GENERATION: Self = Self::optional(21);
-    /// In the top directory of a fileset: another user than root has made it one (protocol VO2). It has no value.
-    pub const MADE_BY_USER: Self = Self::optional(22);
-    /// In a chain: the `Group` that it is a member of (protocol EC1).
-    pub const GROUP: Self = Self::required(23);
-    /// In the layout of a frozen layer: its `Coding` (protocol EC2).
-    pub const CODING: Self = Self::required(24);
-    /// In a request to a metadata server: an earlier attempt of it may still be under way (protocol N2). It has no value.
-    pub const REPEATED: Self = Self::optional(25);
-    /// In a node: its `NodeHolder` (protocol M13).
-    pub const HOLDER: Self = Self::optional(26);
-
-    /// All tags that this release knows, with their names in `docs/internals/format/extensions.md`.
-    pub const ALL: [(Self, &str); 26] = [
-        (Self::CACHEABLE, "CACHEABLE"),
-        (Self::WRITE_LEASE, "WRITE_LEASE"),
-        (Self::CAPABILITIES, "CAPABILITIES"),
-        (Self::TERM, "TERM"),
-        (Self::EXCEPT, "EXCEPT"),
-        (Self::CLIENT_VERIFIES, "CLIENT_VERIFIES"),
-        (Self::CHANGES_SINCE, "CHANGES_SINCE"),
-        (Self::DIGESTS, "DIGESTS"),
-        (Self::HEARD_AT, "HEARD_AT"),
-        (Self::OUTER_TREE, "OUTER_TREE"),
-        (Self::LAYERS, "LAYERS"),
-        (Self::FROZEN, "FROZEN"),
-        (Self::FILE, "FILE"),
-        (Self::FILESETS, "FILESETS"),
-        (Self::FILESET_TOP, "FILESET_TOP"),
-        (Self::ORIGIN, "ORIGIN"),
-        (Self::SNAPSHOTS, "SNAPSHOTS"),
-        (Self::SNAPSHOT_TOP, "SNAPSHOT_TOP"),
-        (Self::NAMES, "NAMES"),
-        (Self::TRASHED, "TRASHED"),
-        (Self::GENERATION, "GENERATION"),
-        (Self::MADE_BY_USER, "MADE_BY_USER"),
-        (Self::GROUP, "GROUP"),
-        (Self::CODING, "CODING"),
-        (Self::REPEATED, "REPEATED"),
-        (Self::HOLDER, "HOLDER"),
-    ];
-
+impl<T> Tag<T> {
     /// A tag that older releases may ignore.
     pub const fn optional(number: u16) -> Self {
-        let needs = None;
-        Self { number, needs }
+        Self {
+            number,
+            needs: None,
+            value: PhantomData,
+        }
     }
 
-    /// A tag that builds before release 0.2.0 may not ignore.
-    const fn required(number: u16) -> Self {
-        let needs = Some(Release([0, 2, 0]));
-        Self { number, needs }
-    }
-
-    fn is_known(self) -> bool {
-        Self::ALL.iter().any(|(tag, _)| tag.number == self.number)
+    /// A tag that releases before `needs` may not ignore.
+    pub const fn required(number: u16, needs: Release) -> Self {
+        Self {
+            needs: Some(needs),
+            ..Self::optional(number)
+        }
     }
 }
 
@@ -187,9 +103,15 @@ impl From<TooNew> for Status {
 #[error("the extensions have more than {BYTES_MAX} bytes")]
 pub struct TooLarge;
 
-type Entry = (Tag, SmallVec<[u8; 16]>);
-/// Most requests have one short entry, which then needs no allocation of its own.
-type Entries = SmallVec<[Entry; 1]>;
+/// A tag with its encoded value.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+struct Entry {
+    number: u16,
+    needs: Option<Release>,
+    value: Vec<u8>,
+}
+
+type Entries = Vec<Entry>;
 
 /// The optional fields at the end of a record or message: tags, each with its bytes. The tags are
 /// sorted by their numbers. An empty list allocates nothing, and is encoded as one byte.
@@ -210,37 +132,40 @@ impl Extensions {
     }
 
     fn entries(&self) -> &[Entry] {
-        self.0.as_deref().map_or(&[], SmallVec::as_slice)
+        self.0.as_deref().map_or(&[], Vec::as_slice)
     }
 
-    fn find(&self, tag: Tag) -> Result<usize, usize> {
-        (self.entries()).binary_search_by_key(&tag.number, |(tag, _)| tag.number)
-    }
-
-    /// Whether the list has this tag.
-    pub fn has(&self, tag: Tag) -> bool {
-        self.find(tag).is_ok()
+    fn find(&self, number: u16) -> Result<usize, usize> {
+        self.entries()
+            .binary_search_by_key(&number, |entry| entry.number)
     }
 
     /// The value of a tag, if the list has it.
     ///
     /// # Errors
-    /// When the value is no `T`.
-    pub fn get<T: DeserializeOwned>(&self, tag: Tag) -> Result<Option<T>, DecodeError> {
-        let found = self.find(tag).ok().map(|index| &self.entries()[index].1);
-        found.map(|bytes| codec::decode_body(bytes)).transpose()
+    /// When the value is no `T`. The record is damaged then, and must not be used as if it had no such tag.
+    pub fn get<T: DeserializeOwned>(&self, tag: &Tag<T>) -> Result<Option<T>, DecodeError> {
+        let found = self
+            .find(tag.number)
+            .ok()
+            .map(|index| &self.entries()[index]);
+        found
+            .map(|entry| codec::decode_body(&entry.value))
+            .transpose()
     }
 
     /// Adds a tag, or replaces its value.
     ///
     /// # Errors
     /// When the list would become too large. It is unchanged then.
-    pub fn set<T: Serialize>(&mut self, tag: Tag, value: &T) -> Result<(), TooLarge> {
-        let (mut entries, entry) = (
-            Entries::from(self.entries()),
-            (tag, codec::encode_body(value)[..].into()),
-        );
-        match self.find(tag) {
+    pub fn set<T: Serialize>(&mut self, tag: &Tag<T>, value: &T) -> Result<(), TooLarge> {
+        let mut entries = self.entries().to_vec();
+        let entry = Entry {
+            number: tag.number,
+            needs: tag.needs,
+            value: codec::encode_body(value),
+        };
+        match self.find(tag.number) {
             Ok(index) => entries[index] = entry,
             Err(index) => entries.insert(index, entry),
         }
@@ -248,49 +173,13 @@ impl Extensions {
         Ok(())
     }
 
-    /// The encoded value of a tag.
-    pub fn bytes(&self, tag: Tag) -> Option<&[u8]> {
-        Some(&self.entries()[self.find(tag).ok()?].1)
-    }
-
-    /// Removes a tag.
-    pub fn remove(&mut self, tag: Tag) {
-        if self.has(tag) {
-            *self = self.filtered(|other| other.number != tag.number);
-        }
-    }
-
-    /// The list without all other tags.
-    #[must_use]
-    pub fn only(&self, tags: &[Tag]) -> Self {
-        self.filtered(|other| tags.iter().any(|tag| tag.number == other.number))
-    }
-
-    fn filtered(&self, stays: impl Fn(Tag) -> bool) -> Self {
-        let entries = self.entries().iter().filter(|(tag, _)| stays(*tag));
-        let entries: Entries = entries.cloned().collect();
-        Self((!entries.is_empty()).then(|| Arc::new(entries)))
-    }
-
-    /// A list of tags without values.
-    ///
-    /// # Panics
-    /// If they do not fit, which takes hundreds of them.
-    pub fn marks(tags: &[Tag]) -> Self {
-        let mut entries: Entries = tags.iter().map(|tag| (*tag, SmallVec::new())).collect();
-        entries.sort_by_key(|(tag, _)| tag.number);
-        entries.dedup_by_key(|(tag, _)| tag.number);
-        Self::of(entries).expect("callers name a few tags")
-    }
-
     /// Checks that this release may use the record. `what` names it in the error, such as "file".
     ///
     /// # Errors
     /// When it has a tag that this release neither knows nor may ignore.
     pub fn check(&self, what: &'static str) -> Result<(), TooNew> {
-        for (tag, _) in self.entries() {
-            if let Some(needs) = tag.needs.filter(|_| !tag.is_known()) {
-                let number = tag.number;
+        for &Entry { number, needs, .. } in self.entries() {
+            if let Some(needs) = needs.filter(|_| !KNOWN.contains(&number)) {
                 return Err(TooNew {
                     what,
                     number,
@@ -300,16 +189,6 @@ impl Extensions {
         }
         Ok(())
     }
-}
-
-/// Encodes the body of a reply: a response or a `Status`, and the extensions of its envelope.
-pub fn encode_reply<T: Serialize>(value: &T, extensions: &Extensions) -> Vec<u8> {
-    encode_reply_with(value, extensions, 0)
-}
-
-/// Like `encode_reply`, and reserves memory for `more` bytes than most replies have.
-pub fn encode_reply_with<T: Serialize>(value: &T, extensions: &Extensions, more: usize) -> Vec<u8> {
-    codec::encode_body_with(&(value, extensions), more)
 }
 
 impl Serialize for Extensions {
@@ -338,7 +217,7 @@ impl<'de> serde::de::Visitor<'de> for ListVisitor {
         use serde::de::Error as _;
         let mut entries = Entries::new();
         while let Some(entry) = list.next_element::<Entry>()? {
-            if (entries.last()).is_some_and(|last| last.0.number >= entry.0.number) {
+            if (entries.last()).is_some_and(|last| last.number >= entry.number) {
                 return Err(A::Error::custom("the extensions are not sorted by tag"));
             }
             if entries.len() >= BYTES_MAX {
@@ -354,10 +233,8 @@ impl<'de> serde::de::Visitor<'de> for ListVisitor {
 mod tests {
     use super::*;
 
-    const NEWER: Tag = Tag {
-        number: 300,
-        needs: Some(Release([9, 1, 0])),
-    };
+    const MARK: Tag<()> = Tag::optional(1);
+    const NEWER: Tag<u8> = Tag::required(300, Release([9, 1, 0]));
 
     fn decode(bytes: &[u8]) -> Option<Extensions> {
         codec::decode_body(bytes).ok()
@@ -367,20 +244,23 @@ mod tests {
     fn the_encoding_is_the_documented_one() {
         let mut list = Extensions::NONE;
         assert_eq!(codec::encode_body(&list), [0]);
-        list.set(NEWER, &7_u8).unwrap();
-        list.set(Tag::CACHEABLE, &()).unwrap();
+        list.set(&NEWER, &7_u8).unwrap();
+        list.set(&MARK, &()).unwrap();
         let bytes = [2, 1, 0, 0, 0xac, 2, 1, 9, 1, 0, 1, 7];
         assert_eq!(codec::encode_body(&list), bytes);
         assert_eq!(decode(&bytes).as_ref(), Some(&list));
-        assert_eq!(list.get(NEWER), Ok(Some(7_u8)));
-        assert_eq!(list.get::<u8>(Tag::CAPABILITIES), Ok(None));
+        assert_eq!(list.get(&NEWER), Ok(Some(7_u8)));
+        assert_eq!(list.get::<u8>(&Tag::optional(3)), Ok(None));
+        assert!(list.get::<bool>(&Tag::optional(300)).is_err());
     }
 
     #[test]
     fn an_unknown_tag_is_refused_only_if_it_says_so() {
-        let optional = Extensions::marks(&[Tag::optional(300)]);
-        assert_eq!(optional.check("file"), Ok(()));
-        let status = Status::from(Extensions::marks(&[NEWER]).check("file").unwrap_err());
+        let mut list = Extensions::NONE;
+        list.set(&MARK, &()).unwrap();
+        assert_eq!(list.check("file"), Ok(()));
+        list.set(&NEWER, &7).unwrap();
+        let status = Status::from(list.check("file").unwrap_err());
         assert_eq!(status.code, StatusCode::Unsupported);
         assert!(status.message.starts_with("this file needs release 9.1.0"));
     }
@@ -402,27 +282,21 @@ mod tests {
         assert!(decode(&[2, 1, 0, 0, 2, 0, 0]).is_some());
         assert_eq!(decode(&[2, 2, 0, 0, 1, 0, 0]), None);
         assert_eq!(decode(&[2, 1, 0, 0, 1, 0, 0]), None);
-        let with = |length| codec::encode_body(&vec![(Tag::CACHEABLE, vec![0_u8; length])]);
+        let with =
+            |length| codec::encode_body(&vec![(MARK.number, MARK.needs, vec![0_u8; length])]);
         assert_eq!(with(BYTES_MAX - 5).len(), BYTES_MAX);
         let mut full = decode(&with(BYTES_MAX - 5)).unwrap();
         assert_eq!(decode(&with(BYTES_MAX - 4)), None);
-        assert_eq!(full.set(Tag::WRITE_LEASE, &()), Err(TooLarge));
-        assert!(!full.has(Tag::WRITE_LEASE));
+        assert_eq!(full.set(&NEWER, &7), Err(TooLarge));
+        assert_eq!(full.get(&NEWER), Ok(None));
     }
 
     #[test]
     fn the_document_lists_all_tags() {
         let document = include_str!("../../../docs/internals/format/extensions.md");
-        let is_tag = |line: &&str| {
-            line.strip_prefix("| ")
-                .is_some_and(|it| it.starts_with(char::is_numeric))
-        };
-        let rows: Vec<&str> = document.lines().filter(is_tag).collect();
-        assert_eq!(rows.len(), Tag::ALL.len());
-        for (row, (tag, name)) in rows.into_iter().zip(Tag::ALL) {
-            let needs = tag.needs.map_or("any".into(), |it| it.to_string());
-            assert!(row.starts_with(&format!("| {} | `{name}` | {needs} |", tag.number)));
-        }
-        assert!(Tag::ALL.is_sorted_by(|a, b| a.0.number < b.0.number));
+        let number = |line: &str| line.strip_prefix("| ")?.split(' ').next()?.parse().ok();
+        let listed: Vec<u16> = document.lines().filter_map(number).collect();
+        assert_eq!(listed, KNOWN);
+        assert!(KNOWN.is_sorted_by(|a, b| a < b));
     }
 }

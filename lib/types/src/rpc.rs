@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::{
     access::Roles,
-    extension::Extensions,
+    envelope::RequestFields,
     grant::Grant,
     id::{ClientId, RequestId},
     namespace::user::Identity,
@@ -88,8 +88,8 @@ pub struct Caller {
     /// The grant of the client's key, if it has one. It is never sent: the server sets it, and applies it to `identity` (protocol AU8).
     #[serde(skip)]
     pub grant: Option<Arc<Grant>>,
-    /// Optional fields.
-    pub extensions: Extensions,
+    /// What else the server has to know about the request.
+    pub fields: RequestFields,
 }
 
 /// Refers to a buffer that belongs to a request: the n-th source (data sent to the server) or the n-th destination

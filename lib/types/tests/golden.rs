@@ -4,6 +4,7 @@ mod data_sets;
 mod limits;
 mod managers;
 mod publishing;
+mod rare;
 
 use std::{collections::BTreeMap, fmt::Write as _};
 
@@ -18,7 +19,6 @@ use types::{
         DataSet, DataSetOptions, DataSetState, DataSetUse, Eviction, LeftOut, Listing, ObjectFile,
     },
     dentry::Dentry,
-    extension::Extensions,
     grant::{Account, Grant, Tree},
     id::{
         BootId, ChainId, ChainTableId, ChannelId, ChannelSeq, ClientId, ClusterId, DiskId,
@@ -31,6 +31,7 @@ use types::{
     lease::Fact,
     lock::{FileLock, LockMode, OwnedLocks},
     node::{Node, NodeKind, NodeStatus},
+    rare::Rare,
     routing::RoutingInfo,
     routing_delta::{Changes, RoutingDelta},
     rpc::{BulkIndex, Caller, backup, meta, mgmtd, mover, operator, storage},
@@ -77,7 +78,7 @@ fn layout() -> Layout {
         stripe_size: 4,
         base: 3,
         seed: 0x0102,
-        extensions: Extensions::NONE,
+        rare: Rare::NONE,
     }
 }
 
@@ -108,7 +109,7 @@ fn inode(data: InodeData) -> Inode {
         data_set: None,
         data,
         tree: None,
-        extensions: Extensions::NONE,
+        rare: Rare::NONE,
     }
 }
 

@@ -21,7 +21,7 @@ use futures::StreamExt as _;
 use futures::{future::BoxFuture, stream};
 use kv::Kv as _;
 use kv::{ReadMode, Transaction, transact};
-use types::{dentry::Name, id::InodeId};
+use types::{dentry::Name, fileset::SnapshotId, id::InodeId};
 
 use crate::{
     error::{MetaError, Unfilled},
@@ -36,7 +36,7 @@ use crate::{
         filesets::{
             fileset, past,
             references::{self, ReferenceHolder},
-            snapshot::{self, SnapshotId},
+            snapshot,
             tasks::{self, Lane, Task},
             trash,
         },

@@ -4,10 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use types::{id::InodeId, inode::Inode};
 
-use crate::store::{
-    filesets::{references::ReferenceHolder, snapshot::Origin},
-    record::Record,
-};
+use crate::store::{filesets::references::ReferenceHolder, record::Record};
 
 /// A layer as the records name it.
 #[derive(Clone, Debug, Default)]
@@ -62,9 +59,8 @@ impl References {
             }
         }
         self.origins.extend(
-            Origin::of(inode)
-                .ok()
-                .flatten()
+            inode
+                .origin()
                 .map(|origin| (origin.snapshot.number, holder)),
         );
     }

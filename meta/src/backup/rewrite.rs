@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 
 use kv::Transaction;
 use types::{
-    extension::Tag,
     id::InodeId,
     inode::{Inode, InodeData, InodeFlags},
 };
@@ -96,8 +95,7 @@ impl Rewriter {
             let cut_off = before.into_iter().filter(|layer| !stack.has(*layer));
             self.cut_off
                 .extend(cut_off.map(|layer| (layer, ReferenceHolder::present(id))));
-            // It is no longer than before.
-            let _fits = inode.extensions.set(Tag::LAYERS, &stack).is_ok();
+            inode.rare.edit().layers = Some(stack);
         }
         if let InodeData::File {
             length,

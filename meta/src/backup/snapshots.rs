@@ -216,7 +216,7 @@ impl Worker for SnapshotPruner {
 mod tests {
     use async_trait::async_trait;
     use kv::{KvError, Transaction, mem::MemKv};
-    use types::{extension::Extensions, id::RequestId, user::Identity};
+    use types::{envelope::RequestFields, id::RequestId, user::Identity};
 
     use super::*;
 
@@ -226,7 +226,7 @@ mod tests {
             request: RequestId(1),
             identity,
             grant: None,
-            extensions: Extensions::NONE,
+            fields: RequestFields::default(),
         }
     }
 

@@ -246,7 +246,7 @@ impl Drop for OpenElsewhere {
 
 #[cfg(test)]
 mod tests {
-    use types::{extension::Extensions, inode::InodeData};
+    use types::{inode::InodeData, rare::Rare};
 
     use super::*;
 
@@ -270,7 +270,7 @@ mod tests {
                 layout: None,
             },
             tree: None,
-            extensions: Extensions::NONE,
+            rare: Rare::NONE,
         };
         let (all, without_root) = (Arc::new(Readers::default()), Arc::new(Grant::default()));
         let operation = OpenElsewhere::new(&all);

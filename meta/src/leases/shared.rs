@@ -23,7 +23,7 @@ use kv::Kv;
 use net::{Bulk, Endpoint};
 use tokio::sync::{Notify, watch};
 use types::{
-    extension::Extensions,
+    envelope::RequestFields,
     id::{ClientId, NodeId, ProcessId, RequestId},
     lease::Fact,
     rpc::{
@@ -198,7 +198,7 @@ impl Peers {
             request: RequestId(0),
             identity: Identity::root(),
             grant: None,
-            extensions: Extensions::NONE,
+            fields: RequestFields::default(),
         };
         Self {
             env: env.clone(),

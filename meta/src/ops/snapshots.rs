@@ -7,8 +7,7 @@ use kv::{ReadMode, Transaction};
 use types::{
     acl::Acls,
     dentry::{Dentry, Name},
-    extension::Tag,
-    fileset::{SNAPSHOTS, SnapshotInfo},
+    fileset::{Origin, SNAPSHOTS, SnapshotId, SnapshotInfo, SnapshotTop},
     inode::{FileKind, Inode, InodeData, InodeFlags},
     limit::LimitKind,
     rpc::meta::NewName,
@@ -26,10 +25,9 @@ use crate::{
     store::{
         self,
         filesets::{
-            extension, fileset,
+            fileset,
             past::Saved,
-            set_extension,
-            snapshot::{self, Origin, SnapshotId, SnapshotTop},
+            snapshot,
             tasks::{self, Task},
             work::{self, Work},
         },
@@ -48,7 +46,7 @@ pub(crate) async fn take(
     ctx: &Context<'_>,
     top: &Inode,
 ) -> Result<SnapshotId, MetaError> {
-    let id = fileset::of_top(top)?.ok_or(NO_FILESET)?;
+    let id = top.rare.top_of.ok_or(NO_FILESET)?;
     let mut record = fileset::load(txn, id).await?.ok_or(NO_FILESET)?;
     if let Some(quota) = store::limit::member(txn, top)
         .await?
@@ -124,21 +122,17 @@ pub(crate) async fn create(
         whole: Some(ctx.fresh),
         ..Origin::new(id, top.id)
     };
-    let mut shown = copies::make(txn, saved, ctx.fresh, &directory, Some(&origin))?;
+    let mut shown = copies::make(txn, saved, ctx.fresh, &directory, Some(&origin));
     let (creator, is_scheduled) = (
         scheduled_by.unwrap_or(ctx.identity().uid),
         scheduled_by.is_some(),
     );
-    set_extension(
-        &mut shown,
-        Tag::SNAPSHOT_TOP,
-        &SnapshotTop {
-            id,
-            created_ns: ctx.now_ns,
-            creator,
-            is_scheduled,
-        },
-    )?;
+    shown.rare.edit().snapshot = Some(Box::new(SnapshotTop {
+        id,
+        created_ns: ctx.now_ns,
+        creator,
+        is_scheduled,
+    }));
     let inode = naming::give_name(txn, ctx, shown, &directory, name, Naming::Create).await?;
     let directory = store::inode::require(txn, directory.id, ReadMode::Snapshot).await?;
     Ok(NewName {
@@ -168,7 +162,7 @@ async fn provide_directory(
         mode: 0o777,
         acls: Acls::default(),
         tree: top.tree,
-        extensions: top.extensions.only(&[Tag::OUTER_TREE]),
+        rare: top.inherited_without_filesets(),
     };
     let data = InodeData::Directory {
         parent: top.id,
@@ -179,11 +173,7 @@ async fn provide_directory(
         flags: InodeFlags::IN_SNAPSHOT,
         ..new_inode(ctx, owner, data)
     };
-    set_extension(
-        &mut directory,
-        Tag::SNAPSHOTS,
-        &fileset::of_top(top)?.ok_or(NO_FILESET)?,
-    )?;
+    directory.rare.edit().snapshots_of = Some(top.rare.top_of.ok_or(NO_FILESET)?);
     store::inode::store(txn, &directory);
     store::dentry::store_unsaved(
         txn,
@@ -218,7 +208,7 @@ pub(crate) async fn mkdir(
 ) -> Result<NewName, MetaError> {
     let directory = store::inode::require(txn, name.directory, ReadMode::Serializable).await?;
     match directory.data {
-        InodeData::Directory { parent, .. } if directory.extensions.has(Tag::SNAPSHOTS) => {
+        InodeData::Directory { parent, .. } if directory.rare.snapshots_of.is_some() => {
             let top =
                 resolve::directory(txn, ctx.identity(), parent, ReadMode::Serializable).await?;
             create(txn, ctx, &top, name.name, None).await
@@ -245,7 +235,12 @@ pub(crate) fn describe(name: &[u8], shown: &Inode) -> Result<SnapshotInfo, MetaE
 }
 
 pub(crate) fn top_of(shown: &Inode) -> Result<SnapshotTop, MetaError> {
-    extension(shown, Tag::SNAPSHOT_TOP)?.ok_or(MetaError::InSnapshot)
+    shown
+        .rare
+        .snapshot
+        .as_deref()
+        .copied()
+        .ok_or(MetaError::InSnapshot)
 }
 
 /// Takes the name of a snapshot away. The collector removes its directory, and with that its references.
@@ -274,10 +269,10 @@ pub(crate) async fn release_top(
     ctx: &Context<'_>,
     directory: &Inode,
 ) -> Result<(), MetaError> {
-    let Some(own) = fileset::of_top(directory)? else {
+    let Some(own) = directory.rare.top_of else {
         return Ok(());
     };
-    let filesets = fileset::load_all(txn, &fileset::Membership::of(directory)?.filesets).await?;
+    let filesets = fileset::load_all(txn, directory.filesets()).await?;
     let (mut kept, mut outer) = (0, 0);
     for (id, fileset) in filesets {
         if id == own {

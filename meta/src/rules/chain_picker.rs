@@ -15,9 +15,9 @@ use std::{
 use common::sync::Mutex;
 use types::{
     chain::ChainTable,
-    extension::{Extensions, Tag},
     id::{ChainId, ChainTableId},
-    layout::{Layout, STRIPE_SIZE_MAX, permutation},
+    layout::{Layout, RareLayout, STRIPE_SIZE_MAX, permutation},
+    rare::Rare,
     routing::RoutingInfo,
     rpc::{meta::LayoutWish, mgmtd::SpaceReply},
 };
@@ -102,7 +102,7 @@ impl ChainPicker {
             stripe_size,
             base: judge.best_base(next, count, seed),
             seed,
-            extensions: Extensions::NONE,
+            rare: Rare::NONE,
         })
     }
 
@@ -147,8 +147,8 @@ impl ChainPicker {
                 .last()?;
             Some((base % count, end + 1 - base))
         })?;
-        let mut extensions = Extensions::NONE;
-        extensions.set(Tag::CODING, &coding).ok()?;
+        let mut rare = Rare::<RareLayout>::NONE;
+        rare.edit().coding = Some(coding);
         Some(Layout {
             table: table.id,
             table_version: table.version,
@@ -156,7 +156,7 @@ impl ChainPicker {
             stripe_size,
             base,
             seed,
-            extensions,
+            rare,
         })
     }
 
@@ -182,7 +182,7 @@ impl ChainPicker {
             // Each file gets its own values.
             base: 0,
             seed: 0,
-            extensions: Extensions::NONE,
+            rare: Rare::NONE,
         })
     }
 }
@@ -317,7 +317,7 @@ mod tests {
                     state: PublicState::Serving,
                 }],
                 preferred: vec![target.id],
-                extensions: Extensions::NONE,
+                rare: Rare::NONE,
             };
             routing.targets.insert(target.id, target);
             routing.chains.insert(chain.id, chain);

@@ -194,9 +194,9 @@ pub fn swapped(stack: &Stack, old: &[Layer], new: Layer) -> Option<Stack> {
 #[cfg(test)]
 mod tests {
     use types::{
-        extension::Extensions,
         id::{ChainTableId, InodeId},
         layout::Layout,
+        rare::Rare,
         version::ChainTableVersion,
     };
 
@@ -212,7 +212,7 @@ mod tests {
             stripe_size: 1,
             base: 0,
             seed: 0,
-            extensions: Extensions::NONE,
+            rare: Rare::NONE,
         };
         let layer = Layer {
             id: InodeId(id),

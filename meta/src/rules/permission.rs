@@ -10,9 +10,9 @@
 use types::{
     acl::Acls,
     dentry::NAME_LENGTH_MAX,
-    extension::Extensions,
     id::InodeId,
-    inode::{FileKind, Inode, InodeFlags},
+    inode::{FileKind, Inode, InodeFlags, RareInode},
+    rare::Rare,
     user::Identity,
 };
 
@@ -172,8 +172,8 @@ pub struct Ownership {
     pub acls: Acls,
     /// The tree of its directory.
     pub tree: Option<InodeId>,
-    /// The extensions that it inherits.
-    pub extensions: Extensions,
+    /// The rare fields that it inherits.
+    pub rare: Rare<RareInode>,
 }
 
 /// Owner and permissions of what `who` creates in `parent`, from the requested mode and the umask. A default ACL of the
@@ -209,7 +209,7 @@ pub fn of_new(who: &Identity, parent: &Inode, kind: FileKind, mode: u32, umask: 
         mode,
         acls,
         tree: parent.tree,
-        extensions: parent.inherited(),
+        rare: parent.inherited(),
     }
 }
 
@@ -386,7 +386,7 @@ mod tests {
                     stripe_size: 1,
                     base: 0,
                     seed: 0,
-                    extensions: Extensions::NONE,
+                    rare: Rare::NONE,
                 },
                 truncating: None,
                 holes: 0,
@@ -405,7 +405,7 @@ mod tests {
             data_set: None,
             data,
             tree: None,
-            extensions: Extensions::NONE,
+            rare: Rare::NONE,
         }
     }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use common::env::Instant;
 use kv::{ReadMode, transact};
 use types::{
-    extension::Extensions,
+    envelope::RequestFields,
     id::{ClientId, InodeId, RequestId},
     limit::{Amount, LimitId, LimitKind},
     rpc::Caller,
@@ -139,7 +139,7 @@ impl Namespace {
             request: RequestId(0),
             identity: Identity::root(),
             grant: None,
-            extensions: Extensions::NONE,
+            fields: RequestFields::default(),
         };
         let (ctx, oldest_ns) = (&self.context(&caller, InodeId(0)), *from_ns);
         let kv = self.kv.on_behalf_of(None, &ctx.open_elsewhere);

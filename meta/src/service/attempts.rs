@@ -8,7 +8,6 @@ use common::{env::Instant, sync::Mutex, trace};
 use futures::future::BoxFuture;
 use kv::{ReadMode, Transaction, transact};
 use types::{
-    extension::Tag,
     id::{ClientId, InodeId, SessionId},
     rpc::Caller,
     status::{Retry, Status, StatusCode},
@@ -137,7 +136,7 @@ impl Namespace {
         request: &M::Request,
         error: MetaError,
     ) -> MetaError {
-        match M::is_recorded(request) && caller.extensions.has(Tag::REPEATED) {
+        match M::is_recorded(request) && caller.fields.is_repeated {
             true => {
                 self.record_failure(caller, deadline, M::METHOD, error.into())
                     .await

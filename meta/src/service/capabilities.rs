@@ -11,7 +11,7 @@ use kv::{ReadMode, Transaction, transact};
 use net::{Incoming, Router, capabilities::Limited};
 use types::{
     capability::{ATTACHED_MAX, Capability, Rights},
-    extension::{Extensions, Tag},
+    envelope::ReplyFields,
     id::InodeId,
     inode::{Inode, InodeFlags},
     rpc::meta::{CapabilityRequest, GetAttr, GetCapability, GetLayerCapability, InodeRequest},
@@ -27,7 +27,7 @@ use crate::{
 
 /// Adds to a reply the capabilities of a client for those of these inodes that it may read or write.
 pub(super) fn attach(
-    reply: &mut Extensions,
+    reply: &mut ReplyFields,
     client: &Limited,
     inodes: Vec<&Inode>,
     has_session: bool,
@@ -42,11 +42,7 @@ pub(super) fn attach(
         Some((layer, client.issue(layer, rights, now)?))
     };
     let issued = inodes.into_iter().filter_map(issue).take(ATTACHED_MAX);
-    let issued: Vec<(InodeId, Capability)> = issued.collect();
-    if !issued.is_empty() {
-        let attached = reply.set(Tag::CAPABILITIES, &issued);
-        attached.expect("an entry has at most 32 bytes");
-    }
+    reply.capabilities = issued.collect();
 }
 
 /// The rights to a layer of a file that follow from those to the file (protocol LY10). `is_known` says that the server knows of the writer.

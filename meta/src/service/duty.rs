@@ -61,6 +61,7 @@ mod tests {
                 addresses: Vec::new(),
                 tags: Vec::new(),
                 status,
+                holder: None,
                 extensions: Extensions::NONE,
             };
             map.nodes.insert(id, node);

@@ -1,16 +1,13 @@
 //! Answers requests of clients that have leases, and renews these (protocol LE1 to LE8).
 
-use std::{
-    cell::Cell,
-    sync::{Arc, LazyLock},
-    time::Duration,
-};
+use std::{cell::Cell, sync::Arc, time::Duration};
 
 use common::env::Instant;
 use kv::Kv as _;
 use net::{Incoming, Router};
 use types::{
-    extension::{Extensions, Tag, encode_reply},
+    codec::encode_body,
+    envelope::{ReplyFields, ReplyLease, encode_reply},
     id::{InodeId, SessionId},
     inode::Inode,
     lease::Fact,
@@ -62,28 +59,35 @@ impl Cacheable<'_> {
         request: &M::Request,
         ran: &Ran<M::Response>,
     ) -> Vec<u8> {
-        encode_reply(
-            &ran.response,
-            &tags(self.grant_response::<M>(request, ran), false),
-        )
+        let granted = self.grant_response::<M>(request, ran);
+        encode_reply(&ran.response, Some(&reply_fields(granted, false)))
     }
 
     /// Encodes the reply for sessions that have ended together, and grants leases on their files.
     pub(super) fn encode_all(&self, closed: Option<Vec<Inode>>) -> Vec<u8> {
         let granted = self.grant(|| closed.iter().flatten().map(Fact::attributes).collect());
-        encode_reply(&closed, &tags(granted, false))
+        encode_reply(&closed, Some(&reply_fields(granted, false)))
     }
 }
 
-fn tags(granted: Granted, has_write_lease: bool) -> Extensions {
-    static CACHEABLE: LazyLock<[Extensions; 2]> = LazyLock::new(|| {
-        [&[Tag::CACHEABLE][..], &[Tag::CACHEABLE, Tag::WRITE_LEASE]].map(Extensions::marks)
-    });
-    let mut tags = CACHEABLE[usize::from(has_write_lease)].clone();
+/// What a reply says about the leases that the client has got.
+fn reply_fields(granted: Granted, has_write_lease: bool) -> ReplyFields {
+    /// A response with more exceptions is not cacheable, so that they cannot make a reply too large.
+    const EXCEPT_BYTES_MAX: usize = 4096;
     let except: Vec<Fact> = granted.except.into_iter().map(Fact::for_client).collect();
-    match granted.is_cacheable && (except.is_empty() || tags.set(Tag::EXCEPT, &except).is_ok()) {
-        true => tags,
-        false => Extensions::NONE,
+    let fits = except.is_empty() || encode_body(&except).len() <= EXCEPT_BYTES_MAX;
+    if !granted.is_cacheable || !fits {
+        return ReplyFields::default();
+    }
+    let lease = if has_write_lease {
+        ReplyLease::Write
+    } else {
+        ReplyLease::Cacheable
+    };
+    ReplyFields {
+        lease: Some(lease),
+        except,
+        ..ReplyFields::default()
     }
 }
 
@@ -184,14 +188,14 @@ impl Namespace {
             }
             _ => false,
         };
-        let mut extensions = tags(granted, has_write_lease);
+        let mut fields = reply_fields(granted, has_write_lease);
         // An older response may show permissions that have been taken away since.
         if let Some(client) = incoming.limited().filter(|_| ran.is_new) {
             let files = M::files(&ran.response);
             let has_session = M::written(request, &ran.response).is_some();
-            capabilities::attach(&mut extensions, client, files, has_session, self.env.now());
+            capabilities::attach(&mut fields, client, files, has_session, self.env.now());
         }
-        Ok(encode_reply(&ran.response, &extensions))
+        Ok(encode_reply(&ran.response, Some(&fields)))
     }
 
     /// Gives a client the write lease of a file that it has opened, if no other client may know the file or has it open for writing.
@@ -256,11 +260,8 @@ impl Namespace {
     /// To be called before a request of this client is run.
     pub(super) fn lease(&self, incoming: &Incoming) -> Cacheable<'_> {
         let caller = &incoming.caller;
-        let (leases, term) = (&*self.leases, caller.extensions.get(Tag::TERM));
-        let asking = term
-            .ok()
-            .flatten()
-            .map(|term| leases.asking(caller.client, term, incoming.started));
+        let (leases, term) = (&*self.leases, caller.fields.term);
+        let asking = term.map(|term| leases.asking(caller.client, term, incoming.started));
         Cacheable { leases, asking }
     }
 
@@ -312,10 +313,13 @@ pub(super) fn routes(namespace: &Arc<Namespace>) -> Router {
             let namespace = polls.clone();
             async move {
                 let (caller, deadline) = (&incoming.caller, incoming.deadline);
-                let mut heard = Extensions::NONE;
-                let _fits = heard.set(Tag::HEARD_AT, &namespace.env.wall().0).is_ok();
+                let heard_ns = Some(namespace.env.wall().0);
                 let polled = namespace.follow(caller, deadline, request).await?;
-                Ok(encode_reply(&polled, &heard))
+                let fields = ReplyFields {
+                    heard_ns,
+                    ..ReplyFields::default()
+                };
+                Ok(encode_reply(&polled, Some(&fields)))
             }
         })
         .on::<GiveBack, _, _>(move |request, incoming| {

@@ -6,9 +6,9 @@ use common::env::Env;
 use kv::{Kv, Transaction, transact};
 use types::{
     acl::Acls,
-    extension::Extensions,
     id::ROOT_INODE,
     inode::{Inode, InodeData, InodeFlags, Times},
+    rare::Rare,
 };
 
 use super::server::format::Owner;
@@ -61,7 +61,7 @@ async fn make_root(txn: &mut dyn Transaction, new: Owner, now_ns: u64) -> Result
             layout: None,
         },
         tree: None,
-        extensions: Extensions::NONE,
+        rare: Rare::NONE,
     };
     store::inode::store(txn, &root);
     store::server::counters::count(txn, types::id::NodeId(0), 1);

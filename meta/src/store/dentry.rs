@@ -6,15 +6,13 @@ use serde::{Deserialize, Serialize};
 use types::{
     codec::{self, Versioned},
     dentry::{Dentry, Name},
+    fileset::Membership,
     id::InodeId,
     inode::Inode,
 };
 
 use super::{bad_key, decode, filesets::past, inode_key, split_inode_key};
-use crate::{
-    error::MetaError,
-    store::filesets::{fileset::Membership, past::SavedName},
-};
+use crate::{error::MetaError, store::filesets::past::SavedName};
 
 pub(crate) const PREFIX: [u8; 4] = *b"DENT";
 
@@ -102,17 +100,15 @@ pub async fn set(
 
 /// Returns the stamp for the new name.
 async fn save(txn: &mut dyn Transaction, directory: &Inode, name: &[u8]) -> Result<u64, MetaError> {
-    let (
-        Membership {
-            filesets,
-            stamp: now,
-        },
-        name,
-    ) = (Membership::of(directory)?, Name::new(directory.id, name));
+    let (now, name) = (
+        directory.rare.membership.stamp,
+        Name::new(directory.id, name),
+    );
     if now > 0
         && let Some((dentry, stamp)) = load_stamped(txn, name).await?
         && stamp < now
     {
+        let filesets = directory.filesets().to_vec();
         let membership = Membership { filesets, stamp };
         past::save_name(txn, name, SavedName { dentry, membership }).await?;
     }

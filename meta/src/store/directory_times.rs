@@ -51,8 +51,8 @@ mod tests {
     use kv::{ConflictSets, KeyRange, Kv, mem::MemKv};
     use types::{
         acl::Acls,
-        extension::Extensions,
         inode::{InodeData, InodeFlags, Times},
+        rare::Rare,
     };
 
     use super::*;
@@ -78,7 +78,7 @@ mod tests {
             data_set: None,
             data,
             tree: None,
-            extensions: Extensions::NONE,
+            rare: Rare::NONE,
         }
     }
 

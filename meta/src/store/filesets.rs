@@ -13,8 +13,6 @@ pub mod tasks;
 pub mod trash;
 pub mod work;
 
-pub(crate) use self::keys::{extension, set_extension};
-
 /// The prefixes of the records that `store::record` does not decode.
 pub(super) const OTHER_PREFIXES: [[u8; 4]; 12] = [
     fileset::CONVERSION,

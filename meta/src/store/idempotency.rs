@@ -177,7 +177,7 @@ pub async fn prune(
 mod tests {
     use kv::{Kv, mem::MemKv};
     use types::{
-        extension::Extensions,
+        envelope::RequestFields,
         rpc::meta::{Rmdir, SetXattr, StatFs, StatFsReply},
         user::Identity,
     };
@@ -190,7 +190,7 @@ mod tests {
             request: RequestId::new(ChannelId(0), request),
             identity: Identity::root(),
             grant: None,
-            extensions: Extensions::NONE,
+            fields: RequestFields::default(),
         }
     }
 

@@ -109,8 +109,8 @@ mod tests {
     use kv::{Kv, mem::MemKv};
     use types::{
         acl::Acls,
-        extension::Extensions,
         inode::{InodeData, InodeFlags, Times},
+        rare::Rare,
     };
 
     use super::*;
@@ -137,7 +137,7 @@ mod tests {
                 target: b"x".to_vec(),
             },
             tree: None,
-            extensions: Extensions::NONE,
+            rare: Rare::NONE,
         };
         let mut txn = kv.begin();
         store(&mut *txn, &inode);

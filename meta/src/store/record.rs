@@ -4,6 +4,7 @@ use types::{
     codec::DecodeError,
     data_set::DataSet,
     dentry::Dentry,
+    fileset::SnapshotId,
     id::InodeId,
     inode::Inode,
     limit::{Amount, LimitId},
@@ -22,7 +23,7 @@ use super::{
 };
 use crate::{
     error::MetaError,
-    store::filesets::{past::Saved, references::ReferenceHolder, snapshot::SnapshotId},
+    store::filesets::{past::Saved, references::ReferenceHolder},
 };
 
 /// The decoded content of a record.
@@ -152,7 +153,7 @@ fn read_of_fileset(prefix: [u8; 4], key: &[u8], value: &[u8]) -> Result<Record, 
         past::INODES | trash::INODES => {
             let saved: Saved = decode(key, value)?;
             let holder = if prefix == past::INODES {
-                saved.holder()?
+                saved.holder()
             } else {
                 ReferenceHolder::present(saved.inode.id)
             };

@@ -5,7 +5,6 @@
 
 use kv::{ReadMode, Transaction};
 use types::{
-    extension::Tag,
     id::InodeId,
     inode::{FileKind, Inode},
 };
@@ -37,8 +36,7 @@ pub fn clear(txn: &mut dyn Transaction, directory: InodeId) {
 /// subdirectory. Reads without conflict, and only for directories that have a name.
 pub async fn merge(txn: &mut dyn Transaction, mut inode: Inode) -> Result<Inode, MetaError> {
     // With an origin, the number is not known, which programs such as find(1) take 1 for.
-    if inode.kind() == FileKind::Directory && inode.nlink > 0 && !inode.extensions.has(Tag::ORIGIN)
-    {
+    if inode.kind() == FileKind::Directory && inode.nlink > 0 && inode.origin().is_none() {
         let key = key(inode.id);
         let value = txn.get(&key, ReadMode::Snapshot).await?;
         let count = value.map_or(Ok(0), |value| number(&key, &value))?;
@@ -53,8 +51,8 @@ mod tests {
     use kv::{ConflictSets, KeyRange, Kv, mem::MemKv};
     use types::{
         acl::Acls,
-        extension::Extensions,
         inode::{InodeData, InodeFlags, Times},
+        rare::Rare,
     };
 
     use super::*;
@@ -77,7 +75,7 @@ mod tests {
             data_set: None,
             data,
             tree: None,
-            extensions: Extensions::NONE,
+            rare: Rare::NONE,
         };
         let kv = MemKv::new();
         let mut txn = kv.begin();

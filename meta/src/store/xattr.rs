@@ -86,8 +86,8 @@ mod tests {
     use kv::{Kv, mem::MemKv};
     use types::{
         acl::Acls,
-        extension::Extensions,
         inode::{InodeData, InodeFlags, Times},
+        rare::Rare,
     };
 
     use super::*;
@@ -116,7 +116,7 @@ mod tests {
             data_set: None,
             data: InodeData::Symlink { target: Vec::new() },
             tree: None,
-            extensions: Extensions::NONE,
+            rare: Rare::NONE,
         };
         drop_capability(&mut *txn, &inode).await.unwrap();
         assert_eq!(load(&mut *txn, one, CAPABILITY).await, Ok(None));

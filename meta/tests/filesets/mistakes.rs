@@ -9,10 +9,7 @@ use futures::{FutureExt as _, join};
 use kv::ReadMode;
 use meta::{
     remote::chunks::Step,
-    store::{
-        self,
-        filesets::fileset::{self, Membership},
-    },
+    store::{self, filesets::fileset},
 };
 use types::rpc::meta::RenameMode;
 
@@ -85,11 +82,10 @@ pub(super) async fn skip_saving(real: &Real, path: &str) {
     let mut file = store::inode::require(txn, id, ReadMode::Snapshot)
         .await
         .unwrap();
-    let mut membership = Membership::of(&file).unwrap();
+    let membership = &mut file.rare.edit().membership;
     membership.stamp = membership
         .stamp
         .max(fileset::newest(txn, &membership.filesets).await.unwrap());
-    membership.give_to(&mut file).unwrap();
     real.world
         .write(|txn| store::inode::store(txn, &file))
         .await;

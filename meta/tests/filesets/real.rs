@@ -12,9 +12,9 @@ use meta::{
 };
 use types::chain::Chain;
 use types::chain::ChainTarget;
-use types::extension::Extensions;
 use types::id::ChainId;
 use types::id::TargetId;
+use types::rare::Rare;
 use types::routing::RoutingInfo;
 use types::version::ChainVersion;
 use types::{
@@ -68,7 +68,7 @@ impl Real {
                 state: types::target::PublicState::Serving,
             }],
             preferred: Vec::new(),
-            extensions: Extensions::NONE,
+            rare: Rare::NONE,
         };
         let chains = (1..=3).map(|id| (ChainId(id), chain(id))).collect();
         *world.cluster.routing.lock() = Arc::new(RoutingInfo {

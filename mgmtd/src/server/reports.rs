@@ -16,7 +16,7 @@ use futures::future::BoxFuture;
 use net::Endpoint;
 use role::Recipient;
 use types::{
-    extension::Extensions,
+    envelope::RequestFields,
     id::RequestId,
     report::ServerReport,
     rpc::{
@@ -67,7 +67,7 @@ impl ToLeader {
                 request: RequestId(0),
                 identity: Identity::root(),
                 grant: None,
-                extensions: Extensions::NONE,
+                fields: RequestFields::default(),
             },
             dir,
             stored_ns,

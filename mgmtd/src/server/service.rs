@@ -8,7 +8,7 @@ use common::env::Instant;
 use net::{Endpoint, Incoming, Router};
 use types::{
     access::{Roles, at_with_key_of},
-    extension::Extensions,
+    envelope::RequestFields,
     id::{ClientId, NodeId, RequestId},
     node::NodeKind,
     rpc::{
@@ -424,7 +424,7 @@ impl NetPeers {
                 request: RequestId(0),
                 identity: Identity::root(),
                 grant: None,
-                extensions: Extensions::NONE,
+                fields: RequestFields::default(),
             },
             configured,
             membership,

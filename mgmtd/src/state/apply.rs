@@ -8,9 +8,9 @@ use types::{
     chain::{Chain, ChainTarget},
     claim::{Claim, NodeHolder},
     code::{Code, Group},
-    extension::{Extensions, Tag},
     id::{ChainId, ChainTableId, ClusterId, NamespaceId, NodeId, TargetId},
     node::{Node, NodeKind, NodeStatus},
+    rare::Rare,
     status::StatusCode,
     target::{PublicState, Target},
     version::{ChainVersion, RoutingVersion},
@@ -125,6 +125,7 @@ fn register(cluster: &mut Cluster, new: &Registration) -> Result<bool, Outcome> 
         addresses: new.addresses.clone(),
         tags: new.tags.clone(),
         status: old.map_or(NodeStatus::Alive, |old| old.status),
+        holder: old.and_then(|old| old.holder),
         extensions: old.map(|old| old.extensions.clone()).unwrap_or_default(),
     };
     if old == Some(&node) {
@@ -138,12 +139,12 @@ fn grant(cluster: &mut Cluster, claim: &Claim, needs_failure: bool, since: Routi
     let Claim { boot, lock, .. } = *claim;
     let node = cluster.routing_mut().nodes.get_mut(&claim.node);
     node.is_some_and(|node| {
-        node.holder().map(|it| it.since) == claim.replaces
-            && (!needs_failure || node.status == NodeStatus::Failed)
-            && node
-                .extensions
-                .set(Tag::HOLDER, &NodeHolder { boot, lock, since })
-                .is_ok()
+        let is_granted = node.holder.map(|it| it.since) == claim.replaces
+            && (!needs_failure || node.status == NodeStatus::Failed);
+        if is_granted {
+            node.holder = Some(NodeHolder { boot, lock, since });
+        }
+        is_granted
     })
 }
 
@@ -202,7 +203,7 @@ fn replace_chain(cluster: &mut Cluster, new: &Chain) -> bool {
     };
     // A decision is only about the targets of the chain.
     let new = Chain {
-        extensions: old.extensions.clone(),
+        rare: old.rare.clone(),
         ..new.clone()
     };
     if let Err(error) = transition::check_transition(old, &new) {
@@ -373,10 +374,7 @@ fn add_chain(cluster: &mut Cluster, locations: &[Location], group: Option<Group>
     let targets: Vec<Target> = targets.collect();
     let mut chain = new_chain(id, &targets);
     if let Some(group) = group {
-        chain
-            .extensions
-            .set(Tag::GROUP, &group)
-            .expect("a new chain has no other extension");
+        chain.rare.edit().group = Some(group);
     }
     cluster.put_chain(chain);
     cluster
@@ -402,7 +400,7 @@ fn new_chain(id: ChainId, targets: &[Target]) -> Chain {
             })
             .collect(),
         preferred: targets.iter().map(|target| target.id).collect(),
-        extensions: Extensions::NONE,
+        rare: Rare::NONE,
     }
 }
 
@@ -594,9 +592,16 @@ mod tests {
     fn chains_and_nodes_keep_tags_that_this_release_does_not_know() {
         let mut cluster = three_nodes();
         run(&mut cluster, &create(5, &[&[1, 2]]));
-        let tags = Extensions::marks(&[types::extension::Tag::optional(900)]);
+        let mut tags = types::extension::Extensions::NONE;
+        tags.set(&types::extension::Tag::optional(900), &())
+            .unwrap();
         let (map, id) = (cluster.routing_mut(), NodeId(1));
-        map.chains.get_mut(&ChainId(1)).unwrap().extensions = tags.clone();
+        map.chains
+            .get_mut(&ChainId(1))
+            .unwrap()
+            .rare
+            .edit()
+            .extensions = tags.clone();
         map.nodes.get_mut(&id).unwrap().extensions = tags.clone();
         let dead = |_| types::target::LocalState::Offline;
         let decided = transition::evaluate(&map.chains[&ChainId(1)], &dead, &|_| 0);
@@ -620,7 +625,10 @@ mod tests {
             &cluster.routing.chains[&ChainId(1)],
             &cluster.routing.nodes[&id],
         );
-        assert_eq!((chain.version, &chain.extensions), (ChainVersion(2), &tags));
+        assert_eq!(
+            (chain.version, &chain.rare.extensions),
+            (ChainVersion(2), &tags)
+        );
         assert_eq!(
             (node.hosts().as_str(), &node.extensions),
             ("other:1", &tags)

@@ -259,7 +259,7 @@ pub(crate) struct Observation {
     pub(crate) nodes: Vec<(NodeId, NodeStatus)>,
     /// Targets that their nodes have opened for the first time, or on another disk than before.
     pub(crate) opened: Vec<(TargetId, DiskId)>,
-    /// The new chains. Each is one version ahead of the chain that it replaces, whose extensions it gets.
+    /// The new chains. Each is one version ahead of the chain that it replaces, whose rare fields it gets.
     pub(crate) chains: Vec<Chain>,
 }
 

@@ -78,8 +78,8 @@ impl Behind {
 mod tests {
     use types::{
         chain::{Chain, ChainTarget},
-        extension::Extensions,
         id::{ChainId, TargetId},
+        rare::Rare,
         target::PublicState,
         version::ChainVersion,
     };
@@ -95,7 +95,7 @@ mod tests {
                 state,
             }],
             preferred: Vec::new(),
-            extensions: Extensions::NONE,
+            rare: Rare::NONE,
         };
         RoutingInfo {
             version: RoutingVersion(version),

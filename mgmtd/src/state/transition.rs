@@ -89,7 +89,7 @@ pub fn evaluate(
         version: chain.version.next(),
         targets,
         preferred: chain.preferred.clone(),
-        extensions: chain.extensions.clone(),
+        rare: chain.rare.clone(),
     };
     if let Err(error) = check_transition(chain, &new) {
         panic!("the new state of chain {} breaks a rule: {error}", chain.id);

@@ -11,8 +11,6 @@ use common::env::Instant;
 use discovery::MgmtdClient;
 use role::Reporter;
 use types::{
-    chunk::ContentDigest,
-    extension::{Extensions, Tag},
     id::{DiskIndex, TargetId},
     rpc::mgmtd::{Heartbeat, HeartbeatReply, SendHeartbeat, TargetReport},
     status::{Status, StatusCode},
@@ -30,7 +28,7 @@ const ATTEMPT: Duration = Duration::from_millis(500);
 const EARLY_PAUSE: Duration = Duration::from_millis(50);
 /// Each heartbeat looks at the sizes of so many targets, in turn.
 const SIZES_MAX: usize = 32;
-/// So many digests fit into the extensions of a heartbeat. Further targets return by a comparison with their predecessor.
+/// So many digests take about 4 KiB of a heartbeat. Further targets return by a comparison with their predecessor.
 const DIGESTS_MAX: usize = 192;
 
 /// Reports the state of a storage node.
@@ -165,15 +163,8 @@ impl Heartbeats {
             let has_served_last = target.view().public(target.id) == PublicState::LastServing;
             Some((target.id, target.digest().filter(|_| has_served_last)?))
         });
-        let digests: Vec<(TargetId, ContentDigest)> = digests.take(DIGESTS_MAX).collect();
-        heartbeat.extensions = Extensions::NONE;
-        if let Some(number) = self.answered {
-            let set = heartbeat.extensions.set(Tag::CHANGES_SINCE, &number);
-            set.expect("a number fits into an empty list");
-        }
-        if !digests.is_empty() && heartbeat.extensions.set(Tag::DIGESTS, &digests).is_err() {
-            tracing::debug!("the digests do not fit into the heartbeat");
-        }
+        heartbeat.digests = digests.take(DIGESTS_MAX).collect();
+        heartbeat.changes_since = self.answered;
     }
 
     /// Adds the progress of the resyncs that this node drives, and the successors that it cannot reach.

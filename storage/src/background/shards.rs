@@ -14,7 +14,6 @@ use types::{
     checksum::Checksum,
     chunk::{ChunkId, ChunkMeta},
     code::{Group, SHARD_SIZE_MAX},
-    extension::Tag,
     id::{ChainId, TargetId},
     rpc::{
         BulkIndex,
@@ -65,8 +64,7 @@ pub(super) async fn read(
     let (mut caller, deadline) = (node.caller(), node.env.now() + LIMIT);
     // Replicas of sealed layers have to be repaired too (protocol LY9). For a shard, `Sealed` says that it is being removed.
     if chain.group().is_none() {
-        let marked = caller.extensions.set(Tag::FROZEN, &[1_u64, 0, 0, 0]);
-        marked.expect("a node has few other extensions");
+        caller.fields.frozen = Some(Box::new([1, 0, 0, 0]));
     }
     let mut reply = node
         .endpoint

@@ -88,7 +88,7 @@ impl Standing<'_> {
                 theirs: requested,
             });
         }
-        self.chain.extensions.check("chain")?;
+        self.chain.rare.extensions.check("chain")?;
         if !self.local.is_alive() {
             return Err(Refusal::NotOpen { target });
         }
@@ -177,8 +177,9 @@ pub(crate) fn address_of(routing: &RoutingInfo, target: TargetId) -> Result<Stri
 mod tests {
     use types::{
         chain::ChainTarget,
-        extension::{Extensions, Release, Tag},
+        extension::{Release, Tag},
         id::ChainId,
+        rare::Rare,
     };
 
     use super::*;
@@ -198,7 +199,7 @@ mod tests {
             version: VERSION,
             targets,
             preferred: vec![],
-            extensions: Extensions::NONE,
+            rare: Rare::NONE,
         }
     }
 
@@ -214,8 +215,8 @@ mod tests {
     #[test]
     fn a_chain_of_a_later_release_is_not_served() {
         let mut chain = chain(&[PublicState::Serving]);
-        let (number, needs) = (900, Some(Release([9, 0, 0])));
-        chain.extensions = Extensions::marks(&[Tag { number, needs }]);
+        let tag = Tag::required(900, Release([9, 0, 0]));
+        chain.rare.edit().extensions.set(&tag, &()).unwrap();
         let served = standing(&chain, 1, LocalState::UpToDate).check_serving(VERSION);
         assert!(matches!(served, Err(Refusal::TooNew(_))));
     }

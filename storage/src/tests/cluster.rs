@@ -22,12 +22,14 @@ use types::{
     chain::{Chain, ChainTarget},
     checksum::Checksum,
     chunk::{ChunkId, ChunkMeta, Update, UpdateTag},
+    envelope::RequestFields,
     extension::Extensions,
     id::{
         ChainId, ChannelId, ChannelSeq, ClientId, DiskId, DiskIndex, InodeId, NodeId, RequestId,
         TargetId,
     },
     node::{Node as NodeEntry, NodeKind, NodeStatus},
+    rare::Rare,
     routing::RoutingInfo,
     rpc::{
         BulkIndex, Caller,
@@ -165,6 +167,7 @@ impl Cluster {
                     addresses: vec![format!("mem://node-{id}")],
                     tags: vec![],
                     status: NodeStatus::Alive,
+                    holder: None,
                     extensions: Extensions::NONE,
                 },
             );
@@ -341,7 +344,7 @@ impl Cluster {
             version,
             targets,
             preferred: vec![],
-            extensions: Extensions::NONE,
+            rare: Rare::NONE,
         };
         map.chains.insert(CHAIN, chain);
     }
@@ -455,7 +458,7 @@ impl Cluster {
             request: RequestId(1),
             identity: Identity::root(),
             grant: None,
-            extensions: Extensions::NONE,
+            fields: RequestFields::default(),
         }
     }
 

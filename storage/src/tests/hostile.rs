@@ -11,7 +11,7 @@ use types::{
     checksum::Checksum,
     chunk::{ChunkId, Update, UpdateTag},
     codec,
-    extension::Extensions,
+    envelope::ReplyFields,
     id::{ChainId, ChannelId, ChannelSeq, ClientId, InodeId, TargetId},
     rpc::{
         BulkIndex,
@@ -439,7 +439,7 @@ async fn retry(cluster: &Cluster, item: &UpdateItem) {
 
 /// A reply to a forward that differs from the true one.
 fn unlike(hostile: &Hostile, body: &[u8]) -> Vec<u8> {
-    let reply: Result<(ForwardReply, Extensions), _> = codec::decode_body(body);
+    let reply: Result<(ForwardReply, Option<ReplyFields>), _> = codec::decode_body(body);
     loop {
         let changed = match (&reply, hostile.below(3)) {
             (Ok(reply), 0 | 1) => hostile.nonsense(reply, 300),
@@ -448,7 +448,7 @@ fn unlike(hostile: &Hostile, body: &[u8]) -> Vec<u8> {
         // Chain versions are not compared, because they may change while a reply is on its way.
         let same = match (
             &reply,
-            codec::decode_body::<(ForwardReply, Extensions)>(&changed),
+            codec::decode_body::<(ForwardReply, Option<ReplyFields>)>(&changed),
         ) {
             (Ok((reply, _)), Ok((changed, _))) => {
                 let chain_version = reply.chain_version;

@@ -179,8 +179,8 @@ fn served(gone: &BTreeSet<Host>, map: &RoutingInfo) -> BTreeSet<Host> {
 mod tests {
     use types::{
         chain::ChainTarget,
-        extension::Extensions,
         id::{ChainId, DiskIndex, NodeId, TargetId},
+        rare::Rare,
         target::Target,
         version::ChainVersion,
     };
@@ -198,7 +198,7 @@ mod tests {
             version: ChainVersion(1),
             targets: targets.collect(),
             preferred: vec![],
-            extensions: Extensions::NONE,
+            rare: Rare::NONE,
         };
         for target in &chain.targets {
             let entry = Target {

@@ -12,7 +12,7 @@ use tokio::{
 };
 use types::{
     codec,
-    extension::Extensions,
+    envelope::{RequestFields, encode_reply},
     id::{ClientId, RequestId},
     rpc::{BulkIndex, Caller, Rpc, Service},
     user::Identity,
@@ -281,7 +281,7 @@ fn hello(lane: u8) -> [u8; 16] {
 
 fn caller() -> Caller {
     Caller {
-        extensions: Extensions::NONE,
+        fields: RequestFields::default(),
         client: ClientId(1),
         request: RequestId(1),
         identity: Identity::root(),
@@ -292,7 +292,7 @@ fn caller() -> Caller {
 /// Initial inputs: a request, a reply, a push, and a Goodbye, each in both directions.
 pub fn seeds() -> Vec<Vec<u8>> {
     let request = codec::encode_body(&(caller(), 5_u64));
-    let reply = codec::encode_body(&(5_u64, Extensions::NONE));
+    let reply = encode_reply(&5_u64, None);
     let mut seeds = Vec::new();
     for mode in 0..8 {
         for kind in 1..=5_u8 {

@@ -4,7 +4,7 @@ use mgmtd::fuzzing::{RAFT_MESSAGES, read_raft};
 use serde::{Serialize, de::DeserializeOwned};
 use types::{
     codec,
-    extension::Extensions,
+    envelope::ReplyFields,
     rpc::{Caller, Rpc, meta, mgmtd as manager, mover, storage},
     status::Status,
 };
@@ -80,7 +80,7 @@ messages! {
     manager::SendReport, manager::ChangeSetting, manager::ListSettings, manager::ReportUnreachable,
     meta::SetConversion, meta::GetConversion, manager::CreateGroups, storage::ListShards, mover::Encode,
     storage::GetDiskUse;
-    Caller, Status, Extensions,
+    Caller, Status, ReplyFields,
 }
 
 /// Decodes a body as one of the messages.

@@ -15,7 +15,7 @@ use types::{
     capability::{Capability, Rights},
     checksum::Checksum,
     chunk::{ChunkId, Update, UpdateTag},
-    extension::Extensions,
+    envelope::RequestFields,
     grant::{Grant, Tree},
     id::{ChannelId, ChannelSeq, InodeId, ROOT_INODE, RequestId},
     node::NodeKind,
@@ -206,7 +206,7 @@ impl<'a> Stolen<'a> {
             request: RequestId(1),
             identity: Identity::root(),
             grant: None,
-            extensions: Extensions::NONE,
+            fields: RequestFields::default(),
         };
         Self {
             context,

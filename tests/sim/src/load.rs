@@ -17,9 +17,9 @@ use common::{
 use discovery::{MgmtdClient, RoutingCache};
 use net::Endpoint;
 use types::{
-    extension::Extensions,
     id::{ChainTableId, ClientId, InodeId},
     layout::Layout,
+    rare::Rare,
     status::{self, Status, StatusCode},
     version::ChainTableVersion,
 };
@@ -66,7 +66,7 @@ impl Placement {
             stripe_size: 1,
             base: chunk % self.chains,
             seed: 0,
-            extensions: Extensions::NONE,
+            rare: Rare::NONE,
         }
     }
 }

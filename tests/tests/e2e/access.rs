@@ -15,7 +15,7 @@ use serde_json::Value;
 use tests::{binary, cluster::Cluster, run, second_mount::SecondMount, wait};
 use types::{
     access::Role,
-    extension::Extensions,
+    envelope::RequestFields,
     id::RequestId,
     rpc::{self, Caller, Method, Service},
     status::StatusCode,
@@ -237,7 +237,7 @@ async fn call(
         request: RequestId(number),
         identity: Identity::root(),
         grant: None,
-        extensions: Extensions::NONE,
+        fields: RequestFields::default(),
     };
     let deadline = env.now() + LIMIT;
     let answer = endpoint.call_encoded(server, &caller, &request, Bulk::default(), deadline);

@@ -16,7 +16,7 @@ use types::{
     chain::Chain,
     checksum::Checksum,
     chunk::{ChunkId, Update, UpdateTag},
-    extension::Extensions,
+    envelope::RequestFields,
     id::{ChannelId, ChannelSeq, ClientId, InodeId, RequestId, TargetId},
     node::NodeKind,
     routing::RoutingInfo,
@@ -133,7 +133,7 @@ impl Attacker {
             request: RequestId::new(ChannelId(0), number),
             identity: who.clone(),
             grant: None,
-            extensions: Extensions::NONE,
+            fields: RequestFields::default(),
         };
         wait::until("the server to know the key", LIMIT, || {
             let bulk = bulk();

@@ -9,6 +9,7 @@ use types::{
     chain::Chain,
     checksum::Checksum,
     chunk::{ChunkId, Update},
+    envelope::RequestFields,
     extension::Extensions,
     id::{BootId, ClientId, DiskIndex, InodeId, NodeId, RequestId},
     node::NodeKind,
@@ -61,7 +62,7 @@ impl Thief {
         let heartbeat = Heartbeat {
             node,
             kind,
-            boot: map.nodes[&node].holder().map_or(BootId(7), |it| it.boot),
+            boot: map.nodes[&node].holder.map_or(BootId(7), |it| it.boot),
             number: HeartbeatNumber(1 << 32),
             addresses: map.nodes[&node].addresses.clone(),
             tags: map.nodes[&node].tags.clone(),
@@ -73,6 +74,8 @@ impl Thief {
             cluster: map.cluster,
             principals: map.version,
             deleted: Vec::new(),
+            changes_since: None,
+            digests: Vec::new(),
             extensions: Extensions::NONE,
         };
         (thief, heartbeat)
@@ -84,7 +87,7 @@ impl Thief {
             request: RequestId(1),
             identity: Identity::root(),
             grant: None,
-            extensions: Extensions::NONE,
+            fields: RequestFields::default(),
         };
         let (endpoint, deadline) = (&self.endpoint, wait::now() + LIMIT);
         let asking = endpoint.ask::<M>(&self.manager, &caller, request, deadline);

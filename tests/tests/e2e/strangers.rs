@@ -22,7 +22,7 @@ use tokio::{
 };
 use types::{
     access::without_key,
-    extension::Extensions,
+    envelope::RequestFields,
     id::{ClientId, RequestId},
     rpc::{Caller, mgmtd::GetManagers},
     user::Identity,
@@ -70,7 +70,7 @@ impl Server {
             request: RequestId(1),
             identity: Identity::root(),
             grant: None,
-            extensions: Extensions::NONE,
+            fields: RequestFields::default(),
         };
         let answer = client.ask::<GetManagers>(address, &caller, &(), self.env.now() + LIMIT);
         answer.await.map(drop).map_err(|status| status.message)

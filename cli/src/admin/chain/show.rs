@@ -191,7 +191,7 @@ fn print(chain: &ChainView) {
 
 #[cfg(test)]
 mod tests {
-    use types::{chain::ChainTarget, extension::Extensions, target::Target};
+    use types::{chain::ChainTarget, rare::Rare, target::Target};
 
     use super::*;
 
@@ -207,7 +207,7 @@ mod tests {
             version: ChainVersion(4),
             targets: targets.collect(),
             preferred: vec![],
-            extensions: Extensions::NONE,
+            rare: Rare::NONE,
         };
         for id in [11, 12] {
             let target = Target {

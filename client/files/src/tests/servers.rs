@@ -12,11 +12,13 @@ use types::{
     acl::Acls,
     chain::{Chain, ChainTable, ChainTarget},
     checksum::Checksum,
-    extension::{Extensions, encode_reply},
+    envelope::{ReplyFields, encode_reply},
+    extension::Extensions,
     id::{ChainId, ChainTableId, DiskIndex, InodeId, NodeId, ROOT_INODE, SessionId, TargetId},
     inode::{Inode, InodeData, InodeFlags, Modified, Times, WrittenBy, signed},
     layout::Layout,
     node::{Node, NodeKind, NodeStatus},
+    rare::Rare,
     routing::RoutingInfo,
     rpc::{
         meta::{
@@ -93,8 +95,8 @@ pub(super) struct World {
     pub(super) space: StatFsReply,
     /// The number of locks that other clients have on the file.
     pub(super) other_locks: u32,
-    /// The extensions of the reply to an open.
-    pub(super) opened: Extensions,
+    /// The fields of the reply to an open.
+    pub(super) opened: ReplyFields,
     pub(super) flags: InodeFlags,
     /// Another client has the file open for writing.
     pub(super) is_written: bool,
@@ -123,7 +125,7 @@ fn directory() -> Inode {
             layout: None,
         },
         tree: None,
-        extensions: Extensions::NONE,
+        rare: Rare::NONE,
     }
 }
 
@@ -152,14 +154,14 @@ impl World {
                     stripe_size: 1,
                     base: 0,
                     seed: 0,
-                    extensions: Extensions::NONE,
+                    rare: Rare::NONE,
                 },
                 truncating: None,
                 holes: self.holes,
                 written_by: self.written_by,
             },
             tree: None,
-            extensions: Extensions::NONE,
+            rare: Rare::NONE,
         }
     }
 
@@ -248,7 +250,7 @@ pub(super) fn meta(env: &Env, world: &SharedWorld) -> Router {
         })
         .on_encoded::<Open, _, _>(move |_: OpenRequest, _| {
             let world = open.lock();
-            ready(Ok(encode_reply(&world.inode(), &world.opened)))
+            ready(Ok(encode_reply(&world.inode(), Some(&world.opened))))
         })
         .on::<GiveBack, _, _>(move |_: GiveBackRequest, _| {
             returned.lock().asked.push(Asked::GiveBack);
@@ -483,6 +485,7 @@ pub(super) fn map() -> RoutingInfo {
             addresses: vec![format!("mem://{name}")],
             tags: Vec::new(),
             status: NodeStatus::Alive,
+            holder: None,
             extensions: Extensions::NONE,
         };
         map.nodes.insert(node.id, node);
@@ -503,7 +506,7 @@ pub(super) fn map() -> RoutingInfo {
             state: PublicState::Serving,
         }],
         preferred: Vec::new(),
-        extensions: Extensions::NONE,
+        rare: Rare::NONE,
     };
     map.chains.insert(chain.id, chain);
     let table = ChainTable {

@@ -13,7 +13,7 @@ use super::*;
 async fn leased() -> (Fixture, HandleId) {
     let fixture = fixture().await;
     fixture.files.leases().grant_all();
-    fixture.world.lock().opened = Extensions::marks(&[Tag::CACHEABLE, Tag::WRITE_LEASE]);
+    fixture.world.lock().opened.lease = Some(types::envelope::ReplyLease::Write);
     let handle = fixture.open(Access::ReadWrite).await;
     fixture.asked();
     (fixture, handle)

@@ -30,8 +30,8 @@ use smallvec::SmallVec;
 use types::{
     capability::Capability,
     chunk::ChunkId,
-    extension::Tag,
     id::{InodeId, NodeId, TargetId},
+    layout::LayerUse,
     routing::RoutingInfo,
     rpc::{BulkIndex, storage::ReadItem},
     status::{Status, StatusCode},
@@ -359,7 +359,7 @@ impl<M: Memory> Machine<M> {
             part: id,
             item,
             purpose,
-            is_frozen: part.wanted.layout.extensions.has(Tag::FROZEN),
+            is_frozen: part.wanted.layout.rare.layer == Some(LayerUse::Frozen),
             is_shard: part.wanted.stored != Stored::Replicas,
             into: None,
             ticket,

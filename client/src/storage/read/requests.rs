@@ -22,7 +22,6 @@ use tokio::sync::Notify;
 use types::{
     capability::Right,
     checksum::Checksum,
-    extension::{Extensions, Tag},
     id::NodeId,
     routing::RoutingInfo,
     rpc::{
@@ -63,7 +62,6 @@ pub(in crate::storage) struct Reader {
     pub(super) machine: Mutex<Machine<Destination>>,
     /// Notified when parts are no longer wanted that replicas have not answered.
     pub(super) abandoned: Notify,
-    client_verifies: Extensions,
     /// See `World`.
     takes_shards_for_holes: bool,
 }
@@ -78,7 +76,6 @@ impl Reader {
             machine: Mutex::new(Machine::new(choice, attempt_limit)),
             abandoned: Notify::new(),
             takes_shards_for_holes: env.makes_mistake(Mistake::MissingShardIsHole),
-            client_verifies: Extensions::marks(&[Tag::CLIENT_VERIFIES]),
         }
     }
 }
@@ -103,7 +100,7 @@ struct Content {
     until: Instant,
     /// Whether the node has to verify the bytes.
     is_verified: bool,
-    /// The value of `Tag::FROZEN`.
+    /// See `RequestFields::frozen`.
     frozen: [u64; 4],
 }
 
@@ -249,13 +246,8 @@ impl Request<'_> {
             is_verified,
             frozen,
         } = self.content();
-        if !is_verified {
-            caller.extensions = shared.reader.client_verifies.clone();
-        }
-        if frozen != [0; 4] {
-            let marked = caller.extensions.set(Tag::FROZEN, &frozen);
-            marked.expect("a read has one other extension");
-        }
+        caller.fields.client_verifies = !is_verified;
+        caller.fields.frozen = (frozen != [0; 4]).then(|| Box::new(frozen));
         let (map, count) = (shared.routing.current(), reads.len());
         let request = ReadRequest {
             reads,

@@ -3,8 +3,8 @@
 use common::env::Env;
 use types::{
     chain::ChainTarget,
-    extension::Extensions,
     id::ChainId,
+    rare::Rare,
     target::{PublicState, Target},
     version::ChainVersion,
 };
@@ -41,7 +41,7 @@ fn chain(serving: &[u64]) -> Chain {
             })
             .collect(),
         preferred: Vec::new(),
-        extensions: Extensions::NONE,
+        rare: Rare::NONE,
     }
 }
 

@@ -8,7 +8,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use test_peers::{Hostile, Method, Relay, peak_memory};
 use types::{
     codec,
-    extension::Extensions,
+    envelope::ReplyFields,
     rpc::{
         Rpc,
         storage::{QueryChunks, QueryChunksReply, QueryLastChunk, ReadChunks, UpdateChunks},
@@ -161,7 +161,7 @@ async fn a_node_that_says_it_placed_less_than_its_chunk_holds_is_not_believed() 
     fixture.write(0, &pattern(9000)).await.unwrap();
     for relay in &relays {
         relay.set(Some(Arc::new(|_, body| {
-            let (mut reply, more): (types::rpc::storage::ReadReply, Extensions) =
+            let (mut reply, more): (types::rpc::storage::ReadReply, Option<ReplyFields>) =
                 codec::decode_body(&body).unwrap();
             if let Some(Ok(done)) = reply.results.first_mut() {
                 done.length = 0;

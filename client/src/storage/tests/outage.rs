@@ -1,6 +1,6 @@
 //! An unavailable chain does not delay updates for other chains, nor its own updates once it is back.
 
-use types::extension::Extensions;
+use types::rare::Rare;
 
 use super::*;
 use crate::storage::channel::CHANNELS_MAX;
@@ -14,7 +14,7 @@ fn layout_on(base: u32) -> Layout {
         stripe_size: 1,
         base,
         seed: 1,
-        extensions: Extensions::NONE,
+        rare: Rare::NONE,
     }
 }
 

@@ -4,10 +4,10 @@ use client::MetaLeases;
 use types::{
     acl::Acls,
     dentry::Name,
-    extension::Extensions,
     id::ChainTableId,
     inode::{InodeData, InodeFlags, Times, WrittenBy},
     layout::Layout,
+    rare::Rare,
     version::{ChainTableVersion, TruncateVersion},
 };
 
@@ -47,14 +47,14 @@ fn inode(length: u64) -> Inode {
                 stripe_size: 1,
                 base: 0,
                 seed: 0,
-                extensions: Extensions::NONE,
+                rare: Rare::NONE,
             },
             truncating: None,
             holes: 0,
             written_by: WrittenBy::default(),
         },
         tree: None,
-        extensions: Extensions::NONE,
+        rare: Rare::NONE,
     }
 }
 

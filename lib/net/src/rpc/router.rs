@@ -10,7 +10,7 @@ use common::buf::BufPool;
 use futures::future::{BoxFuture, FutureExt};
 use types::{
     access::Roles,
-    extension::{Extensions, encode_reply},
+    envelope::encode_reply,
     release::RELEASE,
     rpc::{BulkIndex, Rpc, Service},
     status::{Status, StatusCode},
@@ -79,11 +79,11 @@ impl Router {
     {
         self.on_encoded::<M, _, _>(move |request, incoming| {
             let answer = handler(request, incoming);
-            async move { Ok(encode_reply(&answer.await?, &Extensions::NONE)) }
+            async move { Ok(encode_reply(&answer.await?, None)) }
         })
     }
 
-    /// Like `on`, for a handler that encodes its reply with `extension::encode_reply`, so that it can add extensions.
+    /// Like `on`, for a handler that encodes its reply with `envelope::encode_reply`, so that it can add `ReplyFields`.
     ///
     /// # Panics
     /// When the method has a handler already: a bug in start-up.

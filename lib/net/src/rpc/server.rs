@@ -19,7 +19,7 @@ use types::{
     access::{Principal, Roles},
     capability::{Capability, Right},
     codec,
-    extension::{Extensions, encode_reply},
+    envelope::encode_reply,
     id::{ClientId, InodeId},
     rpc::{BulkIndex, Caller, Rpc, Service},
     status::{Status, StatusCode},
@@ -41,7 +41,7 @@ pub const HANDLER_PANICKED: &str = "failed with a bug";
 /// Answers requests. Most servers use `Router`, which has a handler for each method.
 #[async_trait]
 pub trait Handler: Send + Sync + 'static {
-    /// Runs one request to its end; returns the body of the reply (`extension::encode_reply`).
+    /// Runs one request to its end; returns the body of the reply (`envelope::encode_reply`).
     async fn handle(&self, request: Incoming) -> Result<Vec<u8>, Status>;
 
     /// The name of a method in metrics; `None` for a method that is not served here.
@@ -263,7 +263,7 @@ impl Incoming {
                 "the caller accepts no results before the reply".to_owned(),
             ));
         }
-        let body = encode_reply(results, &Extensions::NONE);
+        let body = encode_reply(results, None);
         self.bulk.send_results(body, &positions).await
     }
 
@@ -433,7 +433,7 @@ fn prepare(
             format!("caller of a request: {error}"),
         )
     })?;
-    let supported = caller.extensions.check("request");
+    let supported = caller.fields.extensions.check("request");
     supported.map_err(|error| Status::from(error).refused())?;
     Ok((service, caller, body.slice(body.len() - rest.len()..)))
 }

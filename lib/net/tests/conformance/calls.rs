@@ -1,6 +1,6 @@
 //! Claims about requests and replies without bulk.
 
-use types::extension::{Extensions, Release, Tag};
+use types::extension::{Release, Tag};
 
 use super::{
     BufPool, Bulk, Caller, Duration, Echo, Fixture, GATHERED, Gather, Panic, Produce, Sleep,
@@ -48,15 +48,19 @@ pub(crate) async fn a_request_carries_caller_and_deadline(subject: Subject) {
     let address = fixture.serve(&server).await.address();
     let deadline = fixture.env.now() + Duration::from_secs(300);
     let mut caller = caller();
-    caller.extensions = Extensions::marks(&[Tag::optional(900)]);
+    caller
+        .fields
+        .extensions
+        .set(&Tag::optional(900), &())
+        .expect("the value is small");
     let answer = client
         .ask::<WhoAndWhen>(&address, &caller, &(), deadline)
         .await;
     let (who, seconds_left): (Caller, u64) = answer.expect("answered");
     assert_eq!(who, caller);
     assert!((290..=300).contains(&seconds_left), "{seconds_left}");
-    let (number, needs) = (900, Some(Release([9, 0, 0])));
-    caller.extensions = Extensions::marks(&[Tag { number, needs }]);
+    let tag = Tag::required(900, Release([9, 0, 0]));
+    caller.fields.extensions.set(&tag, &()).expect("the value is small");
     let answer = client.ask::<WhoAndWhen>(&address, &caller, &(), deadline);
     let refusal = answer.await.expect_err("refused");
     assert_eq!(refusal.code, StatusCode::Unsupported);

@@ -4,8 +4,10 @@ use serde::{Deserialize, Serialize};
 
 use super::target::PublicState;
 use crate::{
+    code::Group,
     extension::Extensions,
     id::{ChainId, ChainTableId, TargetId},
+    rare::{Rare, RareFields},
     version::{ChainTableVersion, ChainVersion},
 };
 
@@ -40,8 +42,24 @@ pub struct Chain {
     pub targets: Vec<ChainTarget>,
     /// The order that the operator wants.
     pub preferred: Vec<TargetId>,
-    /// Optional fields.
+    /// Its rare fields.
+    pub rare: Rare<RareChain>,
+}
+
+/// The fields that few chains have.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RareChain {
+    /// The group that it is a member of (protocol EC1). `Chain::group` also checks the values.
+    pub group: Option<Group>,
+    /// The fields of later releases.
     pub extensions: Extensions,
+}
+
+impl RareFields for RareChain {
+    const NONE: &'static Self = &Self {
+        group: None,
+        extensions: Extensions::NONE,
+    };
 }
 
 impl Chain {

@@ -14,7 +14,6 @@ use super::{
 };
 use crate::{
     chunk::ChunkId,
-    extension::Tag,
     id::{ChainId, ChainTableId},
 };
 
@@ -30,7 +29,7 @@ pub const BLOCK: u32 = 4096;
 pub const CREATED_MEMBERS_MAX: u32 = 12_288;
 
 /// A Reed-Solomon code. As text it is like `8+3`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Code {
     /// The data shards of a stripe. Any so many of its shards give all the others.
     pub data: u8,
@@ -92,8 +91,8 @@ impl FromStr for Code {
     }
 }
 
-/// The value of `Tag::CODING`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// How a frozen layer is coded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Coding {
     /// The code of its table.
     pub code: Code,
@@ -143,7 +142,7 @@ impl Coding {
     }
 }
 
-/// Chains with consecutive ids and one target each, on different nodes. It is the value of `Tag::GROUP` in each of them.
+/// Chains with consecutive ids and one target each, on different nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Group {
     /// Its first member, which also names the group.
@@ -201,7 +200,7 @@ impl Group {
 impl Chain {
     /// The group that it is a member of. `None` for a chain with replicas.
     pub fn group(&self) -> Option<Group> {
-        let group: Group = self.extensions.get(Tag::GROUP).ok()??;
+        let group = self.rare.group?;
         let member = self.id.0.checked_sub(group.first.0)? as usize;
         (group.code.is_valid() && member < group.code.width()).then_some(group)
     }
@@ -224,12 +223,12 @@ impl RoutingInfo {
 impl Layout {
     /// Whether this is the layout of a coded layer. Its `base` and `stripe_size` then count groups.
     pub fn is_coded(&self) -> bool {
-        self.extensions.has(Tag::CODING)
+        self.rare.coding.is_some()
     }
 
     /// How it is coded. `None` also if that is not valid.
     pub fn coding(&self) -> Option<Coding> {
-        let coding: Coding = self.extensions.get(Tag::CODING).ok()??;
+        let coding = self.rare.coding?;
         let is_valid = coding.code.is_valid()
             && coding.shard_size.is_power_of_two()
             && (CHUNK_SIZE_MIN..=self.chunk_size.min(SHARD_SIZE_MAX)).contains(&coding.shard_size)

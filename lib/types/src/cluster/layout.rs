@@ -8,9 +8,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     chunk::ChunkId,
+    code::Coding,
     codec::Versioned,
     extension::Extensions,
     id::{ChainTableId, InodeId},
+    rare::{Rare, RareFields},
     version::ChainTableVersion,
 };
 
@@ -39,8 +41,37 @@ pub struct Layout {
     pub base: u32,
     /// Seed of the permutation.
     pub seed: u64,
-    /// Optional fields.
+    /// Its rare fields.
+    pub rare: Rare<RareLayout>,
+}
+
+/// The fields that few layouts have.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct RareLayout {
+    /// How a frozen layer is coded (protocol EC2). `Layout::coding` also checks the values.
+    pub coding: Option<Coding>,
+    /// What a client uses this copy of the layout for. It is never sent or stored.
+    #[serde(skip)]
+    pub layer: Option<LayerUse>,
+    /// The fields of later releases.
     pub extensions: Extensions,
+}
+
+impl RareFields for RareLayout {
+    const NONE: &'static Self = &Self {
+        coding: None,
+        layer: None,
+        extensions: Extensions::NONE,
+    };
+}
+
+/// The kind of layer that a client reads or writes with a layout.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum LayerUse {
+    /// The top layer of this file.
+    TopOf(InodeId),
+    /// A frozen layer. See `Layout::for_frozen`.
+    Frozen,
 }
 
 impl Versioned for Layout {
@@ -159,7 +190,7 @@ mod tests {
             stripe_size: 4,
             base: 2,
             seed: 7,
-            extensions: Extensions::NONE,
+            rare: Rare::NONE,
         }
     }
 

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     claim::NodeHolder,
-    extension::{Extensions, Tag, TooNew},
+    extension::{Extensions, TooNew},
     id::NodeId,
     key::without_key,
 };
@@ -46,7 +46,9 @@ pub struct Node {
     pub tags: Vec<String>,
     /// Its status according to mgmtd.
     pub status: NodeStatus,
-    /// Optional fields.
+    /// The process that holds its id, if one has claimed it (protocol M13).
+    pub holder: Option<NodeHolder>,
+    /// The fields of later releases.
     pub extensions: Extensions,
 }
 
@@ -73,11 +75,6 @@ impl Node {
     pub fn address(&self) -> Result<Option<&str>, TooNew> {
         self.extensions.check("node")?;
         Ok(self.addresses.first().map(String::as_str))
-    }
-
-    /// The process that holds its id, if one has claimed it.
-    pub fn holder(&self) -> Option<NodeHolder> {
-        self.extensions.get(Tag::HOLDER).ok().flatten()
     }
 
     /// The addresses as people read them: without keys.

@@ -15,7 +15,6 @@ use crate::{
     checksum::Checksum,
     chunk::ChunkId,
     codec,
-    extension::Tag,
     id::{ChainId, ChainTableId, ClusterId, NamespaceId, NodeId, TargetId},
     version::{ChainTableVersion, RoutingVersion},
 };
@@ -119,7 +118,7 @@ impl RoutingInfo {
 impl Layout {
     /// The chain of a chunk; `None` when the map does not know the table or the chain, and for a coded layer.
     pub fn chain_of<'a>(&self, routing: &'a RoutingInfo, index: u32) -> Option<&'a Chain> {
-        if self.extensions.has(Tag::CODING) {
+        if self.is_coded() {
             return None;
         }
         let table = routing.tables.get(&(self.table, self.table_version))?;

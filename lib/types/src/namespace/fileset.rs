@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     code::Code,
     id::{ChainTableId, InodeId, ids},
-    namespace::inode::FileKind,
+    namespace::inode::{FileKind, Inode},
 };
 
 /// The directory in the top of a fileset that has its snapshots. Listings do not show it (protocol SN8).
@@ -16,6 +16,95 @@ pub const SNAPSHOTS: &[u8] = b".snapshots";
 ids! {
     /// A fileset. It comes from the inode ids, so it is never reused.
     FilesetId(u64);
+}
+
+/// The filesets of an inode, and which of their snapshots have it (protocol VO2).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Membership {
+    /// The filesets that the inode is in, in ascending order. Ids without a record do not count.
+    pub filesets: Vec<FilesetId>,
+    /// The inode is newer than the snapshots up to this number (protocol SN5).
+    pub stamp: u64,
+}
+
+/// A snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct SnapshotId {
+    /// Its fileset.
+    pub fileset: FilesetId,
+    /// It is unique in the cluster. Later snapshots have higher numbers.
+    pub number: u64,
+}
+
+/// What a directory in `.snapshots` says about its snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotTop {
+    /// The snapshot that the directory shows.
+    pub id: SnapshotId,
+    /// See `SnapshotInfo`.
+    pub created_ns: u64,
+    /// See `SnapshotInfo`.
+    pub creator: u32,
+    /// See `SnapshotInfo`.
+    pub is_scheduled: bool,
+}
+
+/// From where a directory gets its entries (protocol CL2).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Origin {
+    /// The snapshot.
+    pub snapshot: SnapshotId,
+    /// The directory in it.
+    pub directory: InodeId,
+    /// In a clone: the names up to this one are filled.
+    pub filled: Vec<u8>,
+    /// The user and the group that get all files.
+    pub owner: Option<(u32, u32)>,
+    /// The user who has made the clone. Unless that is root, programs of other users lose their privileges.
+    pub creator: u32,
+    /// The top of the full clone or of the directory in `.snapshots` that this is a part of.
+    pub whole: Option<InodeId>,
+    /// Whether the names of one file stay together within `whole`.
+    pub keeps_links: bool,
+}
+
+impl Origin {
+    /// The content of a directory of a snapshot, without any change.
+    pub fn new(snapshot: SnapshotId, directory: InodeId) -> Self {
+        Self {
+            snapshot,
+            directory,
+            filled: Vec::new(),
+            owner: None,
+            creator: 0,
+            whole: None,
+            keeps_links: true,
+        }
+    }
+
+    /// The origin for a copy of a subdirectory. One that was unfilled itself passes its own origin on (protocol CL3).
+    pub fn below(&self, subdirectory: &Inode) -> Self {
+        let same = Self {
+            directory: subdirectory.id,
+            filled: Vec::new(),
+            ..*self
+        };
+        match subdirectory.origin() {
+            None => same,
+            Some(own) => Self {
+                snapshot: own.snapshot,
+                directory: own.directory,
+                owner: self.owner.or(own.owner),
+                creator: if self.creator == 0 {
+                    own.creator
+                } else {
+                    self.creator
+                },
+                keeps_links: false,
+                ..same
+            },
+        }
+    }
 }
 
 /// How many snapshots of each period are kept (protocol SN9). With 0, none is taken and none is removed.

@@ -1,15 +1,20 @@
 //! Inodes: the attributes of files, directories, symlinks and special files. Their names are stored in directory
 //! entries.
 
+mod rare;
+
 use serde::{Deserialize, Serialize};
 
+pub use self::rare::RareInode;
 use super::acl::Acls;
 use crate::{
     cluster::layout::Layout,
     codec::Versioned,
-    extension::{Extensions, Tag, TooNew},
+    extension::TooNew,
+    fileset::{FilesetId, Origin},
     id::{ClientId, InodeId},
     layer::Stack,
+    rare::Rare,
     version::TruncateVersion,
 };
 
@@ -287,8 +292,8 @@ pub struct Inode {
     pub tree: Option<InodeId>,
     /// Its flags.
     pub flags: InodeFlags,
-    /// Optional fields.
-    pub extensions: Extensions,
+    /// Its rare fields.
+    pub rare: Rare<RareInode>,
 }
 
 impl Versioned for Inode {
@@ -365,13 +370,13 @@ impl Inode {
 
     /// The tree in which its own tree lies, by the top directory (protocol KU3).
     pub fn outer_tree(&self) -> Option<InodeId> {
-        self.extensions.get(Tag::OUTER_TREE).ok().flatten()
+        self.rare.outer_tree
     }
 
     /// Makes an empty directory the top of a tree. If it is in a tree, that becomes its outer one.
     ///
     /// # Errors
-    /// When it is in an inner tree already, or its extensions are full.
+    /// When it is in an inner tree already.
     pub fn begin_tree(&mut self) -> Result<(), &'static str> {
         if self.outer_tree().is_some() {
             return Err(
@@ -379,39 +384,57 @@ impl Inode {
             );
         }
         if let Some(outer) = self.tree {
-            let noted = self.extensions.set(Tag::OUTER_TREE, &outer);
-            noted.map_err(|_| "the directory has too many extensions")?;
+            self.rare.edit().outer_tree = Some(outer);
         }
         self.tree = Some(self.id);
         Ok(())
     }
 
-    /// The extensions that a new inode gets from this directory.
-    pub fn inherited(&self) -> Extensions {
-        self.extensions.only(&[Tag::OUTER_TREE, Tag::FILESETS])
+    /// The rare fields that a new inode gets from this directory.
+    pub fn inherited(&self) -> Rare<RareInode> {
+        let mut rare = self.inherited_without_filesets();
+        if self.has_filesets() {
+            rare.edit().membership = self.rare.membership.clone();
+        }
+        rare
+    }
+
+    /// The rare fields that a new inode gets from this directory if filesets leave it out.
+    pub fn inherited_without_filesets(&self) -> Rare<RareInode> {
+        let mut rare = Rare::<RareInode>::NONE;
+        if let Some(outer) = self.outer_tree() {
+            rare.edit().outer_tree = Some(outer);
+        }
+        rare
     }
 
     /// Whether it is a file that is not ordinary (protocol LY1).
     pub fn has_layers(&self) -> bool {
-        self.extensions.has(Tag::LAYERS)
+        self.rare.layers.is_some()
     }
 
-    /// The layers of a file; none for other inodes. If they cannot be decoded, the result is not `Stack::is_valid`.
+    /// The layers of a file; none for other inodes.
     pub fn stack(&self) -> Stack {
-        match self.extensions.get(Tag::LAYERS) {
-            Ok(Some(stack)) => stack,
-            Ok(None) if self.kind() == FileKind::File => Stack::ordinary(self.id),
-            Ok(None) => Stack::default(),
-            Err(_) => Stack {
-                version: u64::MAX,
-                ..Stack::default()
-            },
+        match &self.rare.layers {
+            Some(stack) => stack.clone(),
+            None if self.kind() == FileKind::File => Stack::ordinary(self.id),
+            None => Stack::default(),
         }
+    }
+
+    /// From where a directory gets its entries, unless it has all of them.
+    pub fn origin(&self) -> Option<&Origin> {
+        self.rare.origin.as_deref()
+    }
+
+    /// The filesets that it is in, in ascending order. Ids without a record do not count.
+    pub fn filesets(&self) -> &[FilesetId] {
+        &self.rare.membership.filesets
     }
 
     /// Whether it is in a fileset, or has been.
     pub fn has_filesets(&self) -> bool {
-        self.extensions.has(Tag::FILESETS)
+        !self.filesets().is_empty() || self.rare.membership.stamp > 0
     }
 
     /// See `InodeFlags::IN_SNAPSHOT`.
@@ -419,13 +442,9 @@ impl Inode {
         self.flags.contains(InodeFlags::IN_SNAPSHOT)
     }
 
-    /// See `Tag::GENERATION`.
+    /// See `RareInode::generation`.
     pub fn generation(&self) -> u64 {
-        self.extensions
-            .get(Tag::GENERATION)
-            .ok()
-            .flatten()
-            .unwrap_or(0)
+        self.rare.generation
     }
 
     /// See `InodeFlags::REPLACEABLE`.
@@ -469,9 +488,9 @@ impl Inode {
             ..
         } = &self.data
         {
-            layout.extensions.check("file")?;
+            layout.rare.extensions.check("file")?;
         }
-        self.extensions.check("file")
+        self.rare.extensions.check("file")
     }
 
     /// Changes `is_counted`.

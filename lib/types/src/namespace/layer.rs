@@ -8,12 +8,11 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    cluster::layout::{FILE_LENGTH_MAX, Layout},
-    extension::Tag,
+    cluster::layout::{FILE_LENGTH_MAX, LayerUse, Layout},
     id::InodeId,
 };
 
-/// The most layers of a file. So many fit into the extensions of an inode.
+/// The most layers of a file. So many take less than 4 KiB of its inode.
 pub const LAYERS_MAX: usize = 96;
 
 /// A layer that never changes.
@@ -73,6 +72,7 @@ impl Stack {
         };
         // A coded layer has all chunks, so it would hide those below it.
         let mut upper = self.frozen.iter().rev().skip(1);
+        // The version must be able to rise.
         self.version != u64::MAX
             && self.frozen.len() <= LAYERS_MAX
             && self.frozen.iter().all(fits)
@@ -149,8 +149,7 @@ impl Layout {
     pub fn for_frozen(&self) -> Self {
         let mut layout = self.clone();
         layout.chunk_size = self.coding().map_or(self.chunk_size, |it| it.shard_size);
-        // Without the mark, reads fail.
-        let _fits = layout.extensions.set(Tag::FROZEN, &()).is_ok();
+        layout.rare.edit().layer = Some(LayerUse::Frozen);
         layout
     }
 }
@@ -159,9 +158,9 @@ impl Layout {
 mod tests {
     use super::*;
     use crate::{
-        extension::Extensions,
         id::ChainTableId,
         layout::{CHUNK_SIZE_MAX, STRIPE_SIZE_MAX},
+        rare::Rare,
         version::ChainTableVersion,
     };
 
@@ -173,12 +172,12 @@ mod tests {
             stripe_size: STRIPE_SIZE_MAX,
             base: 16_000,
             seed: u64::MAX,
-            extensions: Extensions::NONE,
+            rare: Rare::NONE,
         }
     }
 
     #[test]
-    fn the_highest_stack_leaves_space_for_other_extensions() {
+    fn the_highest_stack_leaves_space_for_other_fields_in_4_kib() {
         let mut stack = Stack::default();
         for number in 0..LAYERS_MAX as u64 {
             stack.top = Some(InodeId(InodeId::CACHED - 1 - number));
@@ -186,7 +185,7 @@ mod tests {
         }
         assert!(stack.is_valid(&widest()));
         let bytes = crate::codec::encode_body(&stack).len();
-        assert!(bytes + 256 <= crate::extension::BYTES_MAX, "{bytes}");
+        assert!(bytes + 256 <= 4096, "{bytes}");
     }
 
     #[test]

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     access::{Encryption, Principal, PublicKey},
     capability::Secret,
+    chunk::ContentDigest,
     cluster::{
         claim::{Claim, ClaimReply},
         job::{Goal, JobChange, PlannedMove},
@@ -196,7 +197,11 @@ pub struct Heartbeat {
     pub principals: RoutingVersion,
     /// Those targets in `HeartbeatReply::delete` that are not on their disks any more.
     pub deleted: Vec<TargetId>,
-    /// Optional fields.
+    /// If set, `targets` has only those that have changed since that heartbeat was answered (protocol M10).
+    pub changes_since: Option<HeartbeatNumber>,
+    /// The digests of some of its targets that have served last (protocol S6).
+    pub digests: Vec<(TargetId, ContentDigest)>,
+    /// The fields of later releases.
     pub extensions: Extensions,
 }
 

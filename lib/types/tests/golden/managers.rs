@@ -1,10 +1,13 @@
 //! The map, and the messages of the managers.
 
 use types::{
+    chunk::ContentDigest,
     claim::{Claim, ClaimReply, NodeHolder},
+    envelope::RequestFields,
     extension::Extensions,
     id::DirectoryLockId,
     job::Goal,
+    rare::Rare,
     report::{Measurements, ServerReport, Traffic},
     setting::{Effect, Setting, SettingKey, SettingState},
 };
@@ -27,7 +30,7 @@ fn routing() {
             },
         ],
         preferred: vec![TargetId(12), TargetId(11)],
-        extensions: Extensions::NONE,
+        rare: Rare::NONE,
     };
     let node = Node {
         id: NodeId(1),
@@ -35,6 +38,7 @@ fn routing() {
         addresses: vec!["h:1".to_owned()],
         tags: vec![],
         status: NodeStatus::Alive,
+        holder: None,
         extensions: Extensions::NONE,
     };
     let target = Target {
@@ -61,7 +65,7 @@ fn routing() {
     };
     on_the_wire(
         &map,
-        "0901ac020105010101000103683a31000000010b0b010001010101010102020b000c04020c0b000101010101010100",
+        "0901ac020105010101000103683a3100000000010b0b010001010101010102020b000c04020c0b000101010101010100",
     );
 }
 
@@ -129,9 +133,11 @@ fn heartbeats() {
             cluster: Some(ClusterId(300)),
             principals: RoutingVersion(0),
             deleted: Vec::new(),
+            changes_since: Some(HeartbeatNumber(2)),
+            digests: vec![(TargetId(11), ContentDigest([15; 16]))],
             extensions: Extensions::NONE,
         },
-        "010002030103683a310001000101e8070a000000010b01000a0e05010c01020304050607010809010d01ac02000000",
+        "010002030103683a310001000101e8070a000000010b01000a0e05010c01020304050607010809010d01ac0200000102010b0f0f0f0f0f0f0f0f0f0f0f0f0f0f0f0f00",
     );
 }
 
@@ -147,9 +153,9 @@ fn manager_messages_and_status() {
                 groups: Groups::Known(vec![5]),
             },
             grant: None,
-            extensions: Extensions::NONE,
+            fields: RequestFields::default(),
         },
-        "0102030400010500",
+        "010203040001050000000000",
     );
     on_the_wire(
         &Identity {

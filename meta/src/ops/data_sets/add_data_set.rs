@@ -5,7 +5,6 @@ use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
     data_set::{DataSet, DataSetOptions, DataSetState, Listing},
-    extension::Tag,
     id::InodeId,
     inode::{Inode, InodeData, InodeFlags},
     layout::{CHUNK_SIZE_MAX, CHUNK_SIZE_MIN},
@@ -69,7 +68,7 @@ impl Operation for AddDataSet {
             mode: directory_mode(set.options.mode),
             acls: types::acl::Acls::default(),
             tree: above.tree,
-            extensions: above.extensions.only(&[Tag::OUTER_TREE]),
+            rare: above.inherited_without_filesets(),
         };
         let mut directory = Inode {
             nlink: 0,

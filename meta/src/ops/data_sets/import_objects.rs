@@ -16,10 +16,10 @@ use types::{
         DataSet, LeftOut, Listing, ObjectFile, SOURCE_ATTRIBUTE, STRIPE_SIZE, Source, directory_of,
     },
     dentry::{NAME_LENGTH_MAX, Name},
-    extension::{Extensions, Tag},
     id::InodeId,
-    inode::{FileKind, Inode, InodeData, InodeFlags, Times, WrittenBy},
+    inode::{FileKind, Inode, InodeData, InodeFlags, RareInode, Times, WrittenBy},
     layout::{FILE_LENGTH_MAX, Layout},
+    rare::Rare,
     rpc::meta::{
         IMPORTED_MAX, ImportObjects, ImportReply, ImportRequest, LISTED_MAX, LayoutWish,
         ListedObject, inodes_needed,
@@ -176,7 +176,7 @@ struct Import<'a> {
     /// The tree of its directory.
     tree: Option<InodeId>,
     /// What its inodes inherit from that directory.
-    extensions: Extensions,
+    rare: Rare<RareInode>,
     /// The changes are made, and not only counted.
     applies: bool,
     /// The layout of the files, with the widest stripe.
@@ -219,7 +219,7 @@ impl<'a> Import<'a> {
             set,
             listing: Listing::default(),
             tree: directory.tree,
-            extensions: directory.extensions.only(&[Tag::OUTER_TREE]),
+            rare: directory.inherited_without_filesets(),
             applies,
             layout: layout.ok_or(MetaError::NoChains)?,
             ids: ctx.more_inodes.iter(),
@@ -402,7 +402,7 @@ impl<'a> Import<'a> {
             data_set: Some(self.set.directory),
             data,
             tree: self.tree,
-            extensions: self.extensions.clone(),
+            rare: self.rare.clone(),
         })
     }
 

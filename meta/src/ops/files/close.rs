@@ -12,7 +12,6 @@ use async_trait::async_trait;
 use common::env::Mistake;
 use kv::{ReadMode, Transaction};
 use types::{
-    extension::Tag,
     id::SessionId,
     inode::{Inode, InodeData, InodeFlags},
     layout::Layout,
@@ -162,7 +161,7 @@ pub async fn end(
         let last = !store::session::any(txn, inode.id, Some(session)).await?;
         match (last, inode.nlink) {
             (true, 0) => {
-                if uncertain && inode.extensions.has(Tag::TRASHED) {
+                if uncertain && inode.rare.trashed_ns.is_some() {
                     take_asked(ctx, &mut inode, Count::No)?;
                 }
                 store::unreported::clear(txn, inode.id);

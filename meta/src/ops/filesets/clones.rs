@@ -4,13 +4,12 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
-use types::limit::Amount;
 use types::{
     dentry::Name,
-    extension::Tag,
-    fileset::FilesetId,
+    fileset::{FilesetId, Origin, SnapshotId},
     id::InodeId,
     inode::{FileKind, Inode},
+    limit::Amount,
     rpc::meta::{
         At, BeginClone, CloneKind, CloneProgress, CloneRequest, ContinueClone, InnerTree,
         ProvideClone, ProvideCloneRequest, ProvideTree,
@@ -36,8 +35,6 @@ use crate::{
             cloning::{self, Cloning, Part},
             past::Saved,
             references::{self, ReferenceHolder},
-            set_extension,
-            snapshot::{Origin, SnapshotId},
             tasks::{self, Task},
         },
     },
@@ -87,7 +84,7 @@ impl Operation for BeginClone {
         copies::adapt_saved(&origin, &mut saved);
         // Only now, because the new snapshot may have it.
         let directory = resolve::directory(txn, who, parent, ReadMode::Serializable).await?;
-        let mut top = copies::make(txn, saved, id, &directory, Some(&origin))?;
+        let mut top = copies::make(txn, saved, id, &directory, Some(&origin));
         if request.kind != CloneKind::Restore {
             membership::begin(
                 txn,
@@ -174,7 +171,7 @@ async fn origin_of(
             reason: "only root and the owner of a directory can clone it",
         });
     }
-    let origin = match Origin::of(&source)? {
+    let origin = match source.origin().cloned() {
         // A clone that was never used is the same as its origin (protocol CL3).
         Some(origin) => Origin {
             filled: Vec::new(),
@@ -294,7 +291,7 @@ async fn clone_file(
         },
         &mut saved,
     );
-    let inode = copies::make(txn, saved, ctx.fresh, &directory, None)?;
+    let inode = copies::make(txn, saved, ctx.fresh, &directory, None);
     naming::give_name(txn, ctx, inode, &directory, &request.name, Naming::Create)
         .await
         .map(drop)
@@ -409,8 +406,8 @@ impl Operation for ProvideClone {
         let made = ProvideTree::run(txn, ctx, tree).await?;
         let mut top = store::inode::require(txn, made.top, ReadMode::Serializable).await?;
         (top.uid, top.gid, top.mode, top.acls) = (source.uid, source.gid, source.mode, source.acls);
-        set_extension(&mut top, Tag::ORIGIN, &origin)?;
-        references::add_all(txn, &top, ReferenceHolder::present(top.id))?;
+        top.rare.edit().origin = Some(Box::new(origin));
+        references::add_all(txn, &top, ReferenceHolder::present(top.id));
         store::inode::store(txn, &top);
         Ok(made)
     }

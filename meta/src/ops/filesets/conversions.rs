@@ -53,7 +53,7 @@ impl Operation for SetConversion {
                 reason: "only root can choose the table of a fileset",
             });
         }
-        let id = fileset::of_top(&top)?.ok_or(snapshots::NO_FILESET)?;
+        let id = top.rare.top_of.ok_or(snapshots::NO_FILESET)?;
         fileset::load(txn, id).await?.ok_or(snapshots::NO_FILESET)?;
         let refused = |reason| Err(MetaError::InvalidArgument { reason });
         match request.what {
@@ -98,7 +98,7 @@ impl Operation for GetConversion {
         request: &At<()>,
     ) -> Result<Option<Conversion>, MetaError> {
         let top = directory(txn, ctx, request.directory, ReadMode::Snapshot).await?;
-        let Some(id) = fileset::of_top(&top)? else {
+        let Some(id) = top.rare.top_of else {
             return Ok(None);
         };
         Ok(conversion::load(txn, id, ReadMode::Snapshot)
@@ -210,7 +210,7 @@ async fn visit(
         return Ok(());
     }
     if inode.kind() == FileKind::Directory {
-        let has_own = match fileset::of_top(inode)? {
+        let has_own = match inode.rare.top_of {
             Some(inner) => conversion::load(txn, inner, ReadMode::Snapshot)
                 .await?
                 .is_some(),

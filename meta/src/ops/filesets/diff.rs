@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
+    fileset::Origin,
     id::InodeId,
     inode::{FileKind, Inode},
     rpc::meta::{At, DiffEntry, DiffPage, DiffRequest, DiffSnapshots, Difference},
@@ -20,7 +21,7 @@ use crate::{
         resolve,
     },
     rules::permission::{self, Access},
-    store::{self, dentry::Named, filesets::snapshot::Origin},
+    store::{self, dentry::Named},
 };
 
 /// The names of each side that one request compares.
@@ -45,10 +46,11 @@ impl Side {
         permission::check(who, directory, Access::SEARCH)?;
         permission::check(who, directory, Access::READ)?;
         Ok(match self {
-            Self::Snapshot(origin) => Self::Snapshot(origin.below(directory)?),
-            Self::Missing | Self::Present(_) => {
-                Origin::of(directory)?.map_or(Self::Present(directory.id), Self::Snapshot)
-            }
+            Self::Snapshot(origin) => Self::Snapshot(origin.below(directory)),
+            Self::Missing | Self::Present(_) => directory
+                .origin()
+                .cloned()
+                .map_or(Self::Present(directory.id), Self::Snapshot),
         })
     }
 

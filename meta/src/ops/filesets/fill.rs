@@ -8,8 +8,9 @@ use std::collections::BTreeSet;
 use common::env::Mistake;
 use kv::{ReadMode, Transaction};
 use types::{
+    codec::encode_body,
     dentry::Dentry,
-    extension::Tag,
+    fileset::Origin,
     id::InodeId,
     inode::{FileKind, Inode},
     lease::Fact,
@@ -31,8 +32,6 @@ use crate::{
             cloning::{self, Part},
             past::Saved,
             references::{self, ReferenceHolder},
-            set_extension,
-            snapshot::Origin,
         },
     },
 };
@@ -53,7 +52,7 @@ pub(crate) async fn step(
     let Some(mut directory) = store::inode::load(txn, id, ReadMode::Serializable).await? else {
         return Ok(0);
     };
-    let Some(mut origin) = Origin::of(&directory)? else {
+    let Some(mut origin) = directory.origin().cloned() else {
         return Ok(0);
     };
     let (entries, mut next) = wanted(txn, &directory, &origin, part).await?;
@@ -75,11 +74,8 @@ pub(crate) async fn step(
             .iter()
             .map(|(name, value)| name.len() + value.len())
             .sum::<usize>();
-        bytes += 4 * saved
-            .inode
-            .extensions
-            .bytes(Tag::LAYERS)
-            .map_or(0, <[u8]>::len);
+        let layers = saved.inode.rare.layers.as_ref();
+        bytes += 4 * layers.map_or(0, |stack| encode_body(stack).len());
         let inode = copy(txn, ctx, &directory, &origin, saved, *id).await?;
         ctx.open_elsewhere
             .note_unknown(Fact::Name(directory.id, name.clone()));
@@ -105,10 +101,10 @@ pub(crate) async fn step(
     }
     if let Some(next) = next {
         origin.filled = next;
-        set_extension(&mut directory, Tag::ORIGIN, &origin)?;
+        directory.rare.edit().origin = Some(Box::new(origin));
     } else {
         references::release_all(txn, &directory, ReferenceHolder::present(id), ctx.now_ns).await?;
-        directory.extensions.remove(Tag::ORIGIN);
+        directory.rare.edit().origin = None;
         origin
             .whole
             .inspect(|top| cloning::set_part(txn, *top, Part::Unfilled, id, None));
@@ -209,15 +205,13 @@ async fn copy(
             .await?
             .map(|it| it.id);
     }
-    let below = is_directory
-        .then(|| origin.below(&saved.inode))
-        .transpose()?;
+    let below = is_directory.then(|| origin.below(&saved.inode));
     copies::adapt_saved(origin, &mut saved);
-    let mut inode = copies::make(txn, saved, id, directory, below.as_ref())?;
+    let mut inode = copies::make(txn, saved, id, directory, below.as_ref());
     if let Some(top) = whole {
         cloning::set_part(txn, top, Part::Linked, source, Some(&id.0.to_le_bytes()));
         if inode.is_in_snapshot() {
-            set_extension(&mut inode, Tag::NAMES, &names)?;
+            inode.rare.edit().name_count = Some(names);
         }
     }
     if is_directory {

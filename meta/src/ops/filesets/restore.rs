@@ -3,7 +3,6 @@
 use kv::{ReadMode, Transaction};
 use types::{
     dentry::{NAME_LENGTH_MAX, Name},
-    extension::Tag,
     id::InodeId,
     inode::{FileKind, Inode},
 };
@@ -80,10 +79,7 @@ async fn obstacle(
     }
     let tops = store::limit::member(txn, inode).await?.tops;
     let all = [
-        (
-            inode.extensions.has(Tag::FILESET_TOP),
-            "is a fileset or a clone",
-        ),
+        (inode.rare.top_of.is_some(), "is a fileset or a clone"),
         (inode.is_top_of_tree(), "is a tree"),
         (inode.data_set.is_some(), "is a data set"),
         (tops.cache == Some(inode.id), "is a cache"),

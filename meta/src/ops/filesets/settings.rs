@@ -3,7 +3,6 @@
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
-    extension::Tag,
     fileset::{FilesetId, FilesetInfo, Schedule, SnapshotInfo},
     id::InodeId,
     inode::Inode,
@@ -72,7 +71,7 @@ impl Operation for SetFileset {
         let mut top = directory(txn, ctx, request.directory, ReadMode::Serializable).await?;
         permission::check_mutable(&top)?;
         permission::check_owner(ctx.identity(), &top)?;
-        let existing = fileset::of_top(&top)?;
+        let existing = top.rare.top_of;
         let id = existing.unwrap_or(FilesetId(ctx.fresh.0));
         begin(txn, ctx, &mut top, id, label).await?;
         let old = fileset::load(txn, id).await?.ok_or(snapshots::NO_FILESET)?;
@@ -99,7 +98,7 @@ pub(crate) async fn begin(
     id: FilesetId,
     label: &str,
 ) -> Result<(), MetaError> {
-    if fileset::of_top(top)?.is_some() {
+    if top.rare.top_of.is_some() {
         return Ok(());
     }
     if membership::is_left_out(txn, top).await? {
@@ -196,7 +195,7 @@ impl Operation for GetFileset {
         request: &At<()>,
     ) -> Result<Option<FilesetInfo>, MetaError> {
         let top = directory(txn, ctx, request.directory, ReadMode::Snapshot).await?;
-        match fileset::load_all(txn, fileset::of_top(&top)?.as_slice())
+        match fileset::load_all(txn, top.rare.top_of.as_slice())
             .await?
             .pop()
         {
@@ -259,7 +258,7 @@ impl Operation for RemoveFileset {
     ) -> Result<(), MetaError> {
         let mut top = directory(txn, ctx, request.directory, ReadMode::Serializable).await?;
         permission::check_owner(ctx.identity(), &top)?;
-        let id = fileset::of_top(&top)?.ok_or(snapshots::NO_FILESET)?;
+        let id = top.rare.top_of.ok_or(snapshots::NO_FILESET)?;
         let old = fileset::load(txn, id).await?.unwrap_or_default();
         changed(
             ctx.identity(),
@@ -273,7 +272,7 @@ impl Operation for RemoveFileset {
         if !trash::oldest(txn, id, 1).await?.is_empty() {
             return Err(MetaError::HasTrash { inode: top.id });
         }
-        top.extensions.remove(Tag::FILESET_TOP);
+        top.rare.edit().top_of = None;
         store::inode::store(txn, &top);
         membership::end(txn, ctx, id).await
     }

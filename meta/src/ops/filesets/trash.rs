@@ -5,7 +5,6 @@ use kv::{ReadMode, Transaction};
 use types::rpc::meta::Restored;
 use types::{
     dentry::Name,
-    extension::Tag,
     fileset::SNAPSHOTS,
     id::InodeId,
     inode::{FileKind, Inode, InodeData, InodeFlags},
@@ -28,7 +27,7 @@ use crate::{
         self,
         filesets::{
             past::Saved,
-            references, set_extension,
+            references,
             trash::{self, TrashEntry},
         },
         garbage::Garbage,
@@ -88,7 +87,7 @@ async fn read(
 ) -> Result<(Vec<TrashEntry>, TrashPage), MetaError> {
     let mut entries = trash::list(txn, Name::new(directory.id, last), ENTRIES_MAX).await?;
     let (names, more) = store::dentry::list(txn, directory.id, last, LISTED_MAX).await?;
-    let is_hidden = |name: &[u8]| name == SNAPSHOTS && directory.extensions.has(Tag::FILESET_TOP);
+    let is_hidden = |name: &[u8]| name == SNAPSHOTS && directory.rare.top_of.is_some();
     let directories = names
         .iter()
         .filter(|(name, it)| it.kind == FileKind::Directory && !is_hidden(name));
@@ -272,7 +271,7 @@ async fn restore(
         });
     }
     let mut inode = store::inode::require(txn, id, ReadMode::Serializable).await?;
-    inode.extensions.remove(Tag::TRASHED);
+    inode.rare.edit().trashed_ns = None;
     entry.clear(txn);
     naming::give_name(txn, ctx, inode, directory, &entry.shown.name, Naming::Link)
         .await
@@ -291,10 +290,7 @@ fn revive(txn: &mut dyn Transaction, ctx: &Context<'_>, saved: Saved) -> Result<
             truncating: Some(_),
             ..
         } => ctx.queue(txn, inode.id, Garbage::Truncate),
-        InodeData::Directory { .. } => {
-            let generation = inode.generation() + 1;
-            set_extension(&mut inode, Tag::GENERATION, &generation)?;
-        }
+        InodeData::Directory { .. } => inode.rare.edit().generation += 1,
         _ => {}
     }
     store::inode::store(txn, &inode);

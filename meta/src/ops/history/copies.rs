@@ -2,7 +2,7 @@
 
 use kv::Transaction;
 use types::{
-    extension::Tag,
+    fileset::Origin,
     id::InodeId,
     inode::{FileKind, Inode, InodeData, InodeFlags},
 };
@@ -15,8 +15,6 @@ use crate::{
         filesets::{
             past::{self, Saved},
             references::{self, ReferenceHolder},
-            set_extension,
-            snapshot::Origin,
         },
     },
 };
@@ -44,7 +42,7 @@ pub(crate) async fn source(
         if inode != saved.inode {
             store::inode::store(txn, &inode);
         }
-        set_extension(&mut saved.inode, Tag::LAYERS, &stack)?;
+        saved.inode.rare.edit().layers = Some(stack);
     }
     Ok(saved)
 }
@@ -57,7 +55,7 @@ pub(crate) fn make(
     id: InodeId,
     directory: &Inode,
     origin: Option<&Origin>,
-) -> Result<Inode, MetaError> {
+) -> Inode {
     let (copy, is_in_snapshot) = (&mut saved.inode, directory.is_in_snapshot());
     let (stack, old) = (
         copy.stack(),
@@ -69,19 +67,19 @@ pub(crate) fn make(
     copy.flags.set(InodeFlags::IN_SNAPSHOT, is_in_snapshot);
     (copy.id, copy.nlink) = (id, 1);
     // In a snapshot, the key of an inner tree reaches what it has reached before.
-    (copy.tree, copy.extensions) = match is_in_snapshot {
-        true => (copy.tree, copy.extensions.only(&[Tag::OUTER_TREE])),
+    (copy.tree, copy.rare) = match is_in_snapshot {
+        true => (copy.tree, copy.inherited_without_filesets()),
         false => (directory.tree, directory.inherited()),
     };
     if let InodeData::Directory { parent, .. } = &mut copy.data {
         *parent = directory.id;
-        origin.map_or(Ok(()), |origin| set_extension(copy, Tag::ORIGIN, origin))?;
+        copy.rare.edit().origin = origin.cloned().map(Box::new);
     }
     if !stack.frozen.is_empty() {
-        set_extension(copy, Tag::LAYERS, &stack)?;
+        copy.rare.edit().layers = Some(stack);
     }
-    references::add_all(txn, copy, ReferenceHolder::present(id))?;
-    Ok(saved.unpack(txn))
+    references::add_all(txn, copy, ReferenceHolder::present(id));
+    saved.unpack(txn)
 }
 
 /// Applies `adapt` to an inode that is about to be copied.

@@ -3,8 +3,7 @@
 use common::env::Mistake;
 use kv::{ReadMode, Transaction};
 use types::{
-    extension::Tag,
-    fileset::{Destination, FilesetId, Schedule},
+    fileset::{Destination, FilesetId, Membership, Schedule},
     id::InodeId,
     inode::{FileKind, Inode, InodeData},
 };
@@ -17,8 +16,7 @@ use crate::{
         self,
         filesets::{
             conversion,
-            fileset::{self, Fileset, Membership},
-            set_extension,
+            fileset::{self, Fileset},
             tasks::Task,
             work::{self, Work},
         },
@@ -53,7 +51,7 @@ async fn most_in(txn: &mut dyn Transaction, id: FilesetId) -> Result<usize, Meta
         Some(top) => store::inode::load(txn, top, ReadMode::Snapshot).await?,
         None => None,
     };
-    let is_of_user = top.is_some_and(|it| it.extensions.has(Tag::MADE_BY_USER));
+    let is_of_user = top.is_some_and(|it| it.rare.is_made_by_user);
     Ok(FILESETS_MAX - if is_of_user { KEPT_FOR_ROOT } else { 0 })
 }
 
@@ -78,7 +76,7 @@ pub(crate) async fn set(
     mut wanted: Vec<FilesetId>,
     most: usize,
 ) -> Result<Vec<FilesetId>, MetaError> {
-    let old = Membership::of(inode)?;
+    let old = inode.rare.membership.clone();
     wanted.sort_unstable();
     wanted.dedup();
     if wanted == old.filesets {
@@ -107,7 +105,7 @@ pub(crate) async fn set(
     for id in old.filesets.iter().filter(|id| !new.filesets.contains(id)) {
         work::clear(txn, *id, Work::Freeze, inode.id);
     }
-    new.give_to(inode)?;
+    inode.rare.edit().membership = new;
     store::inode::store(txn, inode);
     for id in joined
         .iter()
@@ -137,7 +135,7 @@ pub(crate) async fn follow(
         return Ok(());
     }
     let (mut wanted, is_directory) = (
-        Membership::of(directory)?.filesets,
+        directory.filesets().to_vec(),
         inode.kind() == FileKind::Directory,
     );
     if let Some(from) =
@@ -146,7 +144,7 @@ pub(crate) async fn follow(
         check_stays(txn, from, directory).await?;
     }
     if is_directory || inode.nlink > 1 && !ctx.env.makes_mistake(Mistake::LinkForgetsFilesets) {
-        wanted.extend(Membership::of(inode)?.filesets);
+        wanted.extend(inode.filesets());
     }
     for id in set(txn, inode, wanted, most_for(ctx))
         .await?
@@ -175,8 +173,8 @@ pub(crate) async fn uncovered(
     if moved.kind() != FileKind::Directory || is_left_out(txn, moved).await? {
         return Ok(None);
     }
-    let own = Membership::of(moved)?.filesets;
-    let filesets = fileset::load_all(txn, &Membership::of(to)?.filesets).await?;
+    let own = moved.filesets();
+    let filesets = fileset::load_all(txn, to.filesets()).await?;
     for (id, fileset) in filesets.iter().filter(|(_, it)| it.trash_seconds > 0) {
         if !own.contains(id) {
             if !store::dentry::is_empty(txn, moved.id).await? {
@@ -237,13 +235,13 @@ async fn add(
     if is_left_out(txn, &inode).await? {
         return Ok(false);
     }
-    let wanted = [Membership::of(&inode)?.filesets, vec![id]].concat();
+    let wanted = [inode.filesets(), &[id]].concat();
     Ok(!set(txn, &mut inode, wanted, most).await?.is_empty())
 }
 
 /// Refuses to move a directory out of a fileset. All inodes below it would have to leave it too.
 async fn check_stays(txn: &mut dyn Transaction, from: &Inode, to: &Inode) -> Result<(), MetaError> {
-    let left = fileset::load_all(txn, &Membership::of(from)?.filesets).await?;
+    let left = fileset::load_all(txn, from.filesets()).await?;
     let mut left = Vec::from_iter(
         left.into_iter()
             .filter(|(_, it)| it.top.is_some())
@@ -251,7 +249,7 @@ async fn check_stays(txn: &mut dyn Transaction, from: &Inode, to: &Inode) -> Res
     );
     let mut above = to.clone();
     loop {
-        let stays = Membership::of(&above)?.filesets;
+        let stays = above.filesets();
         left.retain(|id| !stays.contains(id));
         // A walk may not have reached the new directory yet.
         match above.data {
@@ -287,12 +285,9 @@ pub(crate) async fn begin(
             ..Fileset::default()
         },
     );
-    set_extension(top, Tag::FILESET_TOP, &id)?;
-    match ctx.identity().uid {
-        0 => top.extensions.remove(Tag::MADE_BY_USER),
-        _ => set_extension(top, Tag::MADE_BY_USER, &())?,
-    }
-    let wanted = [Membership::of(top)?.filesets, vec![id]].concat();
+    top.rare.edit().top_of = Some(id);
+    top.rare.edit().is_made_by_user = ctx.identity().uid != 0;
+    let wanted = [top.filesets(), &[id]].concat();
     set(txn, top, wanted, most_for(ctx)).await?;
     match store::dentry::is_empty(txn, top.id).await? {
         true => work::clear(txn, id, Work::Walk, top.id),
@@ -331,13 +326,10 @@ pub(crate) async fn leave_for_cache(
     txn: &mut dyn Transaction,
     top: &mut Inode,
 ) -> Result<(), MetaError> {
-    if fileset::load_all(txn, &Membership::of(top)?.filesets)
-        .await?
-        .is_empty()
-    {
+    if fileset::load_all(txn, top.filesets()).await?.is_empty() {
         return Ok(());
     }
-    if fileset::of_top(top)?.is_some() || !store::dentry::is_empty(txn, top.id).await? {
+    if top.rare.top_of.is_some() || !store::dentry::is_empty(txn, top.id).await? {
         return Err(MetaError::InvalidArgument {
             reason: "snapshots and the trash would keep what the cache removes; in a fileset, only an empty directory below the top can become a cache",
         });
@@ -379,12 +371,12 @@ pub(crate) async fn destination(
     file: &Inode,
 ) -> Result<Option<Destination>, MetaError> {
     let mut found = Vec::new();
-    for id in Membership::of(file)?.filesets {
+    for &id in file.filesets() {
         if let Some(record) = conversion::load(txn, id, ReadMode::Snapshot).await?
             && let Some(top) = fileset::load(txn, id).await?.and_then(|it| it.top)
             && let Some(top) = store::inode::load(txn, top, ReadMode::Snapshot).await?
         {
-            found.push((Membership::of(&top)?.filesets.len(), record.destination));
+            found.push((top.filesets().len(), record.destination));
         }
     }
     Ok(found

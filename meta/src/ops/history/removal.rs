@@ -5,7 +5,6 @@ use std::{sync::atomic::Ordering, time::Duration};
 use kv::{ReadMode, Transaction};
 use types::{
     dentry::Name,
-    extension::{Extensions, Tag},
     fileset::Trashed,
     inode::{FileKind, Inode},
 };
@@ -17,12 +16,10 @@ use crate::{
     store::{
         self,
         filesets::{
-            cloning, extension,
-            fileset::{self, Fileset, Membership},
+            cloning,
+            fileset::{self, Fileset},
             past::Saved,
             references::{self, ReferenceHolder, Release},
-            set_extension,
-            snapshot::SnapshotTop,
             tasks::{self, Task},
             trash::{self, TrashEntry},
             work::{self, Work},
@@ -45,7 +42,7 @@ pub(crate) async fn keep_name(
     if !inode.has_filesets() {
         return Ok(());
     }
-    let filesets = fileset::load_all(txn, &Membership::of(inode)?.filesets).await?;
+    let filesets = fileset::load_all(txn, inode.filesets()).await?;
     let longest = filesets.into_iter().max_by_key(|(_, it)| it.trash_seconds);
     let Some((id, fileset)) = longest.filter(|(_, it)| it.trash_seconds > 0) else {
         return Ok(());
@@ -75,15 +72,15 @@ pub(crate) async fn keep_name(
         Task::Maintain(id),
         tasks::next(removed_ns, trash_period(&fileset)),
     );
-    match is_last {
-        true => set_extension(inode, Tag::TRASHED, &removed_ns),
-        false => Ok(()),
+    if is_last {
+        inode.rare.edit().trashed_ns = Some(removed_ns);
     }
+    Ok(())
 }
 
 /// Whether the end of an inode needs more than `store::forget`, and than the removal of the chunks with its id.
 pub(crate) fn is_special(inode: &Inode) -> bool {
-    inode.has_layers() || inode.extensions.has(Tag::TRASHED)
+    inode.has_layers() || inode.rare.trashed_ns.is_some()
 }
 
 /// Removes an inode that has no names and no sessions. It moves into the trash if its last name is there.
@@ -92,7 +89,7 @@ pub(crate) async fn forget(
     ctx: &Context<'_>,
     inode: &Inode,
 ) -> Result<(), MetaError> {
-    if inode.extensions != Extensions::NONE {
+    if !inode.rare.is_empty() {
         Box::pin(forget_history(txn, ctx, inode)).await?;
     }
     store::forget(txn, ctx.node, inode).await
@@ -108,10 +105,10 @@ async fn forget_history(
     } else {
         Work::Freeze
     };
-    for id in Membership::of(inode)?.filesets {
+    for &id in inode.filesets() {
         work::clear(txn, id, work, inode.id);
     }
-    let Some(removed_ns) = extension(inode, Tag::TRASHED)? else {
+    let Some(removed_ns) = inode.rare.trashed_ns else {
         return release(txn, ctx, inode).await;
     };
     if removed_ns != ctx.now_ns && inode.kind() == FileKind::File {
@@ -138,7 +135,7 @@ async fn measure_again(
     file: &Inode,
     removed_ns: u64,
 ) -> Result<(), MetaError> {
-    for id in Membership::of(file)?.filesets {
+    for &id in file.filesets() {
         if let Some(mut entry) = trash::of_removal(txn, id, removed_ns, file.id).await? {
             entry.clear(txn);
             (entry.bytes, entry.shown.length) = (store::limit::data_of(file), file.length());
@@ -154,14 +151,14 @@ async fn release(
     ctx: &Context<'_>,
     inode: &Inode,
 ) -> Result<(), MetaError> {
-    if inode.has_layers() || inode.extensions.has(Tag::ORIGIN) {
+    if inode.has_layers() || inode.origin().is_some() {
         references::release_all(txn, inode, ReferenceHolder::present(inode.id), ctx.now_ns).await?;
         ctx.queued.store(true, Ordering::Relaxed);
     }
-    if let Some(id) = fileset::of_top(inode)? {
+    if let Some(id) = inode.rare.top_of {
         membership::end(txn, ctx, id).await?;
     }
-    if let Some(top) = extension::<SnapshotTop>(inode, Tag::SNAPSHOT_TOP)? {
+    if let Some(top) = &inode.rare.snapshot {
         cloning::clear(txn, inode.id);
         ctx.add_task(txn, Task::FillClones(top.id, ctx.now_ns));
     }
@@ -175,13 +172,10 @@ pub(crate) async fn purge(
     entry: &TrashEntry,
 ) -> Result<(), MetaError> {
     entry.clear(txn);
-    let is_kept = |inode: &Inode| {
-        Ok::<_, MetaError>(
-            entry.is_last && extension(inode, Tag::TRASHED)? == Some(entry.shown.removed_ns),
-        )
-    };
+    let is_kept =
+        |inode: &Inode| entry.is_last && inode.rare.trashed_ns == Some(entry.shown.removed_ns);
     if let Some(saved) = trash::load_inode(txn, entry.inode).await? {
-        if is_kept(&saved.inode)? {
+        if is_kept(&saved.inode) {
             trash::clear_inode(txn, entry.inode);
             release(txn, ctx, &saved.inode).await?;
             if entry.shown.kind == FileKind::Directory
@@ -194,10 +188,10 @@ pub(crate) async fn purge(
         }
     } else if let Some(mut inode) =
         store::inode::load_unsaved(txn, entry.inode, ReadMode::Serializable).await?
-        && is_kept(&inode)?
+        && is_kept(&inode)
     {
         // A session or the collector has it, and will remove it.
-        inode.extensions.remove(Tag::TRASHED);
+        inode.rare.edit().trashed_ns = None;
         store::inode::store(txn, &inode);
     }
     Ok(())

@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 use kv::{ReadMode, Transaction};
 use types::{
     dentry::{Dentry, Name},
-    extension::Tag,
-    fileset::SNAPSHOTS,
+    fileset::{Origin, SNAPSHOTS, SnapshotId},
     id::InodeId,
     inode::Inode,
 };
@@ -16,11 +15,7 @@ use crate::{
     store::{
         self,
         dentry::Named,
-        filesets::{
-            fileset::Membership,
-            past::{self, Saved},
-            snapshot::{Origin, SnapshotId},
-        },
+        filesets::past::{self, Saved},
     },
 };
 
@@ -52,14 +47,14 @@ pub async fn inode(
 ) -> Result<Option<Seen>, MetaError> {
     let (seen, membership) = match past::inode(txn, id, snapshot.number).await? {
         Some(saved) => {
-            let membership = Membership::of(&saved.inode)?;
+            let membership = saved.inode.rare.membership.clone();
             (Seen::Saved(saved), membership)
         }
         None => {
             let Some(inode) = store::inode::load_unsaved(txn, id, mode).await? else {
                 return Ok(None);
             };
-            let membership = Membership::of(&inode)?;
+            let membership = inode.rare.membership.clone();
             (Seen::Present(inode), membership)
         }
     };
@@ -141,10 +136,7 @@ pub async fn entries(
 
 /// Makes the operation run again after a directory of a clone is filled (protocol CL2).
 pub fn check_filled(directory: &Inode) -> Result<(), MetaError> {
-    match directory.extensions.has(Tag::ORIGIN)
-        && !directory.is_in_snapshot()
-        && directory.nlink > 0
-    {
+    match directory.origin().is_some() && !directory.is_in_snapshot() && directory.nlink > 0 {
         true => Err(MetaError::Needs(Need::Fill(directory.id, Unfilled::All))),
         false => Ok(()),
     }
@@ -156,12 +148,12 @@ pub async fn check_missing(
     directory: &Inode,
     names: &[&[u8]],
 ) -> Result<(), MetaError> {
-    let Some(origin) = Origin::of(directory)? else {
+    let Some(origin) = directory.origin() else {
         return Ok(());
     };
     let mut unfilled = Vec::new();
     for name in names {
-        unfilled.extend(find(txn, &origin, name).await?.map(|_| name.to_vec()));
+        unfilled.extend(find(txn, origin, name).await?.map(|_| name.to_vec()));
     }
     match unfilled.is_empty() {
         true => Ok(()),
@@ -183,8 +175,8 @@ pub async fn listing(
     limit: usize,
 ) -> Result<(Vec<Named>, bool), MetaError> {
     check_filled(directory)?;
-    let Some(origin) = Origin::of(directory)?.filter(|_| directory.nlink > 0) else {
-        let hides = directory.extensions.has(Tag::FILESET_TOP);
+    let Some(origin) = directory.origin().filter(|_| directory.nlink > 0) else {
+        let hides = directory.rare.top_of.is_some();
         let (mut named, more) =
             store::dentry::list(txn, directory.id, last, limit + usize::from(hides)).await?;
         if hides && let Some(hidden) = snapshots_of(txn, directory, ReadMode::Snapshot).await? {
@@ -198,7 +190,7 @@ pub async fn listing(
     while let Some(last) = next.take_if(|_| named.is_empty()) {
         let (page, mut missing);
         ((page, next), missing) = (
-            entries(txn, &origin, &last, limit.min(FILLED_AT_ONCE)).await?,
+            entries(txn, origin, &last, limit.min(FILLED_AT_ONCE)).await?,
             Vec::new(),
         );
         txn.prefetch(
@@ -230,5 +222,5 @@ pub async fn snapshots_of(
         return Ok(None);
     };
     let found = store::inode::load(txn, dentry.inode, mode).await?;
-    Ok(found.filter(|it| it.extensions.has(Tag::SNAPSHOTS)))
+    Ok(found.filter(|it| it.rare.snapshots_of.is_some()))
 }

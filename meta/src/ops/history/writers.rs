@@ -15,7 +15,7 @@ use crate::{
     store::{
         self,
         filesets::{
-            fileset::{self, Membership},
+            fileset,
             work::{self, Work},
         },
     },
@@ -57,7 +57,7 @@ pub(crate) async fn enter(
     if !file.has_filesets() || file.nlink == 0 {
         return Ok(());
     }
-    for (id, fileset) in fileset::load_all(txn, &Membership::of(file)?.filesets).await? {
+    for (id, fileset) in fileset::load_all(txn, file.filesets()).await? {
         if fileset.is_paused(ctx.now_ns) {
             return Err(MetaError::Needs(Need::PauseEnd));
         }
@@ -71,15 +71,15 @@ pub(crate) async fn update(txn: &mut dyn Transaction, file: &Inode) -> Result<()
     if !file.has_filesets() || file.kind() != FileKind::File {
         return Ok(());
     }
-    let filesets = Membership::of(file)?.filesets;
+    let filesets = file.filesets();
     if file.nlink > 0 && is_busy(txn, file).await? {
-        for (id, _) in fileset::load_all(txn, &filesets).await? {
+        for (id, _) in fileset::load_all(txn, filesets).await? {
             work::store(txn, id, Work::Freeze, file.id, b"");
         }
     } else {
         filesets
-            .into_iter()
-            .for_each(|id| work::clear(txn, id, Work::Freeze, file.id));
+            .iter()
+            .for_each(|&id| work::clear(txn, id, Work::Freeze, file.id));
     }
     Ok(())
 }

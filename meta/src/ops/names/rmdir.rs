@@ -5,7 +5,6 @@ use async_trait::async_trait;
 use kv::Transaction;
 use types::{
     dentry::Name,
-    extension::Tag,
     inode::{FileKind, Inode},
     lease::Fact,
     rpc::meta::{ChangedNames, NameRequest, Rmdir},
@@ -42,7 +41,7 @@ impl Operation for Rmdir {
         let NameRequest { parent, name } = request;
         let found = resolve::existing_name(txn, ctx.identity(), *parent, name).await?;
         let inode = found.inode.id;
-        if found.directory.extensions.has(Tag::SNAPSHOTS) {
+        if found.directory.rare.snapshots_of.is_some() {
             Box::pin(snapshots::remove(
                 txn,
                 ctx,

@@ -19,7 +19,7 @@ use crate::{
     rules::permission::{self, Access},
     store::{
         self,
-        filesets::fileset::{self, Membership},
+        filesets::fileset,
         limit::{self, AT_ONCE_NS, Counter, LimitMember},
     },
 };
@@ -190,9 +190,7 @@ impl Operation for Recount {
             // The content of a fileset must not be removed behind the back of its snapshots.
             let is_foreign = is_foreign
                 || inode.has_filesets()
-                    && !fileset::load_all(txn, &Membership::of(&inode)?.filesets)
-                        .await?
-                        .is_empty();
+                    && !fileset::load_all(txn, inode.filesets()).await?.is_empty();
             if is_top || is_foreign && kind == LimitKind::Cache && above.is_some() {
                 continue;
             }

@@ -7,13 +7,11 @@ use kv::{ReadMode, Transaction};
 use serde::{Deserialize, Serialize};
 use types::{
     codec::{self, Versioned},
-    extension::Tag,
     fileset::{FilesetId, Schedule},
     id::InodeId,
-    inode::Inode,
 };
 
-use super::keys::{self, after, extension, first, key_of, range_of, set_extension, split};
+use super::keys::{self, after, first, key_of, range_of, split};
 use crate::{error::MetaError, store::decode};
 
 pub(in crate::store) const PREFIX: [u8; 4] = *b"FSET";
@@ -80,36 +78,6 @@ pub struct State {
 
 impl Versioned for State {
     const VERSION: u16 = 1;
-}
-
-/// The value of `Tag::FILESETS`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Membership {
-    /// The filesets that the inode is in, in ascending order. Ids without a record do not count.
-    pub filesets: Vec<FilesetId>,
-    /// The inode is newer than the snapshots up to this number (protocol SN5).
-    pub stamp: u64,
-}
-
-impl Membership {
-    /// That of an inode.
-    pub fn of(inode: &Inode) -> Result<Self, MetaError> {
-        Ok(extension(inode, Tag::FILESETS)?.unwrap_or_default())
-    }
-
-    /// Gives it to an inode.
-    pub fn give_to(&self, inode: &mut Inode) -> Result<(), MetaError> {
-        if *self == Self::default() {
-            inode.extensions.remove(Tag::FILESETS);
-            return Ok(());
-        }
-        set_extension(inode, Tag::FILESETS, self)
-    }
-}
-
-/// The fileset whose top a directory is.
-pub fn of_top(directory: &Inode) -> Result<Option<FilesetId>, MetaError> {
-    extension(directory, Tag::FILESET_TOP)
 }
 
 /// The record of a fileset. Conflicts when it changes.

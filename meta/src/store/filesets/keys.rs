@@ -2,8 +2,7 @@
 
 use bytes::Bytes;
 use kv::{KeyRange, RangeOptions, ReadMode, Transaction, key::successor};
-use serde::{Serialize, de::DeserializeOwned};
-use types::{codec::Versioned, dentry::Name, extension::Tag, inode::Inode};
+use types::{codec::Versioned, dentry::Name};
 
 use crate::{
     error::MetaError,
@@ -84,26 +83,4 @@ pub(super) async fn first(
         items.extend(page.items);
     }
     Ok(items)
-}
-
-/// An optional field of an inode.
-pub(crate) fn extension<T: DeserializeOwned>(
-    inode: &Inode,
-    tag: Tag,
-) -> Result<Option<T>, MetaError> {
-    let key = || format!("of inode {}", inode.id);
-    inode
-        .extensions
-        .get(tag)
-        .map_err(|source| MetaError::Corrupt { key: key(), source })
-}
-
-/// Sets an optional field of an inode.
-pub(crate) fn set_extension<T: Serialize>(
-    inode: &mut Inode,
-    tag: Tag,
-    value: &T,
-) -> Result<(), MetaError> {
-    let full = MetaError::AttributesFull { inode: inode.id };
-    inode.extensions.set(tag, value).map_err(|_| full)
 }

@@ -14,15 +14,15 @@ use serde::{Deserialize, Serialize};
 use types::{
     codec::{self, Versioned},
     dentry::{Dentry, Name},
-    extension::Tag,
+    fileset::Membership,
     id::InodeId,
     inode::{FileKind, Inode},
     layer::Stack,
 };
 
 use super::{
-    fileset::{self, Membership},
-    keys::{after, first, key_of, name_in, name_key, names_after, range_of, set_extension, split},
+    fileset,
+    keys::{after, first, key_of, name_in, name_key, names_after, range_of, split},
     references::{self, ReferenceHolder, Release},
     snapshot,
 };
@@ -100,12 +100,11 @@ impl Saved {
     }
 
     /// The holder of its references, if it is in `PSTI`.
-    pub fn holder(&self) -> Result<ReferenceHolder, MetaError> {
-        let copy = Membership::of(&self.inode)?.stamp.saturating_add(1);
-        Ok(ReferenceHolder {
+    pub fn holder(&self) -> ReferenceHolder {
+        ReferenceHolder {
             inode: self.inode.id,
-            copy,
-        })
+            copy: self.inode.rare.membership.stamp.saturating_add(1),
+        }
     }
 }
 
@@ -143,18 +142,17 @@ pub async fn share(txn: &mut dyn Transaction, file: &mut Inode) -> Result<Stack,
 
 /// Saves an inode that is older than a snapshot of its filesets. Returns whether it has changed; the caller stores it then.
 pub async fn save_inode(txn: &mut dyn Transaction, inode: &mut Inode) -> Result<bool, MetaError> {
-    let mut membership = Membership::of(inode)?;
-    let newest = fileset::newest(txn, &membership.filesets).await?;
-    if membership.stamp >= newest {
+    let newest = fileset::newest(txn, inode.filesets()).await?;
+    if inode.rare.membership.stamp >= newest {
         return Ok(false);
     }
     // It was saved when it lost its last name, so the later snapshots do not have it.
     if inode.nlink > 0 {
         let mut saved = Saved::of(txn, inode.clone()).await?;
         if inode.kind() == FileKind::File {
-            set_extension(&mut saved.inode, Tag::LAYERS, &share(txn, inode).await?)?;
+            saved.inode.rare.edit().layers = Some(share(txn, inode).await?);
         }
-        references::add_all(txn, &saved.inode, saved.holder()?)?;
+        references::add_all(txn, &saved.inode, saved.holder());
         put(
             txn,
             &key_of(INODES, &[inode.id.0]),
@@ -162,8 +160,7 @@ pub async fn save_inode(txn: &mut dyn Transaction, inode: &mut Inode) -> Result<
             &codec::encode(&saved),
         );
     }
-    membership.stamp = newest;
-    membership.give_to(inode)?;
+    inode.rare.edit().membership.stamp = newest;
     Ok(true)
 }
 
@@ -245,7 +242,7 @@ pub async fn of_holder(
     holder: ReferenceHolder,
 ) -> Result<Option<(Vec<u8>, Saved)>, MetaError> {
     let found = inode_with_key(txn, holder.inode, holder.copy).await?;
-    Ok(found.filter(|(_, saved)| saved.holder().is_ok_and(|it| it == holder)))
+    Ok(found.filter(|(_, saved)| saved.holder() == holder))
 }
 
 /// The record of a name that counts for a snapshot, if the name has changed since.
@@ -315,7 +312,7 @@ pub async fn pass_on(
             .then(|| decode(&key, &value))
             .transpose()?;
         let membership = match &saved {
-            Some(saved) => Membership::of(&saved.inode)?,
+            Some(saved) => saved.inode.rare.membership.clone(),
             None => decode::<SavedName>(&key, &value)?.membership,
         };
         let mut heir = 0;
@@ -332,7 +329,7 @@ pub async fn pass_on(
                 put(txn, start, heir, &value)
             }
             Some(saved) => {
-                references::release_all(txn, &saved.inode, saved.holder()?, now_ns).await?
+                references::release_all(txn, &saved.inode, saved.holder(), now_ns).await?
             }
             None => {}
         }

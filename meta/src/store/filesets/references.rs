@@ -12,7 +12,6 @@ use kv::{ReadMode, Transaction};
 use serde::{Deserialize, Serialize};
 use types::{
     codec::{self, Versioned},
-    extension::Tag,
     id::InodeId,
     inode::Inode,
     layer::Stack,
@@ -20,8 +19,7 @@ use types::{
 };
 
 use super::{
-    keys::{self, after, first, key_of, range_of, set_extension, split},
-    snapshot::Origin,
+    keys::{self, after, first, key_of, range_of, split},
     tasks::{self, Task},
 };
 use crate::{
@@ -93,21 +91,16 @@ impl Release {
 }
 
 /// Adds all references of a record.
-pub fn add_all(
-    txn: &mut dyn Transaction,
-    inode: &Inode,
-    holder: ReferenceHolder,
-) -> Result<(), MetaError> {
+pub fn add_all(txn: &mut dyn Transaction, inode: &Inode, holder: ReferenceHolder) {
     if let Some(layout) = inode.layout().filter(|_| inode.has_layers()) {
         inode
             .stack()
             .all(layout)
             .for_each(|(layer, _)| txn.set(&holder.key(LAYERS, layer.0), b""));
     }
-    if let Some(origin) = Origin::of(inode)? {
+    if let Some(origin) = inode.origin() {
         txn.set(&holder.key(SNAPSHOTS, origin.snapshot.number), b"");
     }
-    Ok(())
 }
 
 /// Removes all references of a record. An ordinary file counts as the only holder of its layer.
@@ -123,7 +116,7 @@ pub async fn release_all(
             release(txn, layer, layout, holder, Release::at(now_ns)).await?;
         }
     }
-    if let Some(origin) = Origin::of(inode)? {
+    if let Some(origin) = inode.origin() {
         let number = origin.snapshot.number;
         txn.clear(&holder.key(SNAPSHOTS, number));
         if first(
@@ -207,7 +200,8 @@ pub async fn restack_as(
         release(txn, layer, layout, holder, why).await?;
     }
     stack.version = old.version + 1;
-    set_extension(file, Tag::LAYERS, &stack)
+    file.rare.edit().layers = Some(stack);
+    Ok(())
 }
 
 /// Makes a file ordinary again if it has only its own layer, as its top. The caller stores it.
@@ -215,7 +209,7 @@ pub fn simplify(txn: &mut dyn Transaction, file: &mut Inode) {
     let stack = file.stack();
     if stack.top == Some(file.id) && stack.frozen.is_empty() {
         txn.clear(&ReferenceHolder::present(file.id).key(LAYERS, file.id.0));
-        file.extensions.remove(Tag::LAYERS);
+        file.rare.edit().layers = None;
     }
 }
 

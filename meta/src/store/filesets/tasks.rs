@@ -5,12 +5,12 @@
 use std::time::Duration;
 
 use kv::{ReadMode, Transaction};
-use types::{fileset::FilesetId, id::InodeId};
-
-use super::{
-    keys::{first, key_of, range_of, split},
-    snapshot::SnapshotId,
+use types::{
+    fileset::{FilesetId, SnapshotId},
+    id::InodeId,
 };
+
+use super::keys::{first, key_of, range_of, split};
 use crate::{error::MetaError, store::bad_key};
 
 pub(in crate::store) const PREFIX: [u8; 4] = *b"TASK";

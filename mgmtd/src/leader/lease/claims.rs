@@ -9,7 +9,6 @@ use common::env::Instant;
 use types::{
     access::without_key,
     claim::{Claim, ClaimReply, NodeHolder},
-    extension::Tag,
     id::{BootId, NodeId},
     node::{Node, NodeKind, NodeStatus},
     routing::RoutingInfo,
@@ -63,7 +62,7 @@ fn has_lost_its_address(heartbeat: &Heartbeat, routing: &RoutingInfo) -> bool {
         .nodes
         .get(&heartbeat.node)
         .and_then(|node| node.addresses.first());
-    heartbeat.extensions.has(Tag::CHANGES_SINCE) && listed.is_some_and(|it| !is_own(it))
+    heartbeat.changes_since.is_some() && listed.is_some_and(|it| !is_own(it))
 }
 
 impl LeaseTable {
@@ -82,7 +81,7 @@ impl LeaseTable {
         let is_proposed = processes
             .proposed
             .is_some_and(|(it, at)| it == *claim && now < at + timeout);
-        let (holder, known) = (node.holder(), self.heard.nodes.get(&node.id));
+        let (holder, known) = (node.holder, self.heard.nodes.get(&node.id));
         let is_held = holder.is_some_and(|it| it.boot == claim.boot);
         if is_held || is_proposed || holder.map(|it| it.since) != claim.replaces {
             return None;
@@ -110,7 +109,7 @@ impl LeaseTable {
 
     /// The reply to a claim, after its entry was applied if it has one.
     pub(crate) fn claim_reply(&self, claim: &Claim, cluster: &Cluster) -> ClaimReply {
-        match claimed_node(claim, cluster).map(Node::holder) {
+        match claimed_node(claim, cluster).map(|node| node.holder) {
             None => ClaimReply::Postponed,
             Some(Some(holder)) if holder.boot == claim.boot => ClaimReply::Granted(holder.since),
             Some(holder) => ClaimReply::Taken {
@@ -150,7 +149,7 @@ impl LeaseTable {
         routing: &RoutingInfo,
     ) -> Result<(), Status> {
         let Heartbeat { node, boot, .. } = *heartbeat;
-        let holder = routing.nodes.get(&node).and_then(Node::holder);
+        let holder = routing.nodes.get(&node).and_then(|node| node.holder);
         let is_replaced = match holder {
             Some(holder) => holder.boot != boot,
             None if heartbeat.kind == NodeKind::Mgmtd || self.has_just_begun(node) => false,

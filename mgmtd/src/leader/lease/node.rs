@@ -8,7 +8,6 @@ use std::{
 use common::env::Instant;
 use types::{
     chunk::ContentDigest,
-    extension::Tag,
     id::{BootId, TargetId},
     routing::RoutingInfo,
     rpc::mgmtd::{DiskReport, Heartbeat, ResyncReport, TargetReport},
@@ -71,9 +70,7 @@ pub(super) fn check_order(known: Option<&NodeLease>, heartbeat: &Heartbeat) -> R
         let message = format!("heartbeat {number} of node {node} is stale: it came after {last}");
         return Err(Status::new(StatusCode::StaleHeartbeat, message));
     }
-    let since = heartbeat.extensions.get(Tag::CHANGES_SINCE);
-    let since: Option<HeartbeatNumber> =
-        since.map_err(|error| Status::new(StatusCode::Malformed, error.to_string()))?;
+    let since = heartbeat.changes_since;
     if since.is_none() || (since <= last && same_boot.is_some_and(|it| it.is_complete)) {
         return Ok(());
     }
@@ -135,7 +132,7 @@ impl NodeLease {
         self.deleted.clone_from(&heartbeat.deleted);
         let cut_off = heartbeat.cut_off.iter().copied().collect();
         news |= std::mem::replace(&mut self.cut_off, cut_off) != self.cut_off;
-        if !heartbeat.extensions.has(Tag::CHANGES_SINCE) {
+        if heartbeat.changes_since.is_none() {
             let (named, before): (BTreeSet<_>, _) = (
                 heartbeat.targets.iter().map(|it| it.target).collect(),
                 self.targets.len(),
@@ -144,10 +141,7 @@ impl NodeLease {
             news |= self.targets.len() < before;
             self.is_complete = true;
         }
-        let digests = heartbeat
-            .extensions
-            .get::<Vec<(TargetId, ContentDigest)>>(Tag::DIGESTS);
-        let digests: BTreeMap<_, _> = digests.into_iter().flatten().flatten().collect();
+        let digests: BTreeMap<_, _> = heartbeat.digests.iter().copied().collect();
         // A target that the map lacks was removed. Without this, a node could fill the memory.
         let listed = heartbeat
             .targets

@@ -130,7 +130,7 @@ impl Model {
     }
 
     fn apply(&mut self, command: &Command) {
-        // As a follower does, which gets no extensions of chains.
+        // As a follower does, which reads the entry from the log.
         let command = types::codec::decode_body(&types::codec::encode_body(command)).unwrap();
         apply(&mut self.cluster, &command).accepted().unwrap();
         self.cluster.check().unwrap();

@@ -184,6 +184,7 @@ mod tests {
             addresses: vec!["a:1".to_owned()],
             tags: Vec::new(),
             status,
+            holder: None,
             extensions: Extensions::NONE,
         }
     }

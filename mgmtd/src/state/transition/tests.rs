@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use types::{extension::Extensions, id::ChainId, version::ChainVersion};
+use types::{id::ChainId, rare::Rare, version::ChainVersion};
 
 use super::*;
 
@@ -21,7 +21,7 @@ fn chain(states: &[PublicState]) -> Chain {
             .map(|(id, state)| ChainTarget { id, state: *state })
             .collect(),
         preferred: Vec::new(),
-        extensions: Extensions::NONE,
+        rare: Rare::NONE,
     }
 }
 

@@ -10,7 +10,6 @@ use engine::{PlannedRead, Verify};
 use net::Incoming;
 use smallvec::SmallVec;
 use types::{
-    extension::Tag,
     layout::CHUNK_SIZE_MAX,
     rpc::storage::{ReadChunks, ReadDone, ReadItem, ReadMode, ReadReply, ReadRequest},
     status::Status,
@@ -194,7 +193,7 @@ impl Serving<'_> {
 
 /// Whether the client knows that the layer of this range is frozen.
 fn is_frozen(incoming: &Incoming, number: u16) -> bool {
-    let bits: Option<[u64; 4]> = incoming.caller.extensions.get(Tag::FROZEN).ok().flatten();
+    let bits = incoming.caller.fields.frozen.as_deref();
     let word = bits.and_then(|bits| bits.get(usize::from(number / 64)).copied());
     word.is_some_and(|word| word >> (number % 64) & 1 == 1)
 }
@@ -247,7 +246,7 @@ async fn read_disk(
         Ok(both) => both,
         Err(status) => return fail_all(status),
     };
-    let verify = match incoming.caller.extensions.has(Tag::CLIENT_VERIFIES) {
+    let verify = match incoming.caller.fields.client_verifies {
         true => Verify::PartialBlocks,
         false => Verify::All,
     };

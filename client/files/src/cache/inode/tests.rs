@@ -4,11 +4,11 @@ use client::MetaLeases;
 use common::env::Env;
 use types::{
     acl::Acls,
-    extension::Extensions,
     id::{ChainTableId, InodeId},
     inode::{InodeFlags, Times, WrittenBy},
     layout::Layout,
     lease::Fact,
+    rare::Rare,
     version::ChainTableVersion,
 };
 
@@ -38,14 +38,14 @@ pub(crate) fn inode(length: u64, version: u64) -> Inode {
                 stripe_size: 1,
                 base: 0,
                 seed: 0,
-                extensions: Extensions::NONE,
+                rare: Rare::NONE,
             },
             truncating: None,
             holes: 0,
             written_by: WrittenBy::default(),
         },
         tree: None,
-        extensions: Extensions::NONE,
+        rare: Rare::NONE,
     }
 }
 

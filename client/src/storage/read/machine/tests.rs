@@ -75,10 +75,7 @@ fn shard() -> Wanted {
         ..
     } = wanted(0, 4096);
     layout.stripe_size = 1;
-    layout
-        .extensions
-        .set(Tag::CODING, &CODE.coding(4096, layout.chunk_size))
-        .unwrap();
+    layout.rare.edit().coding = Some(CODE.coding(4096, layout.chunk_size));
     Wanted::new(&layout, chunk, position)
 }
 
@@ -92,7 +89,7 @@ fn map_with_group() -> RoutingInfo {
         },
     );
     let mut member = map.chains[&group.first].clone();
-    member.extensions.set(Tag::GROUP, &group).unwrap();
+    member.rare.edit().group = Some(group);
     for (id, target) in group.chains().zip(member.targets.clone()) {
         (member.id, member.targets) = (id, vec![target]);
         map.chains.insert(id, member.clone());

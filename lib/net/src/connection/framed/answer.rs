@@ -9,7 +9,7 @@ use common::{
 };
 use tokio::sync::OwnedSemaphorePermit;
 use types::{
-    extension::{Extensions, encode_reply},
+    envelope::encode_reply,
     status::{Status, StatusCode},
 };
 
@@ -219,7 +219,7 @@ impl FramedReply {
         header.request_id = self.request_id;
         let body = check_reply(&self.config, result).unwrap_or_else(|status| {
             header.flags = FLAG_FAILED;
-            encode_reply(&status, &Extensions::NONE)
+            encode_reply(&status, None)
         });
         header.body_length = u32::try_from(body.len()).unwrap_or(u32::MAX);
         header.body_checksum = frame::body_checksum(&body);

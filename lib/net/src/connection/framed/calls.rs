@@ -26,7 +26,7 @@ use tokio::sync::{
 };
 use types::{
     codec,
-    extension::Extensions,
+    envelope::ReplyFields,
     status::{Status, StatusCode},
 };
 
@@ -351,13 +351,18 @@ impl CallTable {
         call.reply(if header.flags & FLAG_FAILED == 0 {
             Ok(body)
         } else {
-            Err(match codec::decode_body::<(Status, Extensions)>(&body) {
-                Ok((status, more)) => more.check("reply").map_or_else(Status::from, |()| status),
-                Err(error) => {
-                    let message = format!("{}: status of a reply: {error}", self.link.peer);
-                    Status::new(StatusCode::Malformed, message)
-                }
-            })
+            Err(
+                match codec::decode_body::<(Status, Option<ReplyFields>)>(&body) {
+                    Ok((status, fields)) => {
+                        let more = fields.unwrap_or_default().extensions;
+                        more.check("reply").map_or_else(Status::from, |()| status)
+                    }
+                    Err(error) => {
+                        let message = format!("{}: status of a reply: {error}", self.link.peer);
+                        Status::new(StatusCode::Malformed, message)
+                    }
+                },
+            )
         });
     }
 }

@@ -17,7 +17,7 @@ use tokio::{
     net::TcpStream,
 };
 use types::{
-    extension::Extensions,
+    envelope::{ReplyFields, RequestFields},
     id::{ClientId, ClusterId, RequestId},
     rpc::{BulkIndex, Caller, Rpc, Service},
     status::{Status, StatusCode},
@@ -168,7 +168,7 @@ fn caller() -> Caller {
         request: RequestId(1),
         identity: Identity::root(),
         grant: None,
-        extensions: Extensions::NONE,
+        fields: RequestFields::default(),
     }
 }
 
@@ -302,7 +302,7 @@ async fn a_well_framed_request_that_makes_no_sense_is_answered() {
         assert_eq!(header.request_id, request.request_id);
         let mut body = vec![0; header.body_length as usize];
         stream.read_exact(&mut body).await.unwrap();
-        let (status, _): (Status, Extensions) = types::codec::decode_body(&body).unwrap();
+        let (status, _): (Status, Option<ReplyFields>) = types::codec::decode_body(&body).unwrap();
         assert_eq!(status.code, code);
     }
 }

@@ -9,7 +9,7 @@ use common::{
     shutdown::Shutdown,
 };
 use types::{
-    extension::Extensions,
+    envelope::RequestFields,
     id::{ClientId, RequestId},
     rpc::{BulkIndex, Caller, Rpc, Service},
     user::Identity,
@@ -195,7 +195,7 @@ async fn calls_fail_while_the_link_is_down_and_then_use_rdma_again() {
         request: RequestId(1),
         identity: Identity::root(),
         grant: None,
-        extensions: Extensions::NONE,
+        fields: RequestFields::default(),
     };
     let call = async |limit| {
         let source = client.buffers().allocate(BYTES).freeze();

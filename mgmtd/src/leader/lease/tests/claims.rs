@@ -176,10 +176,7 @@ async fn before_the_first_grant_a_new_leader_knows_a_replaced_node_by_its_addres
         .addresses = vec!["copy:1".to_owned()];
     world.elect();
     let mut heartbeat = world.heartbeat(1, 1);
-    heartbeat
-        .extensions
-        .set(types::extension::Tag::CHANGES_SINCE, &HeartbeatNumber(1))
-        .unwrap();
+    heartbeat.changes_since = Some(HeartbeatNumber(1));
     assert_eq!(
         world.send(&heartbeat).unwrap_err().code,
         StatusCode::StaleHeartbeat

@@ -2,7 +2,6 @@
 
 use types::{
     chunk::ContentDigest,
-    extension::Tag,
     target::{
         LocalState::{Online, UpToDate},
         PublicState::{LastServing, Offline, Serving, Syncing, Waiting},
@@ -65,11 +64,7 @@ async fn a_heartbeat_may_omit_targets_only_while_the_leader_knows_them() {
     let mut world = World::settled();
     let changes = |world: &mut World, boot, since| {
         let mut heartbeat = world.heartbeat(3, boot);
-        let since = HeartbeatNumber(since);
-        heartbeat
-            .extensions
-            .set(Tag::CHANGES_SINCE, &since)
-            .unwrap();
+        heartbeat.changes_since = Some(HeartbeatNumber(since));
         world.send(&heartbeat).map_err(|status| status.code)
     };
     assert_eq!(changes(&mut world, 1, 1), Ok(FULL));
@@ -166,10 +161,7 @@ async fn targets_that_have_served_last_return_together_if_their_digests_are_equa
         for (node, digest) in (1..).zip(digests) {
             let mut heartbeat = world.heartbeat_with_all(node, 2, Online);
             let digest = digest.map(|byte| (TargetId(node.into()), ContentDigest([byte; 16])));
-            heartbeat
-                .extensions
-                .set(Tag::DIGESTS, &Vec::from_iter(digest))
-                .unwrap();
+            heartbeat.digests = Vec::from_iter(digest);
             world.send(&heartbeat).unwrap();
         }
         world.decide();

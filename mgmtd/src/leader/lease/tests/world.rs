@@ -108,6 +108,8 @@ impl World {
             cluster: None,
             principals: types::version::RoutingVersion(0),
             deleted: Vec::new(),
+            changes_since: None,
+            digests: Vec::new(),
             extensions: Extensions::NONE,
         }
     }

@@ -125,7 +125,7 @@ async fn the_server_accesses_the_named_bytes_and_no_others() {
     let length = request(Length::METHOD, &sources, &[]);
     stream.write_all(&length).await.unwrap();
     let length = types::codec::decode_body(&reply(&mut stream).await);
-    assert_eq!(length, Ok((u64::from(BYTES), Extensions::NONE)));
+    assert_eq!(length, Ok((u64::from(BYTES), None::<ReplyFields>)));
     // This writes zeros.
     let fill = request(Produce::METHOD, &[], &[RemoteBuf::new(5000, 6000)]);
     stream.write_all(&fill).await.unwrap();

@@ -1,0 +1,61 @@
+//! What requests and replies carry besides the types of their method.
+//!
+//! Most requests of a mount set one of these fields, so they are not `Rare`: the usual values need no allocation.
+
+use serde::{Deserialize, Serialize};
+
+use crate::{capability::Capability, codec, extension::Extensions, id::InodeId, lease::Fact};
+
+/// The end of each `Caller`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RequestFields {
+    /// For a metadata server: the client's term. Only in this term does it get leases (protocol UN4).
+    pub term: Option<u64>,
+    /// For a metadata server: an earlier attempt of the request may still be under way (protocol N2).
+    pub is_repeated: bool,
+    /// In a read of chunks: the client compares the bytes with their checksum, and reads them again without this flag if
+    /// they differ. So the storage node need not look at them (protocol ZC4).
+    pub client_verifies: bool,
+    /// In a read of chunks: a bit for each range whose layer is frozen (protocol LY9).
+    pub frozen: Option<Box<[u64; 4]>>,
+    /// The fields of later releases.
+    pub extensions: Extensions,
+}
+
+/// The lease that comes with a response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ReplyLease {
+    /// The client may cache what the response says (protocol LE3).
+    Cacheable,
+    /// It also has the write lease of the file that it has opened (protocol LE10).
+    Write,
+}
+
+/// What a metadata server adds to a response. Each reply ends with an `Option` of this.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplyFields {
+    /// `None` if the client must not cache the response.
+    pub lease: Option<ReplyLease>,
+    /// Facts about directories that the lease does not cover (protocol UN4).
+    pub except: Vec<Fact>,
+    /// For a client with a grant: capabilities for the files in the response (protocol AU12).
+    pub capabilities: Vec<(InodeId, Capability)>,
+    /// For a `Follow`: when the request has arrived, in nanoseconds since 1970 on the clock of the server (protocol LE12).
+    pub heard_ns: Option<u64>,
+    /// The fields of later releases.
+    pub extensions: Extensions,
+}
+
+/// Encodes the body of a reply: a response or a `Status`, and the fields of its envelope.
+pub fn encode_reply<T: Serialize>(value: &T, fields: Option<&ReplyFields>) -> Vec<u8> {
+    encode_reply_with(value, fields, 0)
+}
+
+/// Like `encode_reply`, and reserves memory for `more` bytes than most replies have.
+pub fn encode_reply_with<T: Serialize>(
+    value: &T,
+    fields: Option<&ReplyFields>,
+    more: usize,
+) -> Vec<u8> {
+    codec::encode_body_with(&(value, fields), more)
+}
