@@ -60,6 +60,14 @@ pub fn written_bytes(pid: u32) -> Result<u64, Failure> {
     field(&format!("/proc/{pid}/io"), "write_bytes:")
 }
 
+/// The bytes that a process has read from disks so far.
+///
+/// # Errors
+/// When the process does not exist or belongs to another user.
+pub fn read_bytes(pid: u32) -> Result<u64, Failure> {
+    field(&format!("/proc/{pid}/io"), "read_bytes:")
+}
+
 /// The resident memory of a process.
 ///
 /// # Errors

@@ -15,7 +15,9 @@ use types::{
     routing::RoutingInfo,
     rpc::mgmtd::{GetSpace, RecordStoredNamespace, RecordStoredNamespaceRequest, TakeVersion},
     status::{Status, StatusCode},
-    stored_namespace::{FIRST_ID, NamespaceFile, StoredNamespace, image_id, log_id},
+    stored_namespace::{
+        FIRST_ID, LOG_CHUNK_SIZE, NamespaceFile, StoredNamespace, image_id, log_id,
+    },
     version::RoutingVersion,
 };
 
@@ -25,8 +27,6 @@ use super::{
 };
 use crate::rules::chain_picker::ChainPicker;
 
-/// An append to a chunk of a log is cheap, and so is the resync of one.
-const LOG_CHUNK_SIZE: u32 = 256 << 10;
 const IMAGE_CHUNK_SIZE: u32 = 1 << 20;
 /// A start with an empty directory needs all chains of the image. A log has one chain, so that few failures make changes wait.
 const IMAGE_STRIPE_SIZE: u32 = 4;

@@ -158,6 +158,7 @@ pub(crate) struct Inner {
     pub(crate) small_update_bytes: u32,
     /// Limits the number of blocks that updates build in memory at the same time.
     build_permits: Semaphore,
+    last_blocks: update::LastBlocks,
     /// Notified when there is background work.
     pub(crate) wake: Arc<Notify>,
     /// Bytes of the file system that are reserved for records.
@@ -311,6 +312,7 @@ impl Engine {
             store_limit: config.hang_limit(),
             small_update_bytes: config.small_update_bytes,
             build_permits: Semaphore::new(update::BUILD_BLOCKS_MAX),
+            last_blocks: update::LastBlocks::default(),
             wake,
             reserve_bytes: opened.reserve_bytes,
             compaction: Compaction::default(),

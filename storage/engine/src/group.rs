@@ -5,6 +5,11 @@
 
 use std::fmt;
 
+use types::{
+    chunk::ChunkId,
+    stored_namespace::{LOG_CHUNK_SIZE, is_log},
+};
+
 /// Slots in a group.
 pub(crate) const SLOTS_PER_GROUP: u16 = 256;
 
@@ -38,6 +43,16 @@ impl SizeClass {
     /// The smallest class whose slots hold `length` bytes; `None` above 64 MiB.
     pub fn holding(length: u32) -> Option<Self> {
         Self::all().find(|class| class.slot_bytes() >= length)
+    }
+
+    /// The class of a chunk with `length` bytes. A chunk of the namespace's log will be filled, so it
+    /// gets its whole slot at once, and is not copied as it grows.
+    pub(crate) fn of_chunk(chunk: ChunkId, length: u32) -> Option<Self> {
+        if is_log(chunk.inode) {
+            Self::holding(length.max(LOG_CHUNK_SIZE))
+        } else {
+            Self::holding(length)
+        }
     }
 
     /// The index of the class in the order of sizes.

@@ -234,7 +234,7 @@ fn referenced<'a>(
             }
         }
         for version in record.versions() {
-            if let Some(problem) = version_problem(version) {
+            if let Some(problem) = version_problem(key.chunk, version) {
                 problems.push(format!("chunk {}: {problem}", key.chunk));
             }
         }
@@ -243,12 +243,12 @@ fn referenced<'a>(
 }
 
 /// Why a version does not fit its slot or its list of blocks.
-fn version_problem(version: &Version) -> Option<&'static str> {
+fn version_problem(chunk: ChunkId, version: &Version) -> Option<&'static str> {
     let length = version.head.length;
     let Some(content) = &version.content else {
         return (length > 0).then_some("bytes without a slot");
     };
-    if SizeClass::holding(length) != Some(content.slot.position().group.class) {
+    if SizeClass::of_chunk(chunk, length) != Some(content.slot.position().group.class) {
         return Some("bytes that do not fit their slot");
     }
     let detail = content.detail.load_full()?;

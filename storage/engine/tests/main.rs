@@ -27,6 +27,7 @@ mod history;
 mod kill;
 mod lifecycle;
 mod model;
+mod namespace_log;
 mod scrub;
 mod space;
 mod support;

@@ -76,6 +76,29 @@ fn tar_waits_for_little_more_than_one_change_for_each_file() {
     tar("df", SecondMount::new(&cluster).path());
 }
 
+/// Each create appends to the log of the namespace, whose last block is in memory (protocol E11).
+#[test]
+fn creates_read_nothing_from_the_disks_of_storage_nodes() {
+    let cluster = Cluster::up(&["--storage", "2", "--kv", "chains"]);
+    let nodes = ["storage-1", "storage-2"].map(|name| cluster.pid(name));
+    let read_by = |pid| measure::process::read_bytes(pid).expect("the node runs");
+    let read = || nodes.into_iter().map(read_by).sum::<u64>();
+    let round = |round| {
+        let before = read();
+        for number in 0..25 {
+            File::create_new(cluster.mount().join(format!("{round}-{number}")))
+                .expect("a file can be made");
+        }
+        read() - before
+    };
+    let rounds: Vec<u64> = (0..20).map(round).collect();
+    run::note(&format!("bytes read for each 25 creates: {rounds:?}"));
+    // With each new chunk, the server reads a block to see that its log still exists. The kernel
+    // also counts pages of the program, and what the local file system reads for itself.
+    let with_reads = rounds.iter().filter(|bytes| **bytes > 0).count();
+    assert!(with_reads <= 5, "{rounds:?}");
+}
+
 fn fill(mut file: &File, mode: u32) {
     file.write_all(b"content").expect("it can be written");
     let time = UNIX_EPOCH + Duration::from_secs(1000);

@@ -8,6 +8,10 @@ use crate::{id::InodeId, version::RoutingVersion};
 /// The files of the namespace have ids from here on. The ids of other files are far below it.
 pub const FIRST_ID: InodeId = InodeId(1 << 62);
 
+/// The size of the chunks of a log. An append to such a chunk is cheap, and so is its resync. Each
+/// has a slot of this size, so the value is a part of the format of disks.
+pub const LOG_CHUNK_SIZE: u32 = 256 << 10;
+
 /// Whether these chunks belong to an image or a log of the namespace.
 pub fn owns(inode: InodeId) -> bool {
     inode >= FIRST_ID

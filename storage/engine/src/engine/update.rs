@@ -9,6 +9,7 @@
 //! become free while the device is still writing to it.
 
 mod content;
+mod last_blocks;
 mod plan;
 mod shape;
 
@@ -17,10 +18,11 @@ use std::sync::Arc;
 use common::trace::{self, Subject};
 use types::{
     chunk::ChunkMeta,
+    stored_namespace::is_log,
     version::{ChainVersion, ChunkVersion},
 };
 
-pub(super) use self::content::BUILD_BLOCKS_MAX;
+pub(super) use self::{content::BUILD_BLOCKS_MAX, last_blocks::LastBlocks};
 use self::{
     content::{Base, Written},
     shape::Shape,
@@ -278,7 +280,15 @@ impl Inner {
             checksum: *checksum,
             source,
         });
-        self.write_content(request, base, shape).await.map(Some)
+        let written = self.write_content(request, base, shape).await?;
+        if is_log(request.key.chunk.inode)
+            && let Some(bytes) = written.partial_last_block(request, shape)
+            && let Some(content) = &written.content
+            && let Some(detail) = content.detail.load_full()
+        {
+            self.last_blocks.insert(&detail, bytes);
+        }
+        Ok(Some(written))
     }
 
     /// Returns `None` when the chunk was moved to another slot during the update.

@@ -296,7 +296,7 @@ impl Rebuild<'_> {
         let mut slots: BTreeMap<Position, (Option<Arc<Slot>>, u32)> = BTreeMap::new();
         let versions = || stored.committed.iter().chain(&stored.pending);
         for version in versions() {
-            if let Some(position) = check_version(version)? {
+            if let Some(position) = check_version(key, version)? {
                 let (_, end) = slots.entry(position).or_default();
                 *end = round_up(version.head.length).max(*end);
             }
@@ -381,7 +381,7 @@ impl Rebuild<'_> {
 }
 
 /// Checks that the fields of a version fit together. Returns its position.
-fn check_version(version: &StoredVersion) -> Result<Option<Position>, String> {
+fn check_version(key: ChunkKey, version: &StoredVersion) -> Result<Option<Position>, String> {
     let head = &version.head;
     let Some(stored) = version.position else {
         return if head.length == 0 && version.overlay.is_empty() {
@@ -394,7 +394,7 @@ fn check_version(version: &StoredVersion) -> Result<Option<Position>, String> {
     if !head.exists || head.length == 0 {
         return Err(format!("slot {position} without bytes"));
     }
-    if SizeClass::holding(head.length) != Some(position.group.class) {
+    if SizeClass::of_chunk(key.chunk, head.length) != Some(position.group.class) {
         return Err(format!("{} bytes in slot {position}", head.length));
     }
     let end = block_count(head.length);

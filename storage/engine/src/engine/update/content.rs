@@ -49,6 +49,26 @@ pub(super) struct Written {
     pub(super) in_slot: bool,
 }
 
+impl Written {
+    /// The bytes of the last block, if it is partial and the payload ends the content.
+    pub(super) fn partial_last_block<'a>(
+        &'a self,
+        request: &'a UpdateRequest,
+        shape: &Shape,
+    ) -> Option<&'a [u8]> {
+        let length = (shape.length % BLOCK_BYTES) as usize;
+        if length == 0 || shape.payload.as_ref()?.end != shape.length {
+            return None;
+        }
+        if self.in_slot {
+            request.payload.as_ref()?.rchunks_exact(length).next()
+        } else {
+            let (_, logged) = self.payload.as_ref()?;
+            logged.rchunks(BLOCK_BYTES as usize).next()?.get(..length)
+        }
+    }
+}
+
 /// Bytes in memory that are to be written.
 struct Image {
     /// Consecutive buffers. Together they are whole blocks.
@@ -72,7 +92,8 @@ impl Inner {
         shape: &Shape,
     ) -> Result<Written, EngineError> {
         let old = base.map(|base| (base.source.length(), &**base.source.slot()));
-        match (Plan::of(shape, old, self.small_update_bytes), base) {
+        let plan = Plan::of(request.key.chunk, shape, old, self.small_update_bytes);
+        match (plan, base) {
             (Plan::Empty, _) => Ok(Written {
                 content: None,
                 checksum: Checksum::of(&[]),
@@ -174,14 +195,18 @@ impl Inner {
             .collect();
         stays.dedup();
         for block in stays {
-            let old = self.buffers.allocate(BLOCK_BYTES as usize);
-            let old = self.read_blocks(source, block..block + 1, old).await?;
             let kept = shape
                 .kept
                 .saturating_sub(block * BLOCK_BYTES)
                 .min(BLOCK_BYTES) as usize;
             let to = ((block - blocks.start) * BLOCK_BYTES) as usize;
-            buf[to..to + kept].copy_from_slice(&old[..kept]);
+            if let Some(old) = self.last_blocks.get(&source.detail, block) {
+                buf[to..to + kept].copy_from_slice(&old[..kept]);
+            } else {
+                let old = self.buffers.allocate(BLOCK_BYTES as usize);
+                let old = self.read_blocks(source, block..block + 1, old).await?;
+                buf[to..to + kept].copy_from_slice(&old[..kept]);
+            }
         }
         place_payload(&mut buf, bytes.start, request, shape);
         Ok(buf.freeze())
@@ -240,7 +265,7 @@ impl Inner {
         old: Option<&Source>,
         shape: &Shape,
     ) -> Result<Written, EngineError> {
-        let class = SizeClass::holding(shape.length);
+        let class = SizeClass::of_chunk(request.key.chunk, shape.length);
         let class = class.expect("the shape was checked against the largest class");
         let purpose = match old {
             Some(old) if old.slot().position().group.class >= class => Purpose::NewVersion,

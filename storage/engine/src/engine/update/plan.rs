@@ -10,6 +10,8 @@
 
 use std::ops::Range;
 
+use types::chunk::ChunkId;
+
 use super::Shape;
 use crate::{
     group::{BLOCK_BYTES, SizeClass, block_count, round_up},
@@ -34,14 +36,19 @@ pub(super) enum Plan {
 
 impl Plan {
     /// `old` is the length of the committed content, and its slot.
-    pub(super) fn of(shape: &Shape, old: Option<(u32, &Slot)>, small_update_bytes: u32) -> Self {
+    pub(super) fn of(
+        chunk: ChunkId,
+        shape: &Shape,
+        old: Option<(u32, &Slot)>,
+        small_update_bytes: u32,
+    ) -> Self {
         if shape.length == 0 {
             return Self::Empty;
         }
         let Some((old_length, slot)) = old else {
             return Self::Copy;
         };
-        if SizeClass::holding(shape.length) != Some(slot.position().group.class) {
+        if SizeClass::of_chunk(chunk, shape.length) != Some(slot.position().group.class) {
             return Self::Copy;
         }
         if shape.payload.is_none() && shape.kept == shape.length {
