@@ -59,6 +59,25 @@ async fn an_unlinked_file_is_collected() {
 }
 
 #[tokio::test]
+async fn the_files_of_a_round_need_one_commit() {
+    // The version of this store counts its commits.
+    let world = World::on(kv::mem::MemKv::new()).await;
+    let version = async || {
+        let mut txn = world.kv.begin();
+        txn.get(b"any", kv::ReadMode::Snapshot).await.unwrap();
+        txn.commit().await.unwrap().0
+    };
+    for _ in 0..200 {
+        file(&world, "a").await;
+        world.unlink(ROOT, "a").await.unwrap();
+    }
+    let before = version().await;
+    world.collector().collect().await;
+    assert_eq!(scan(&*world.kv, b"GCQU").await.len(), 0);
+    assert_eq!(version().await - before, 1);
+}
+
+#[tokio::test]
 async fn a_file_open_for_writing_stays_until_its_last_close() {
     let world = World::new().await;
     let inode = file(&world, "a").await;

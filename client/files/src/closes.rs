@@ -4,6 +4,7 @@
 //! lease are closed in the background, many with one request.
 
 use std::{
+    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -12,7 +13,7 @@ use std::{
 };
 
 use common::{env::Instant, sync::Mutex};
-use futures::{StreamExt as _, stream};
+use futures::{StreamExt as _, future::join_all, stream};
 use types::{
     id::InodeId,
     rpc::meta::{Close, CloseRequest},
@@ -40,8 +41,11 @@ struct Closed(Mutex<Vec<ClosedHandle>>);
 /// A handle, and when a program has closed it.
 type ClosedHandle = (Arc<FileHandle>, Instant, Closing);
 
-/// For how long closed files are gathered.
-const GATHER: Duration = Duration::from_millis(5);
+/// For how long closed files are gathered. A program writes several small files in this time.
+const GATHER: Duration = Duration::from_millis(20);
+
+/// For how long they wait for each other's data, whose chain may be away.
+const DATA_WAIT_MAX: Duration = Duration::from_millis(20);
 
 /// A handle that was opened longer ago keeps its session until it is closed.
 const SHORT_USE: Duration = Duration::from_secs(1);
@@ -83,22 +87,42 @@ impl Closes {
 
     /// Ends a handle in the background, with others that are closed at about the same time.
     pub(crate) fn close_soon(self: &Arc<Self>, handle: Arc<FileHandle>) {
-        let (now, closing) = (self.ctx.env().now(), self.ctx.closing(handle.file.inode));
+        let now = self.ctx.env().now();
         // Programs that close the file through another handle wait from now on.
         handle.file.state.apply(|it| it.return_lease(now));
-        let is_first = {
-            let mut closed = self.closed.0.lock();
-            closed.push((handle, now, closing));
-            closed.len() == 1
-        };
-        if is_first {
+        let mut closed = self.closed.0.lock();
+        // Before the close is counted, so that no call of `hurry` for it is missed.
+        let hurried = closed.is_empty().then(|| self.ctx.closings.until_hurried());
+        let closing = self.ctx.closing(handle.file.inode);
+        closed.push((handle, now, closing));
+        drop(closed);
+        if let Some(hurried) = hurried {
             let this = self.clone();
             let _task = self.ctx.env().spawn("close", async move {
-                this.ctx.env().sleep(GATHER).await;
-                let closed = std::mem::take(&mut *this.closed.0.lock());
+                let closed = this.gather(hurried).await;
                 this.close_together(closed).await;
             });
         }
+    }
+
+    /// Waits for more closes, and then for the data of all, so that one commit ends their sessions.
+    /// It holds no lock meanwhile, so other operations on these files do not wait.
+    async fn gather(&self, hurried: impl Future<Output = ()>) -> Vec<ClosedHandle> {
+        let (env, mut hurried) = (self.ctx.env(), pin!(hurried));
+        let is_hurried = env.timeout(GATHER, &mut hurried).await.is_ok();
+        let closed = std::mem::take(&mut *self.closed.0.lock());
+        if !is_hurried {
+            let written = closed
+                .iter()
+                .map(|(handle, ..)| self.writes.written_back(&handle.file));
+            tokio::select! {
+                biased;
+                _ = join_all(written) => {}
+                () = hurried => {}
+                () = env.sleep(DATA_WAIT_MAX) => {}
+            }
+        }
+        closed
     }
 
     async fn close_together(&self, closed: Vec<ClosedHandle>) {

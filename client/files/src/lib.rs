@@ -254,6 +254,7 @@ impl FileSystem {
             for handle in ctx.handles.remove_all() {
                 self.parts.closes.close_later(handle);
             }
+            ctx.closings.hurry();
             let closed = env.timeout_at(deadline, ctx.background.idle());
             if closed.await.is_err() {
                 tracing::error!(

@@ -62,6 +62,8 @@ impl Rights {
         if let Some(file) = &file {
             file.state.apply(|it| it.end_lease(&sessions));
         }
+        // Another client cannot run the file before its session has ended.
+        self.ctx.closings.hurry_for(inode);
         let this = self.clone();
         let background = &self.ctx.background;
         background.start(self.ctx.env(), "give-back", async move {

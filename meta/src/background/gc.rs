@@ -2,8 +2,8 @@
 //!
 //! Removed files: the inode is gone, and nothing can bring it back. So the collector removes the chunks first, and then
 //! the entry that says where they are. Each step can be repeated. After a crash between them the entry is still there,
-//! and the next round starts again. Several files share the transaction that clears their entries, because clients can
-//! remove thousands of files per second.
+//! and the next round starts again. The files of a round share the transaction that clears their entries, because
+//! each commit can delay one that a program waits for.
 //!
 //! The collector runs when an operation of this server has queued something, and every few seconds for the entries of
 //! other servers. Each server collects its own shards (`duty`).
@@ -48,8 +48,8 @@ use crate::{
     },
 };
 
-/// How many files share the transaction that clears their entries.
-const CLEAR_BATCH: usize = 16;
+/// How many files are removed together.
+const REMOVE_BATCH: usize = 16;
 /// How many such batches are processed at once. Each of them waits for its chains.
 const BATCHES_AT_ONCE: usize = 4;
 /// How many other entries are processed at once.
@@ -235,10 +235,6 @@ impl Collector {
     async fn process(&mut self, due: Due) {
         let namespace = &*self.namespace;
         let unavailable = &unavailable_chains(&namespace.cluster.routing());
-        let mut files: Vec<BoxFuture<'_, Vec<EntryResult>>> = Vec::new();
-        for group in due.files.chunks(CLEAR_BATCH) {
-            files.push(remove(namespace, group, unavailable).boxed());
-        }
         let mut others: Vec<BoxFuture<'_, EntryResult>> = Vec::new();
         for entry in due.truncates {
             others.push(finish_truncate(namespace, entry, unavailable).boxed());
@@ -246,7 +242,7 @@ impl Collector {
         for entry in due.trees {
             others.push(remove_tree(namespace, entry).boxed());
         }
-        let files = stream::iter(files).buffer_unordered(BATCHES_AT_ONCE);
+        let files = stream::once(remove(namespace, &due.files, unavailable).boxed());
         let others = stream::iter(others).buffer_unordered(OTHERS_AT_ONCE);
         let mut results = stream::select(files.flat_map(stream::iter), others);
         let mut failures = 0;
@@ -505,14 +501,19 @@ async fn remove(
     files: &[Removed],
     unavailable: &BTreeSet<ChainId>,
 ) -> Vec<EntryResult> {
-    let removals = files.iter().map(|file| async {
+    let remove_one = |file| async move {
         let removal = remove_chunks(namespace, file, unavailable);
         let removed = namespace.env.timeout(CHUNKS_TIME, removal).await;
         let late = || Status::new(StatusCode::DeadlineExceeded, "the chains took too long");
         let removed = removed.unwrap_or_else(|_| Err(late()));
         (file.entry, removed.map_err(MetaError::from))
-    });
-    let mut done = join_all(removals).await;
+    };
+    let mut batches = Vec::new();
+    for batch in files.chunks(REMOVE_BATCH) {
+        batches.push(join_all(batch.iter().map(remove_one)).boxed());
+    }
+    let batches = stream::iter(batches).buffer_unordered(BATCHES_AT_ONCE);
+    let mut done: Vec<EntryResult> = batches.concat().await;
     let gone = done.iter().filter(|(_, removed)| removed.is_ok());
     let gone: Vec<Entry> = gone.map(|(entry, _)| *entry).collect();
     if let Err(error) = clear_entries(namespace, &gone).await {

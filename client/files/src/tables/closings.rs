@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, pin::pin, sync::Arc};
 
 use common::sync::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use types::id::InodeId;
 
 use super::background::Counted;
@@ -14,6 +14,7 @@ pub(crate) struct Closings {
     /// How many tasks each file has.
     counts: Mutex<BTreeMap<InodeId, usize>>,
     ended: Notify,
+    hurried: watch::Sender<()>,
 }
 
 /// One of these tasks. It ends when this is dropped.
@@ -50,6 +51,28 @@ impl Closings {
         self.counts.lock().keys().copied().collect()
     }
 
+    /// Completes when `hurry` is called after this call, also if that is before the first poll.
+    pub(crate) fn until_hurried(&self) -> impl Future<Output = ()> + use<> {
+        let mut hurried = self.hurried.subscribe();
+        async move {
+            // Without a sender, the file system is being dropped.
+            let _gone = hurried.changed().await.is_err();
+        }
+    }
+
+    /// Makes the closes that wait for other closes go on at once.
+    pub(crate) fn hurry(&self) {
+        self.hurried.send_replace(());
+    }
+
+    /// Does the same if this file is being closed.
+    pub(crate) fn hurry_for(&self, inode: InodeId) {
+        if self.counts.lock().contains_key(&inode) {
+            self.hurry();
+        }
+    }
+
+    /// Finishes the closes of a file without delay.
     pub(crate) async fn until_ended(&self, inode: InodeId) {
         loop {
             let mut ended = pin!(self.ended.notified());
@@ -57,6 +80,7 @@ impl Closings {
             if !self.counts.lock().contains_key(&inode) {
                 return;
             }
+            self.hurry();
             ended.await;
         }
     }

@@ -248,9 +248,11 @@ pub(super) fn meta(env: &Env, world: &SharedWorld) -> Router {
                 directory: (request.name == NEW).then(directory),
             }))
         })
-        .on_encoded::<Open, _, _>(move |_: OpenRequest, _| {
+        .on_encoded::<Open, _, _>(move |request: OpenRequest, _| {
             let world = open.lock();
-            ready(Ok(encode_reply(&world.inode(), Some(&world.opened))))
+            let mut inode = world.inode();
+            inode.id = request.inode;
+            ready(Ok(encode_reply(&inode, Some(&world.opened))))
         })
         .on::<GiveBack, _, _>(move |_: GiveBackRequest, _| {
             returned.lock().asked.push(Asked::GiveBack);

@@ -81,6 +81,86 @@ async fn sessions_of_files_that_are_closed_at_the_same_time_end_together() {
     );
 }
 
+/// Opens another file for writing.
+async fn open_other(fixture: &Fixture, number: u64) -> HandleId {
+    let inode = InodeId(FILE.0 + 1 + number);
+    let opened = fixture.files.open(&fixture.identity, inode, Access::Write);
+    opened.await.unwrap().handle
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_closes_of_20_ms_need_one_commit_although_some_wait_for_their_data() {
+    let (fixture, _) = leased().await;
+    let files = &fixture.files;
+    fixture.world.lock().write_takes = Duration::from_millis(2);
+    for number in 0..70 {
+        let handle = open_other(&fixture, number).await;
+        if number % 2 == 0 {
+            fixture.buffer(handle, 0, b"content").await.unwrap();
+        }
+        files.close(handle);
+        files.env().sleep(Duration::from_millis(3)).await;
+    }
+    files.ctx.background.idle().await;
+    let mut asked = fixture.asked();
+    asked.retain(|it| *it != Asked::Write);
+    assert_eq!(asked, [const { Asked::CloseAll(7) }; 10]);
+}
+
+/// Closes `FILE`, and another file whose data needs a second.
+async fn closed_with_a_slow_file() -> (Fixture, SessionId) {
+    let (fixture, handle) = leased().await;
+    let (slow, session) = (open_other(&fixture, 0).await, fixture.session(handle));
+    fixture.world.lock().write_takes = Duration::from_secs(1);
+    fixture.buffer(slow, 0, b"content").await.unwrap();
+    fixture.files.close(slow);
+    fixture.files.close(handle);
+    (fixture, session)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_chain_does_not_keep_the_sessions_of_other_files() {
+    let (fixture, _) = closed_with_a_slow_file().await;
+    fixture.files.env().sleep(Duration::from_millis(41)).await;
+    assert_eq!(fixture.asked(), [Asked::CloseAll(1)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_program_waits_while_closes_are_gathered() {
+    let moment = Duration::from_millis(1);
+    for after_ms in [0, 10, 30] {
+        for event in ["quota", "recall", "disconnect", "chmod"] {
+            let (fixture, session) = closed_with_a_slow_file().await;
+            let (files, env) = (&fixture.files, fixture.files.env());
+            env.sleep(Duration::from_millis(after_ms)).await;
+            let mut expected = Asked::CloseAll(1);
+            let waiting = async {
+                match event {
+                    "quota" => files.parts.quotas.give_up_unused(FILE).await,
+                    "recall" => files.parts.rights.give_back(FILE, vec![session]),
+                    "disconnect" => drop(files.disconnect().await),
+                    _ => {
+                        let change = AttrChange {
+                            mode: Some(0o600),
+                            ..AttrChange::default()
+                        };
+                        expected = Asked::SetAttr(change.clone());
+                        let set = files.set_attributes(&fixture.identity, FILE, change, None);
+                        set.await.unwrap();
+                    }
+                }
+            };
+            // A disconnect also waits for the slow file.
+            let _late = env.timeout(moment, waiting).await.is_err();
+            env.sleep(moment).await;
+            assert!(
+                fixture.asked().contains(&expected),
+                "{event} after {after_ms} ms"
+            );
+        }
+    }
+}
+
 /// Programs see the time of a write at once, and it does not change later.
 #[tokio::test(start_paused = true)]
 async fn the_client_says_what_the_attributes_are() {
