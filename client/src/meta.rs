@@ -456,7 +456,7 @@ mod tests {
         }
         routing.offer(map);
         let seen = callers.clone();
-        let router = Router::new().on::<StatFs, _, _>(move |(), incoming| {
+        let router = Router::new().on::<StatFs, _>(move |(), (), incoming| {
             let mut seen = seen.lock();
             seen.push(incoming.caller.clone());
             let busy = Status::new(StatusCode::TransactionConflict, "conflict");

@@ -23,9 +23,12 @@ use std::sync::{
     atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
-use common::env::{Env, Instant};
+use common::{
+    env::{Env, Instant},
+    sync::Mutex,
+};
 use futures::future::BoxFuture;
-use kv::{Kv, Transaction, transact};
+use kv::{Kv, Transaction};
 use tokio::sync::Notify;
 use types::{
     envelope::RequestFields,
@@ -41,7 +44,11 @@ use types::{
 };
 
 use self::{
-    freezer::Freezer, inode_ids::InodeIds, lock_waits::LockWaits, rising_clock::RisingClock,
+    attempts::{Attempt, keep_result},
+    freezer::Freezer,
+    inode_ids::InodeIds,
+    lock_waits::LockWaits,
+    rising_clock::RisingClock,
     truncate::Truncates,
 };
 use crate::{
@@ -335,22 +342,8 @@ impl Namespace {
         session: SessionId,
     ) -> Result<(), MetaError> {
         let kv = self.kv.on_behalf_of(None, &ctx.open_elsewhere);
-        loop {
-            let result = {
-                let ctx = &*ctx;
-                transact(&self.env, &kv, deadline, |txn| {
-                    Box::pin(end_lost(txn, ctx, inode, session))
-                })
-                .await
-            };
-            match result {
-                Err(MetaError::Needs(need)) => self.satisfy(ctx, need, deadline).await?,
-                result => {
-                    self.wake_collector(ctx);
-                    return result;
-                }
-            }
-        }
+        let lost = EndLost { inode, session };
+        self.until_satisfied(&kv, ctx, deadline, &lost).await
     }
 
     /// Ends the sessions of files that were closed elsewhere while an operation stored these sessions (protocol DU9). To be called after
@@ -404,17 +397,20 @@ impl Namespace {
         + Send
         + std::marker::Sync,
     ) -> Result<T, MetaError> {
+        let own = OwnWork {
+            work,
+            result: Mutex::new(None),
+        };
+        self.commit_own(deadline, &own).await?;
+        let result = own.result.into_inner();
+        Ok(result.expect("only a run with a result is committed"))
+    }
+
+    async fn commit_own(&self, deadline: Instant, attempt: &dyn Attempt) -> Result<(), MetaError> {
         let caller = own_caller(ClientId(0));
         let mut ctx = self.context(&caller, InodeId(0));
         let kv = self.kv.on_behalf_of(None, &ctx.open_elsewhere);
-        let result = loop {
-            let (work, shared) = (&work, &ctx);
-            match transact(&self.env, &kv, deadline, |txn| work(txn, shared)).await {
-                Err(MetaError::Needs(need)) => self.satisfy(&mut ctx, need, deadline).await?,
-                result => break result,
-            }
-        };
-        self.wake_collector(&ctx);
+        let result = self.until_satisfied(&kv, &mut ctx, deadline, attempt).await;
         self.end_closed(&ctx.open_elsewhere, deadline).await;
         result
     }
@@ -556,18 +552,46 @@ fn as_cut(mut inode: Inode) -> Inode {
     inode
 }
 
-async fn end_lost(
-    txn: &mut dyn Transaction,
-    ctx: &Context<'_>,
+/// The work of `Namespace::run_own`, and the result of its last run.
+struct OwnWork<F, T> {
+    work: F,
+    result: Mutex<Option<T>>,
+}
+
+impl<F, T: Send> Attempt for OwnWork<F, T>
+where
+    F: for<'a> Fn(&'a mut dyn Transaction, &'a Context<'a>) -> BoxFuture<'a, Result<T, MetaError>>
+        + std::marker::Sync,
+{
+    fn run<'a>(
+        &'a self,
+        txn: &'a mut dyn Transaction,
+        ctx: &'a Context<'_>,
+    ) -> BoxFuture<'a, Result<(), MetaError>> {
+        keep_result((self.work)(txn, ctx), &self.result)
+    }
+}
+
+/// Ends a session whose client sends no report.
+struct EndLost {
     inode: InodeId,
     session: SessionId,
-) -> Result<(), MetaError> {
-    let found = store::inode::load(txn, inode, kv::ReadMode::Serializable).await?;
-    match found {
-        Some(inode) => {
-            close::end(txn, ctx, inode, session, close::Ending::Lost).await?;
-        }
-        None => store::session::clear(txn, inode, session),
+}
+
+impl Attempt for EndLost {
+    fn run<'a>(
+        &'a self,
+        txn: &'a mut dyn Transaction,
+        ctx: &'a Context<'_>,
+    ) -> BoxFuture<'a, Result<(), MetaError>> {
+        Box::pin(async move {
+            match store::inode::load(txn, self.inode, kv::ReadMode::Serializable).await? {
+                Some(inode) => {
+                    close::end(txn, ctx, inode, self.session, close::Ending::Lost).await?;
+                }
+                None => store::session::clear(txn, self.inode, self.session),
+            }
+            Ok(())
+        })
     }
-    Ok(())
 }

@@ -125,11 +125,11 @@ fn manager(env: &Env, heartbeats: Arc<Mutex<Vec<Heartbeat>>>, recorded: Recorded
     let records = recorded.clone();
     let versions = AtomicU64::new(1);
     Router::new()
-        .on::<TakeVersion, _, _>(move |(), _| {
+        .on::<TakeVersion, _>(move |(), (), _| {
             let before = versions.fetch_add(1, Ordering::Relaxed);
             std::future::ready(Ok(RoutingVersion(before + 1)))
         })
-        .on::<SendHeartbeat, _, _>(move |heartbeat, _| {
+        .on::<SendHeartbeat, _>(move |(), heartbeat, _| {
             heartbeats.lock().push(heartbeat);
             std::future::ready(Ok(HeartbeatReply {
                 lease_ms: 2000,
@@ -139,12 +139,12 @@ fn manager(env: &Env, heartbeats: Arc<Mutex<Vec<Heartbeat>>>, recorded: Recorded
                 delete: Vec::new(),
             }))
         })
-        .on::<RecordNamespace, _, _>(move |namespace, _| {
+        .on::<RecordNamespace, _>(move |(), namespace, _| {
             let before = records.lock().replace(namespace);
             assert!(before.is_none_or(|before| before == namespace));
             std::future::ready(Ok(()))
         })
-        .on::<WatchRouting, _, _>(move |request, _| {
+        .on::<WatchRouting, _>(move |(), request, _| {
             let env = env.clone();
             let namespace = *recorded.lock();
             async move {
@@ -161,7 +161,7 @@ fn manager(env: &Env, heartbeats: Arc<Mutex<Vec<Heartbeat>>>, recorded: Recorded
                 Ok(RoutingNews::Whole(routing))
             }
         })
-        .on::<GetSpace, _, _>(|(), _| {
+        .on::<GetSpace, _>(|(), (), _| {
             std::future::ready(Ok(SpaceReply {
                 capacity_bytes: 900,
                 used_bytes: 300,
@@ -177,7 +177,7 @@ fn manager(env: &Env, heartbeats: Arc<Mutex<Vec<Heartbeat>>>, recorded: Recorded
                 ..SpaceReply::default()
             }))
         })
-        .on::<ListClientSessions, _, _>(|(), _| std::future::ready(Ok::<_, Status>(Vec::new())))
+        .on::<ListClientSessions, _>(|(), (), _| std::future::ready(Ok::<_, Status>(Vec::new())))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

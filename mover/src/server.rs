@@ -155,19 +155,16 @@ async fn serve_directories(
 }
 
 fn router(storage: StorageClient, fetches: Arc<Fetches>, tasks: Arc<Tasks>) -> Router {
-    Router::new()
-        .on::<Encode, _, _>(move |request, incoming| {
-            let storage = storage.until(incoming.deadline);
-            async move { storage.encode(&request).await }
-        })
-        .on::<Fetch, _, _>(move |request, incoming| {
-            let fetches = fetches.clone();
-            async move { fetches.answer(request, &incoming).await }
-        })
-        .on::<RunTask, _, _>(move |request, incoming| {
-            let tasks = tasks.clone();
-            async move { tasks.answer(request, &incoming).await }
-        })
+    let encode = Router::with_state(&storage).on::<Encode, _>(|storage, request, incoming| {
+        let storage = storage.until(incoming.deadline);
+        async move { storage.encode(&request).await }
+    });
+    let fetch = Router::with_state(&fetches).on::<Fetch, _>(async |fetches, request, incoming| {
+        fetches.answer(request, &incoming).await
+    });
+    let run_task = Router::with_state(&tasks)
+        .on::<RunTask, _>(async |tasks, request, incoming| tasks.answer(request, &incoming).await);
+    Router::new().merge(encode).merge(fetch).merge(run_task)
 }
 
 async fn start(

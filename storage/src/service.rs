@@ -33,146 +33,92 @@ use crate::{
 };
 
 /// The handlers of a node.
-pub(crate) fn router(node: &Arc<Node>) -> Router {
-    let with = || node.clone();
-    let (updates, reads, lasts) = (with(), with(), with());
-    let (files, all_files, sizes) = (with(), with(), with());
-    let (checks, targets, spaces) = (with(), with(), with());
-    neighbour_routes(node).merge(layer_routes(node))
-        .on::<CheckChunks, _, _>(move |(request, verifies), incoming| {
-            let node = checks.clone();
-            async move { file_chunks::check_chunks(&node, &request, verifies, incoming.deadline).await }
+pub(crate) fn router(node: &Arc<Node>) -> Router<Arc<Node>> {
+    neighbour_routes(node)
+        .merge(layer_routes(node))
+        .on::<CheckChunks, _>(async |node, (request, verifies), incoming| {
+            file_chunks::check_chunks(&node, &request, verifies, incoming.deadline).await
         })
-        .on::<ListTargets, _, _>(move |(), _| std::future::ready(Ok(file_chunks::list_targets(&targets))))
-        .on::<GetDiskUse, _, _>(move |(), _| {
-            let disks = spaces.disks();
+        .on::<ListTargets, _>(async |node, (), _| Ok(file_chunks::list_targets(&node)))
+        .on::<GetDiskUse, _>(async |node, (), _| {
+            let disks = node.disks();
             let working = disks.iter().filter(|disk| disk.failure().is_none());
-            std::future::ready(Ok(working.filter_map(|disk| disk.space()).collect()))
+            Ok(working.filter_map(|disk| disk.space()).collect())
         })
-        .on::<UpdateChunks, _, _>(move |request, incoming| {
-            update_chunks(updates.clone(), request, incoming)
+        .on::<UpdateChunks, _>(update_chunks)
+        .on_encoded::<ReadChunks, _>(async |node, request, incoming| {
+            check_batch(request.reads.len())?;
+            // For the disk, and then for the next request.
+            node.polling.expect_work();
+            let reply = serve_read::read_all(&node, &request, &incoming).await;
+            node.polling.expect_work();
+            let bytes = reply.results.len() * size_of::<ReadDone>();
+            Ok(encode_reply_with(&reply, None, bytes))
         })
-        .on_encoded::<ReadChunks, _, _>(move |request, incoming| {
-            let node = reads.clone();
-            async move {
-                check_batch(request.reads.len())?;
-                // For the disk, and then for the next request.
-                node.polling.expect_work();
-                let reply = serve_read::read_all(&node, &request, &incoming).await;
-                node.polling.expect_work();
-                let bytes = reply.results.len() * size_of::<ReadDone>();
-                Ok(encode_reply_with(&reply, None, bytes))
-            }
+        .on::<QueryLastChunk, _>(async |node, request, incoming| {
+            incoming.check_capability(request.capability.as_ref(), request.inode, Right::Query)?;
+            serve_read::last_chunk(&node, &request, incoming.deadline).await
         })
-        .on::<QueryLastChunk, _, _>(move |request, incoming| {
-            let node = lasts.clone();
-            async move {
-                incoming.check_capability(
-                    request.capability.as_ref(),
-                    request.inode,
-                    Right::Query,
-                )?;
-                serve_read::last_chunk(&node, &request, incoming.deadline).await
-            }
+        .on::<QueryChunks, _>(async |node, request, incoming| {
+            incoming.check_capability(request.capability.as_ref(), request.inode, Right::Query)?;
+            file_chunks::query_chunks(&node, &request, incoming.deadline).await
         })
-        .on::<QueryChunks, _, _>(move |request, incoming| {
-            let node = files.clone();
-            async move {
-                incoming.check_capability(
-                    request.capability.as_ref(),
-                    request.inode,
-                    Right::Query,
-                )?;
-                file_chunks::query_chunks(&node, &request, incoming.deadline).await
-            }
+        .on::<ListFiles, _>(async |node, request, incoming| {
+            file_chunks::list_files(&node, &request, incoming.deadline).await
         })
-        .on::<ListFiles, _, _>(move |request, incoming| {
-            let node = all_files.clone();
-            async move { file_chunks::list_files(&node, &request, incoming.deadline).await }
-        })
-        .on::<MeasureFiles, _, _>(move |request, incoming| {
-            let node = sizes.clone();
-            async move { file_chunks::measure_files(&node, &request, incoming.deadline).await }
+        .on::<MeasureFiles, _>(async |node, request, incoming| {
+            file_chunks::measure_files(&node, &request, incoming.deadline).await
         })
 }
 
-fn layer_routes(node: &Arc<Node>) -> Router {
-    let (seals, shards) = (node.clone(), node.clone());
-    Router::new()
-        .on::<ListShards, _, _>(move |request, incoming| {
-            let node = shards.clone();
-            async move {
-                let (chain, version) = (request.chain, request.chain_version);
-                neighbours::check(&node, &incoming, chain, version, Sender::Member).await?;
-                file_chunks::list_shards(&node, &request, incoming.deadline).await
-            }
+fn layer_routes(node: &Arc<Node>) -> Router<Arc<Node>> {
+    Router::with_state(node)
+        .on::<ListShards, _>(async |node, request, incoming| {
+            let (chain, version) = (request.chain, request.chain_version);
+            neighbours::check(&node, &incoming, chain, version, Sender::Member).await?;
+            file_chunks::list_shards(&node, &request, incoming.deadline).await
         })
-        .on::<SealLayers, _, _>(move |request, incoming| {
-            let node = seals.clone();
-            async move {
-                check_batch(request.layers.len())?;
-                seal::seal(&node, &request, incoming.deadline).await
-            }
+        .on::<SealLayers, _>(async |node, request, incoming| {
+            check_batch(request.layers.len())?;
+            seal::seal(&node, &request, incoming.deadline).await
         })
 }
 
 /// The handlers of requests that only other storage nodes send.
-fn neighbour_routes(node: &Arc<Node>) -> Router {
-    let with = || node.clone();
-    let (forwards, versions) = (with(), with());
-    let (lists, channels, ends) = (with(), with(), with());
-    let (reports, batches, digests) = (with(), with(), with());
-    Router::new()
-        .on::<ReportNow, _, _>(move |(), _| {
-            reports.report_soon();
-            std::future::ready(Ok(()))
+fn neighbour_routes(node: &Arc<Node>) -> Router<Arc<Node>> {
+    Router::with_state(node)
+        .on::<ReportNow, _>(async |node, (), _| {
+            node.report_soon();
+            Ok(())
         })
-        .on::<ForwardUpdate, _, _>(move |request, incoming| {
-            let node = forwards.clone();
-            async move { forwarded(&node, request, &incoming).await }
+        .on::<ForwardUpdate, _>(async |node, request, incoming| {
+            forwarded(&node, request, &incoming).await
         })
-        .on::<ForwardAll, _, _>(move |requests, incoming| {
-            all_forwarded(batches.clone(), requests, incoming)
+        .on::<ForwardAll, _>(all_forwarded)
+        .on::<ConfirmVersions, _>(async |node, request, incoming| {
+            let (chain, version) = (request.chain, request.chain_version);
+            neighbours::check(&node, &incoming, chain, version, Sender::Member).await?;
+            confirm::answer(&node, request, incoming.deadline).await
         })
-        .on::<ConfirmVersions, _, _>(move |request, incoming| {
-            let node = versions.clone();
-            async move {
-                let (chain, version) = (request.chain, request.chain_version);
-                neighbours::check(&node, &incoming, chain, version, Sender::Member).await?;
-                confirm::answer(&node, request, incoming.deadline).await
-            }
+        .on::<ListChunks, _>(async |node, request, incoming| {
+            let (chain, version) = (request.chain, request.chain_version);
+            neighbours::check(&node, &incoming, chain, version, Sender::Predecessor).await?;
+            resync::list_chunks(&node, &request, incoming.deadline).await
         })
-        .on::<ListChunks, _, _>(move |request, incoming| {
-            let node = lists.clone();
-            async move {
-                let (chain, version) = (request.chain, request.chain_version);
-                neighbours::check(&node, &incoming, chain, version, Sender::Predecessor).await?;
-                resync::list_chunks(&node, &request, incoming.deadline).await
-            }
+        .on::<GetDigest, _>(async |node, request, incoming| {
+            let (chain, version) = (request.chain, request.chain_version);
+            neighbours::check(&node, &incoming, chain, version, Sender::Predecessor).await?;
+            resync::digest(&node, &request, incoming.deadline).await
         })
-        .on::<GetDigest, _, _>(move |request, incoming| {
-            let node = digests.clone();
-            async move {
-                let (chain, version) = (request.chain, request.chain_version);
-                neighbours::check(&node, &incoming, chain, version, Sender::Predecessor).await?;
-                resync::digest(&node, &request, incoming.deadline).await
-            }
+        .on::<AdoptChannels, _>(async |node, request, incoming| {
+            let (chain, version) = (request.chain, request.chain_version);
+            neighbours::check(&node, &incoming, chain, version, Sender::Predecessor).await?;
+            resync::adopt_channels(&node, &request, incoming.deadline).await
         })
-        .on::<AdoptChannels, _, _>(move |request, incoming| {
-            let node = channels.clone();
-            async move {
-                let (chain, version) = (request.chain, request.chain_version);
-                neighbours::check(&node, &incoming, chain, version, Sender::Predecessor).await?;
-                resync::adopt_channels(&node, &request, incoming.deadline).await
-            }
-        })
-        .on::<FinishSync, _, _>(move |request, incoming| {
-            let node = ends.clone();
-            async move {
-                let (chain, version) = (request.chain, request.chain_version);
-                neighbours::check(&node, &incoming, chain, version, Sender::Predecessor).await?;
-                resync::finish_sync(&node, &request, incoming.deadline).await
-            }
+        .on::<FinishSync, _>(async |node, request, incoming| {
+            let (chain, version) = (request.chain, request.chain_version);
+            neighbours::check(&node, &incoming, chain, version, Sender::Predecessor).await?;
+            resync::finish_sync(&node, &request, incoming.deadline).await
         })
 }
 

@@ -386,7 +386,7 @@ mod tests {
         let (group, shutdown) = (Group::default(), Shutdown::new());
         for &id in listening {
             let member = group.clone();
-            let router = Router::new().on::<GetSpace, _, _>(move |(), _| {
+            let router = Router::new().on::<GetSpace, _>(move |(), (), _| {
                 let mut group = member.lock();
                 let (answer, asked) = group.get_mut(&id).unwrap();
                 *asked += 1;

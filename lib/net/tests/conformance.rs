@@ -359,17 +359,17 @@ fn router(fixture: &Fixture, endpoint: &Endpoint) -> Router {
     let [fill_pool, late_pool, part_pool] = [pool(), pool(), pool()];
     let [slept, filled, heard] = [finished.clone(), finished.clone(), finished.clone()];
     Router::new()
-        .on::<Echo, _, _>(async |bytes, _| Ok(bytes))
-        .on::<Panic, _, _>(async |(), _| panic!("this panic belongs to a test"))
-        .on::<Produce, _, _>(async |length, _| Ok(vec![7; usize::try_from(length).unwrap_or(0)]))
-        .on::<Gather, _, _>(move |(), _| {
+        .on::<Echo, _>(async |(), bytes, _| Ok(bytes))
+        .on::<Panic, _>(async |(), (), _| panic!("this panic belongs to a test"))
+        .on::<Produce, _>(async |(), length, _| Ok(vec![7; usize::try_from(length).unwrap_or(0)]))
+        .on::<Gather, _>(move |(), (), _| {
             let gathered = gathered.clone();
             async move {
                 gathered.wait().await;
                 Ok(())
             }
         })
-        .on::<Sleep, _, _>(move |ms, _| {
+        .on::<Sleep, _>(move |(), ms, _| {
             let (timer, slept) = (sleep_timer.clone(), slept.clone());
             begun.add_permits(1);
             async move {
@@ -378,11 +378,11 @@ fn router(fixture: &Fixture, endpoint: &Endpoint) -> Router {
                 Ok(())
             }
         })
-        .on::<WhoAndWhen, _, _>(move |(), incoming| {
+        .on::<WhoAndWhen, _>(move |(), (), incoming| {
             let left = incoming.deadline.saturating_duration_since(clock.now());
             async move { Ok((incoming.caller.clone(), left.as_secs())) }
         })
-        .on::<Measure, _, _>(async |count, incoming| {
+        .on::<Measure, _>(async |(), count, incoming| {
             let mut measured = Vec::new();
             for index in 0..count {
                 let data = incoming.pull(BulkIndex(index)).await?;
@@ -395,18 +395,18 @@ fn router(fixture: &Fixture, endpoint: &Endpoint) -> Router {
             }
             Ok(measured)
         })
-        .on::<Fill, _, _>(move |ranges, incoming| {
+        .on::<Fill, _>(move |(), ranges, incoming| {
             let pool = fill_pool.clone();
             async move {
                 let pushes = ranges.iter().map(|range| push(&pool, &incoming, *range));
                 Ok(join_all(pushes).await)
             }
         })
-        .on::<FillInParts, _, _>(move |ranges, incoming| {
+        .on::<FillInParts, _>(move |(), ranges, incoming| {
             let (pool, heard) = (part_pool.clone(), heard.clone());
             async move { fill_in_parts(&pool, &heard, &ranges, &incoming).await }
         })
-        .on::<FillLate, _, _>(move |range, incoming| {
+        .on::<FillLate, _>(move |(), range, incoming| {
             arrived.add_permits(1);
             let (released, pool, filled) = (released.clone(), late_pool.clone(), filled.clone());
             async move {

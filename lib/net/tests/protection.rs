@@ -61,7 +61,7 @@ async fn serve(protection: Protection) -> Fixture {
     let (env, shutdown) = (Env::real(), Shutdown::new());
     macro_rules! named {
         ($router:expr, $($method:ident)*) => {
-            $router$(.on::<$method, _, _>(|(), incoming| {
+            $router$(.on::<$method, _>(|(), (), incoming| {
                 let client = incoming.identified.as_ref();
                 std::future::ready(Ok(client.map(|client| client.principal.name.clone())))
             }))*
@@ -303,8 +303,8 @@ async fn the_small_requests_of_one_key_have_a_limit_that_outlasts_its_connection
     list.extend(other);
     protection.set_principals(list, Grants::new());
     let (arrivals, mut arrived) = tokio::sync::mpsc::unbounded_channel();
-    let router = Router::new().on::<ForAll, _, _>(|(), _| std::future::ready(Ok(None)));
-    let router = router.on::<ForAdmins, _, _>(move |(), _| {
+    let router = Router::new().on::<ForAll, _>(|(), (), _| std::future::ready(Ok(None)));
+    let router = router.on::<ForAdmins, _>(move |(), (), _| {
         arrivals.send(()).expect("the test runs");
         std::future::pending()
     });

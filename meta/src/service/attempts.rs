@@ -16,18 +16,30 @@ use types::{
 use super::{Namespace, Ran, leasing::NewWriteLease};
 use crate::{
     error::MetaError,
-    leases::{Asking, Author, Reading},
+    leases::{Asking, Author, LeasedKv, Reading},
     ops::{self, Context, Operation},
     store,
 };
 
 /// One run of an operation in a transaction. It keeps the response of the last run.
-trait Attempt: Sync {
+pub(super) trait Attempt: Sync {
     fn run<'a>(
         &'a self,
         txn: &'a mut dyn Transaction,
         ctx: &'a Context<'_>,
     ) -> BoxFuture<'a, Result<(), MetaError>>;
+}
+
+/// Puts the result of `run` into `slot`, so that an `Attempt` need not name its type.
+pub(super) fn keep_result<'a, T: Send>(
+    run: impl Future<Output = Result<T, MetaError>> + Send + 'a,
+    slot: &'a Mutex<Option<T>>,
+) -> BoxFuture<'a, Result<(), MetaError>> {
+    Box::pin(async move {
+        let result = run.await?;
+        *slot.lock() = Some(result);
+        Ok(())
+    })
 }
 
 struct Typed<'a, M: Operation> {
@@ -41,11 +53,7 @@ impl<M: Operation> Attempt for Typed<'_, M> {
         txn: &'a mut dyn Transaction,
         ctx: &'a Context<'_>,
     ) -> BoxFuture<'a, Result<(), MetaError>> {
-        Box::pin(async move {
-            let response = ops::attempt::<M>(txn, ctx, self.request).await?;
-            *self.response.lock() = Some(response);
-            Ok(())
-        })
+        keep_result(ops::attempt::<M>(txn, ctx, self.request), &self.response)
     }
 }
 
@@ -199,6 +207,31 @@ impl Namespace {
         load.await.map(drop)
     }
 
+    /// Runs an attempt and commits it. As long as it returns a `Need`, satisfies that and runs it
+    /// again.
+    pub(super) async fn until_satisfied(
+        &self,
+        kv: &LeasedKv,
+        ctx: &mut Context<'_>,
+        deadline: Instant,
+        attempt: &dyn Attempt,
+    ) -> Result<(), MetaError> {
+        loop {
+            let result = {
+                let ctx = &*ctx;
+                let run = transact(&self.env, kv, deadline, |txn| attempt.run(txn, ctx));
+                trace::waiting("transaction", std::pin::pin!(run)).await
+            };
+            match result {
+                Err(MetaError::Needs(need)) => self.satisfy(ctx, need, deadline).await?,
+                result => {
+                    self.wake_collector(ctx);
+                    return result;
+                }
+            }
+        }
+    }
+
     async fn commit(
         &self,
         caller: &Caller,
@@ -215,19 +248,8 @@ impl Namespace {
         }
         let kv = self.kv.on_behalf_of(Some(author), &ctx.open_elsewhere);
         let leased = NewWriteLease::new(self, plan.asking, fresh, plan.session);
-        let result = loop {
-            let result = {
-                let ctx = &ctx;
-                let run = transact(&self.env, &kv, deadline, |txn| attempt.run(txn, ctx));
-                trace::waiting("transaction", std::pin::pin!(run)).await
-            };
-            match result {
-                Err(MetaError::Needs(need)) => self.satisfy(&mut ctx, need, deadline).await?,
-                result => break result,
-            }
-        };
+        let result = self.until_satisfied(&kv, &mut ctx, deadline, attempt).await;
         ctx.admissions.clear();
-        self.wake_collector(&ctx);
         self.end_closed(&ctx.open_elsewhere, deadline).await;
         let hides_names = ctx.hides_names.load(Ordering::Relaxed);
         let is_new = !ctx.replayed.load(Ordering::Relaxed) && !kv.has_old();

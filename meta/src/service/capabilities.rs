@@ -144,28 +144,23 @@ async fn get(
         .ok_or_else(|| Status::new(StatusCode::NotReady, message))
 }
 
-pub(super) fn routes(namespace: &Arc<Namespace>) -> Router {
-    let (files, layers) = (namespace.clone(), namespace.clone());
-    Router::new()
-        .on::<GetCapability, _, _>(move |request, incoming| {
-            let namespace = files.clone();
-            async move { get(&namespace, &request, request.inode, &incoming).await }
+pub(super) fn routes(namespace: &Arc<Namespace>) -> Router<Arc<Namespace>> {
+    Router::with_state(namespace)
+        .on::<GetCapability, _>(async |namespace, request, incoming| {
+            get(&namespace, &request, request.inode, &incoming).await
         })
-        .on::<GetLayerCapability, _, _>(move |request, incoming| {
-            let namespace = layers.clone();
-            async move {
-                let issued = get(&namespace, &request.file, request.layer, &incoming).await;
-                // The client may have another file with this layer.
-                issued.map_err(|status| {
-                    if status.code == StatusCode::Stale {
-                        Status {
-                            code: StatusCode::LayerGone,
-                            ..status
-                        }
-                    } else {
-                        status
+        .on::<GetLayerCapability, _>(async |namespace, request, incoming| {
+            let issued = get(&namespace, &request.file, request.layer, &incoming).await;
+            // The client may have another file with this layer.
+            issued.map_err(|status| {
+                if status.code == StatusCode::Stale {
+                    Status {
+                        code: StatusCode::LayerGone,
+                        ..status
                     }
-                })
-            }
+                } else {
+                    status
+                }
+            })
         })
 }

@@ -23,46 +23,31 @@ const PAGE: usize = 256;
 /// One request sums up for this long, which is far less than a transaction may take, or until it has found this many directories.
 const BUDGET: (Duration, usize) = (Duration::from_millis(100), 1024);
 
-pub(super) fn routes(namespace: &Arc<Namespace>) -> Router {
-    let (begins, files, sums, layers) = (
-        namespace.clone(),
-        namespace.clone(),
-        namespace.clone(),
-        namespace.clone(),
-    );
-    Router::new()
-        .on::<IsLayerUsed, _, _>(move |request, incoming| {
-            let namespace = layers.clone();
-            async move {
-                check_caller(&incoming.caller)?;
-                let holders = store::filesets::references::holders(
-                    &mut *namespace.kv.begin(),
-                    request.inode,
-                    ReadMode::Snapshot,
-                )
-                .await?;
-                Ok(!holders.is_empty())
-            }
+pub(super) fn routes(namespace: &Arc<Namespace>) -> Router<Arc<Namespace>> {
+    Router::with_state(namespace)
+        .on::<IsLayerUsed, _>(async |namespace, request, incoming| {
+            check_caller(&incoming.caller)?;
+            let holders = store::filesets::references::holders(
+                &mut *namespace.kv.begin(),
+                request.inode,
+                ReadMode::Snapshot,
+            )
+            .await?;
+            Ok(!holders.is_empty())
         })
-        .on::<BeginCheck, _, _>(move |(), incoming| {
-            let begun = begins
+        .on::<BeginCheck, _>(async |namespace, (), incoming| {
+            let begun = namespace
                 .snapshots
-                .begin_check(Arc::new(begins.kv.clone()), &incoming.caller);
-            std::future::ready(begun.map_err(Status::from))
+                .begin_check(Arc::new(namespace.kv.clone()), &incoming.caller);
+            begun.map_err(Status::from)
         })
-        .on::<InspectFile, _, _>(move |request, incoming| {
-            let namespace = files.clone();
-            async move {
-                check_caller(&incoming.caller)?;
-                Ok(inspect(&namespace, request.inode).await?)
-            }
+        .on::<InspectFile, _>(async |namespace, request, incoming| {
+            check_caller(&incoming.caller)?;
+            Ok(inspect(&namespace, request.inode).await?)
         })
-        .on::<SumUsage, _, _>(move |request, incoming| {
-            let namespace = sums.clone();
-            async move {
-                check_caller(&incoming.caller)?;
-                Ok(sum_up(&namespace, request).await?)
-            }
+        .on::<SumUsage, _>(async |namespace, request, incoming| {
+            check_caller(&incoming.caller)?;
+            Ok(sum_up(&namespace, request).await?)
         })
 }
 

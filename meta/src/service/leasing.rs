@@ -306,36 +306,29 @@ impl Namespace {
 }
 
 /// The requests about leases.
-pub(super) fn routes(namespace: &Arc<Namespace>) -> Router {
-    let (polls, returns, reclaims) = (namespace.clone(), namespace.clone(), namespace.clone());
-    Router::new()
-        .on_encoded::<Follow, _, _>(move |request, incoming| {
-            let namespace = polls.clone();
-            async move {
-                let (caller, deadline) = (&incoming.caller, incoming.deadline);
-                let heard_ns = Some(namespace.env.wall().0);
-                let polled = namespace.follow(caller, deadline, request).await?;
-                let fields = ReplyFields {
-                    heard_ns,
-                    ..ReplyFields::default()
-                };
-                Ok(encode_reply(&polled, Some(&fields)))
-            }
+pub(super) fn routes(namespace: &Arc<Namespace>) -> Router<Arc<Namespace>> {
+    Router::with_state(namespace)
+        .on_encoded::<Follow, _>(async |namespace, request, incoming| {
+            let (caller, deadline) = (&incoming.caller, incoming.deadline);
+            let heard_ns = Some(namespace.env.wall().0);
+            let polled = namespace.follow(caller, deadline, request).await?;
+            let fields = ReplyFields {
+                heard_ns,
+                ..ReplyFields::default()
+            };
+            Ok(encode_reply(&polled, Some(&fields)))
         })
-        .on::<GiveBack, _, _>(move |request, incoming| {
+        .on::<GiveBack, _>(async |namespace, request, incoming| {
             let returned = Opened {
                 inode: request.inode,
                 session: request.session,
             };
-            returns.leases.take_back(incoming.caller.client, returned);
-            std::future::ready(Ok(()))
+            namespace.leases.take_back(incoming.caller.client, returned);
+            Ok(())
         })
-        .on::<Reclaim, _, _>(move |request, incoming| {
-            let namespace = reclaims.clone();
-            async move {
-                let (caller, deadline) = (&incoming.caller, incoming.deadline);
-                let reclaimed = namespace.reclaim(caller, deadline, &request).await;
-                reclaimed.map_err(Status::from)
-            }
+        .on::<Reclaim, _>(async |namespace, request, incoming| {
+            let (caller, deadline) = (&incoming.caller, incoming.deadline);
+            let reclaimed = namespace.reclaim(caller, deadline, &request).await;
+            reclaimed.map_err(Status::from)
         })
 }

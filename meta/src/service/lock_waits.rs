@@ -211,23 +211,16 @@ impl Namespace {
 }
 
 /// The requests for locks that others may wait for.
-pub(crate) fn routes(namespace: &Arc<Namespace>) -> Router {
-    let (sets, awaits) = (namespace.clone(), namespace.clone());
-    Router::new()
-        .on::<SetLock, _, _>(move |request, incoming| {
-            let namespace = sets.clone();
-            async move {
-                let (caller, deadline) = (&incoming.caller, incoming.deadline);
-                let set = namespace.set_lock(caller, deadline, &request).await;
-                set.map_err(Status::from)
-            }
+pub(crate) fn routes(namespace: &Arc<Namespace>) -> Router<Arc<Namespace>> {
+    Router::with_state(namespace)
+        .on::<SetLock, _>(async |namespace, request, incoming| {
+            let (caller, deadline) = (&incoming.caller, incoming.deadline);
+            let set = namespace.set_lock(caller, deadline, &request).await;
+            set.map_err(Status::from)
         })
-        .on::<AwaitLock, _, _>(move |request, incoming| {
-            let namespace = awaits.clone();
-            async move {
-                let (caller, deadline) = (&incoming.caller, incoming.deadline);
-                let free = namespace.await_lock(caller, deadline, &request).await;
-                free.map_err(Status::from)
-            }
+        .on::<AwaitLock, _>(async |namespace, request, incoming| {
+            let (caller, deadline) = (&incoming.caller, incoming.deadline);
+            let free = namespace.await_lock(caller, deadline, &request).await;
+            free.map_err(Status::from)
         })
 }

@@ -198,30 +198,24 @@ impl Namespace {
 }
 
 /// The requests of other servers.
-pub(super) fn routes(namespace: &Arc<Namespace>) -> Router {
-    let [tells, ends, recalls, asks, admits] = [(); 5].map(|()| namespace.clone());
-    Router::new()
-        .on::<Tell, _, _>(move |request, _| tells.clone().take_tell(request))
-        .on::<Done, _, _>(move |request, _| {
-            std::future::ready(ends.shared().map(|peers| peers.done(request)))
+pub(super) fn routes(namespace: &Arc<Namespace>) -> Router<Arc<Namespace>> {
+    Router::with_state(namespace)
+        .on::<Tell, _>(|namespace, request, _| namespace.take_tell(request))
+        .on::<Done, _>(async |namespace, request, _| {
+            namespace.shared().map(|peers| peers.done(request))
         })
-        .on::<Recall, _, _>(move |request, incoming| {
-            let namespace = recalls.clone();
-            async move {
-                namespace.shared()?;
-                let answered = namespace
-                    .leases
-                    .answer_recall(&request, incoming.deadline)
-                    .await;
-                answered.map_err(|error| MetaError::from(error).into())
-            }
+        .on::<Recall, _>(async |namespace, request, incoming| {
+            namespace.shared()?;
+            let answered = namespace
+                .leases
+                .answer_recall(&request, incoming.deadline)
+                .await;
+            answered.map_err(|error| MetaError::from(error).into())
         })
-        .on::<Ask, _, _>(move |request, incoming| {
-            let namespace = asks.clone();
-            async move { Ok(namespace.ask(None, request, incoming.deadline).await) }
+        .on::<Ask, _>(async |namespace, request, incoming| {
+            Ok(namespace.ask(None, request, incoming.deadline).await)
         })
-        .on::<Admit, _, _>(move |request, incoming| {
-            let namespace = admits.clone();
-            async move { namespace.take_admit(request, incoming.deadline).await }
+        .on::<Admit, _>(async |namespace, request, incoming| {
+            namespace.take_admit(request, incoming.deadline).await
         })
 }

@@ -52,19 +52,9 @@ macro_rules! raft_methods {
         }
     )*
 
-        fn raft_routes(member: &Arc<RaftMember>, membership: &Arc<Membership>) -> Router {
-            let router = Router::new();
-            $(
-                let answering = (member.clone(), membership.clone());
-                let router = router.on::<$name, _, _>(move |message: Bytes, _| {
-                    let (member, membership) = answering.clone();
-                    async move {
-                        let body = membership.unseal(&message)?;
-                        member.handle(RaftMethod::$method, body).await.map(Bytes::from)
-                    }
-                });
-            )*
-            router
+        fn raft_routes(member: &Arc<RaftMember>, membership: &Arc<Membership>) -> Router<RaftState> {
+            Router::with_state(&(member.clone(), membership.clone()))
+                $(.on::<$name, _>(|state, message, _| raft(state, RaftMethod::$method, message)))*
         }
     };
 }
@@ -75,194 +65,152 @@ raft_methods! {
     RaftInstallSnapshot = 3, "raft.install_snapshot", InstallSnapshot;
 }
 
+type RaftState = (Arc<RaftMember>, Arc<Membership>);
+
+async fn raft(state: RaftState, method: RaftMethod, message: Bytes) -> Result<Bytes, Status> {
+    let (member, membership) = state;
+    let body = membership.unseal(&message)?;
+    member.handle(method, body).await.map(Bytes::from)
+}
+
 /// Routes all requests to this manager.
 pub(crate) fn routes(
     manager: &Arc<Manager>,
     member: &Arc<RaftMember>,
     membership: &Arc<Membership>,
-) -> Router {
+) -> Router<Arc<Manager>> {
     state_routes(manager)
         .merge(operator_routes(manager))
         .merge(report_routes(manager))
         .merge(observer_routes(manager))
         .merge(session_routes(manager))
         .merge(access_routes(manager))
-        .merge(recovery_route(manager))
         .merge(policy_routes(manager))
         .merge(raft_routes(member, membership))
-        .merge(identity_routes(manager, membership))
+        .merge(namespace_routes(manager))
+        .merge(membership_routes(membership))
 }
 
-fn state_routes(manager: &Arc<Manager>) -> Router {
-    let (beats, watches, creates) = (manager.clone(), manager.clone(), manager.clone());
-    let (spaces, members, losses) = (manager.clone(), manager.clone(), manager.clone());
-    let (versions, plans, overviews) = (manager.clone(), manager.clone(), manager.clone());
-    let follows = manager.clone();
-    Router::new()
-        .on::<PlanRebalance, _, _>(move |(), _| std::future::ready(plans.plan_rebalance()))
-        .on::<GetOverview, _, _>(move |(), _| std::future::ready(overviews.overview()))
-        .on::<TakeVersion, _, _>(move |(), incoming| {
-            let manager = versions.clone();
-            async move {
-                let client = incoming.identified.as_deref();
-                manager.pace(client, Paced::Entry).await?;
-                manager.take_version(incoming.deadline).await
+fn state_routes(manager: &Arc<Manager>) -> Router<Arc<Manager>> {
+    Router::with_state(manager)
+        .on::<PlanRebalance, _>(async |manager, (), _| manager.plan_rebalance())
+        .on::<GetOverview, _>(async |manager, (), _| manager.overview())
+        .on::<TakeVersion, _>(async |manager, (), incoming| {
+            let client = incoming.identified.as_deref();
+            manager.pace(client, Paced::Entry).await?;
+            manager.take_version(incoming.deadline).await
+        })
+        .on::<SendHeartbeat, _>(async |manager, heartbeat, incoming| {
+            check_sender(incoming.identified.as_deref(), &heartbeat)?;
+            let (client, kind) = (incoming.identified.as_deref(), heartbeat.kind);
+            let answer = manager.heartbeat_of(client, heartbeat, incoming.deadline);
+            let mut reply = answer.await?;
+            if let Some(server) = client.filter(|_| kind != NodeKind::Mgmtd) {
+                reply.secret = Some(manager.secret(server.key)?);
             }
+            Ok(reply)
         })
-        .on::<SendHeartbeat, _, _>(move |heartbeat, incoming| {
-            let manager = beats.clone();
-            async move {
-                check_sender(incoming.identified.as_deref(), &heartbeat)?;
-                let (client, kind) = (incoming.identified.as_deref(), heartbeat.kind);
-                let answer = manager.heartbeat_of(client, heartbeat, incoming.deadline);
-                let mut reply = answer.await?;
-                if let Some(server) = client.filter(|_| kind != NodeKind::Mgmtd) {
-                    reply.secret = Some(manager.secret(server.key)?);
-                }
-                Ok(reply)
-            }
+        .on::<WatchRouting, _>(async |manager, request, incoming| {
+            manager.watch_routing(&request, incoming.deadline).await
         })
-        .on::<WatchRouting, _, _>(move |request, incoming| {
-            let manager = watches.clone();
-            async move { manager.watch_routing(&request, incoming.deadline).await }
+        .on::<FollowRouting, _>(async |manager, request, incoming| {
+            check_node(
+                incoming.identified.as_deref(),
+                request.node,
+                NodeKind::Storage,
+            )?;
+            manager.follow_routing(&request, incoming.deadline).await
         })
-        .on::<FollowRouting, _, _>(move |request, incoming| {
-            let manager = follows.clone();
-            async move {
-                check_node(
-                    incoming.identified.as_deref(),
-                    request.node,
-                    NodeKind::Storage,
-                )?;
-                manager.follow_routing(&request, incoming.deadline).await
-            }
+        .on::<CreateGroups, _>(async |manager, request, incoming| {
+            let result = manager
+                .create_groups(&request, asked(&incoming), incoming.deadline)
+                .await;
+            audit::record::<CreateGroups>(&incoming, &audit::describe(&request), result)
         })
-        .on::<CreateGroups, _, _>({
-            let manager = creates.clone();
-            move |request, incoming| {
-                let (manager, asked) = (manager.clone(), asked(&incoming));
-                async move {
-                    let result = manager
-                        .create_groups(&request, asked, incoming.deadline)
-                        .await;
-                    audit::record::<CreateGroups>(&incoming, &audit::describe(&request), result)
-                }
-            }
-        })
-        .on::<CreateChains, _, _>(move |request, incoming| {
-            let manager = creates.clone();
+        .on::<CreateChains, _>(async |manager, request, incoming| {
             let asked = asked(&incoming);
-            async move {
-                let deadline = incoming.deadline;
-                let result = manager.create_chains(&request, asked, deadline).await;
-                audit::record::<CreateChains>(&incoming, &audit::describe(&request), result)
-            }
+            let deadline = incoming.deadline;
+            let result = manager.create_chains(&request, asked, deadline).await;
+            audit::record::<CreateChains>(&incoming, &audit::describe(&request), result)
         })
-        .on::<GetSpace, _, _>(move |(), _| std::future::ready(spaces.space()))
-        .on::<ListLosses, _, _>(move |(), _| std::future::ready(losses.losses()))
-        .on::<GetManagers, _, _>(move |(), incoming| {
-            std::future::ready(members.managers_for(incoming.identified.as_deref()))
+        .on::<GetSpace, _>(async |manager, (), _| manager.space())
+        .on::<ListLosses, _>(async |manager, (), _| manager.losses())
+        .on::<GetManagers, _>(async |manager, (), incoming| {
+            manager.managers_for(incoming.identified.as_deref())
         })
 }
 
-fn report_routes(manager: &Arc<Manager>) -> Router {
-    let (servers, clients, lists) = (manager.clone(), manager.clone(), manager.clone());
-    let claims = manager.clone();
-    Router::new()
-        .on::<ClaimNode, _, _>(move |claim, incoming| {
-            let manager = claims.clone();
-            async move {
-                manager
-                    .claim(incoming.identified.as_deref(), claim, incoming.deadline)
-                    .await
-            }
+fn report_routes(manager: &Arc<Manager>) -> Router<Arc<Manager>> {
+    Router::with_state(manager)
+        .on::<ClaimNode, _>(async |manager, claim, incoming| {
+            manager
+                .claim(incoming.identified.as_deref(), claim, incoming.deadline)
+                .await
         })
-        .on::<SendReport, _, _>(move |report, incoming| {
-            let allowed = check_node(incoming.identified.as_deref(), report.node, report.kind);
-            std::future::ready(allowed.and_then(|()| servers.report(report)))
+        .on::<SendReport, _>(async |manager, report, incoming| {
+            check_node(incoming.identified.as_deref(), report.node, report.kind)?;
+            manager.report(report)
         })
-        .on::<ReportUnreachable, _, _>(move |(client, nodes), incoming| {
-            let allowed = incoming.check_client(client);
-            std::future::ready(
-                allowed.and_then(|()| clients.report_unreachable(client, owner(&incoming), nodes)),
-            )
+        .on::<ReportUnreachable, _>(async |manager, (client, nodes), incoming| {
+            incoming.check_client(client)?;
+            manager.report_unreachable(client, owner(&incoming), nodes)
         })
-        .on::<ListSettings, _, _>(move |(), _| std::future::ready(lists.list_settings()))
+        .on::<ListSettings, _>(async |manager, (), _| manager.list_settings())
 }
 
-fn observer_routes(manager: &Arc<Manager>) -> Router {
-    let with = || manager.clone();
-    let (servers, details, usages, clients) = (with(), with(), with(), with());
-    let (tops, events, leftovers, filesets) = (with(), with(), with(), with());
-    Router::new()
-        .on::<SendDetails, _, _>(move |(node, kind, details), incoming| {
-            let allowed = check_node(incoming.identified.as_deref(), node, kind);
-            std::future::ready(allowed.and_then(|()| servers.take_details(node, kind, details)))
+fn observer_routes(manager: &Arc<Manager>) -> Router<Arc<Manager>> {
+    Router::with_state(manager)
+        .on::<SendDetails, _>(async |manager, (node, kind, details), incoming| {
+            check_node(incoming.identified.as_deref(), node, kind)?;
+            manager.take_details(node, kind, details)
         })
-        .on::<SendFilesets, _, _>(move |(node, list), incoming| {
-            let allowed = check_node(incoming.identified.as_deref(), node, NodeKind::Meta);
-            std::future::ready(allowed.and_then(|()| filesets.take_filesets(node, list)))
+        .on::<SendFilesets, _>(async |manager, (node, list), incoming| {
+            check_node(incoming.identified.as_deref(), node, NodeKind::Meta)?;
+            manager.take_filesets(node, list)
         })
-        .on::<ListDetails, _, _>(move |(), _| std::future::ready(details.list_details()))
-        .on::<ReportUsage, _, _>(move |(client, report), incoming| {
-            let allowed = incoming.check_client(client);
-            std::future::ready(
-                allowed.and_then(|()| usages.take_usage(client, owner(&incoming), report)),
-            )
+        .on::<ListDetails, _>(async |manager, (), _| manager.list_details())
+        .on::<ReportUsage, _>(async |manager, (client, report), incoming| {
+            incoming.check_client(client)?;
+            manager.take_usage(client, owner(&incoming), report)
         })
-        .on::<ListClients, _, _>(move |after, _| std::future::ready(clients.list_clients(after)))
-        .on::<GetTop, _, _>(move |(), _| std::future::ready(tops.watch_top()))
-        .on::<ListEvents, _, _>(move |after, _| std::future::ready(events.list_events(after)))
-        .on::<ListLeftovers, _, _>(move |(), _| {
-            std::future::ready(
-                leftovers.lead(|_, cluster, _| cluster.jobs.leftovers.keys().copied().collect()),
-            )
+        .on::<ListClients, _>(async |manager, after, _| manager.list_clients(after))
+        .on::<GetTop, _>(async |manager, (), _| manager.watch_top())
+        .on::<ListEvents, _>(async |manager, after, _| manager.list_events(after))
+        .on::<ListLeftovers, _>(async |manager, (), _| {
+            manager.lead(|_, cluster, _| cluster.jobs.leftovers.keys().copied().collect())
         })
 }
 
-fn identity_routes(manager: &Arc<Manager>, membership: &Arc<Membership>) -> Router {
-    let (records, stores, enlists) = (manager.clone(), manager.clone(), membership.clone());
-    Router::new()
-        .on::<RecordNamespace, _, _>(move |namespace, incoming| {
-            let manager = records.clone();
-            async move {
-                let client = incoming.identified.as_deref();
-                manager.pace(client, Paced::Entry).await?;
-                manager.record_namespace(namespace, incoming.deadline).await
-            }
+fn namespace_routes(manager: &Arc<Manager>) -> Router<Arc<Manager>> {
+    Router::with_state(manager)
+        .on::<RecordNamespace, _>(async |manager, namespace, incoming| {
+            let client = incoming.identified.as_deref();
+            manager.pace(client, Paced::Entry).await?;
+            manager.record_namespace(namespace, incoming.deadline).await
         })
-        .on::<RecordStoredNamespace, _, _>(move |request, incoming| {
-            let manager = stores.clone();
-            async move {
-                manager
-                    .pace(incoming.identified.as_deref(), Paced::Entry)
-                    .await?;
-                manager.record_stored(request, incoming.deadline).await
-            }
+        .on::<RecordStoredNamespace, _>(async |manager, request, incoming| {
+            manager
+                .pace(incoming.identified.as_deref(), Paced::Entry)
+                .await?;
+            manager.record_stored(request, incoming.deadline).await
         })
-        .on::<EnlistManager, _, _>(move |request, _| {
-            let membership = enlists.clone();
-            async move { membership.enlist(request).await }
-        })
+}
+
+fn membership_routes(membership: &Arc<Membership>) -> Router<Arc<Membership>> {
+    Router::with_state(membership).on::<EnlistManager, _>(|membership, request, _| async move {
+        membership.enlist(request).await
+    })
 }
 
 macro_rules! operator_methods {
     ($($rpc:ident = $method:ident;)*) => {
-        fn operator_routes(manager: &Arc<Manager>) -> Router {
-            let router = Router::new();
-            $(
-                let answering = manager.clone();
-                let router = router.on::<$rpc, _, _>(move |request, incoming| {
-                    let manager = answering.clone();
-                    let asked = asked(&incoming);
-                    async move {
-                        let described = audit::describe(&request);
-                        let result = manager.$method(request, asked, incoming.deadline).await;
-                        audit::record::<$rpc>(&incoming, &described, result)
-                    }
-                });
-            )*
-            router
+        fn operator_routes(manager: &Arc<Manager>) -> Router<Arc<Manager>> {
+            Router::with_state(manager)
+                $(.on::<$rpc, _>(async |manager, request, incoming| {
+                    let described = audit::describe(&request);
+                    let result = manager.$method(request, asked(&incoming), incoming.deadline);
+                    audit::record::<$rpc>(&incoming, &described, result.await)
+                }))*
         }
     };
 }
@@ -295,99 +243,73 @@ fn asked(incoming: &Incoming) -> Asked {
     }
 }
 
-fn access_routes(manager: &Arc<Manager>) -> Router {
-    let (watches, joins, adds) = (manager.clone(), manager.clone(), manager.clone());
-    Router::new()
-        .on::<AddManager, _, _>(move |request, incoming| {
-            let (manager, described) = (adds.clone(), audit::describe(&request));
-            async move {
-                manager.check_adder(incoming.identified.as_deref(), &request)?;
-                let result = manager
-                    .add_manager(request, asked(&incoming), incoming.deadline)
-                    .await;
-                audit::record::<AddManager>(&incoming, &described, result)
-            }
+fn access_routes(manager: &Arc<Manager>) -> Router<Arc<Manager>> {
+    Router::with_state(manager)
+        .on::<AddManager, _>(async |manager, request, incoming| {
+            let described = audit::describe(&request);
+            manager.check_adder(incoming.identified.as_deref(), &request)?;
+            let result = manager
+                .add_manager(request, asked(&incoming), incoming.deadline)
+                .await;
+            audit::record::<AddManager>(&incoming, &described, result)
         })
-        .on::<WatchPrincipals, _, _>(move |request, incoming| {
-            let manager = watches.clone();
+        .on::<WatchPrincipals, _>(async |manager, request, incoming| {
             let client = incoming.identified.as_ref();
             let server = client.and_then(|client| client.principal.node);
-            async move {
-                let deadline = incoming.deadline;
-                manager.watch_principals(&request, server, deadline).await
-            }
+            let deadline = incoming.deadline;
+            manager.watch_principals(&request, server, deadline).await
         })
-        .on::<Join, _, _>(move |key, incoming| {
-            let manager = joins.clone();
-            let (asked, deadline) = (asked(&incoming), incoming.deadline);
-            async move {
-                let client = incoming.identified.as_deref();
-                let result = manager.join(key, client, asked, deadline).await;
-                audit::record::<Join>(&incoming, &key.to_string(), result)
-            }
+        .on::<Join, _>(async |manager, key, incoming| {
+            let client = incoming.identified.as_deref();
+            let result = manager
+                .join(key, client, asked(&incoming), incoming.deadline)
+                .await;
+            audit::record::<Join>(&incoming, &key.to_string(), result)
         })
-}
-
-fn recovery_route(manager: &Arc<Manager>) -> Router {
-    let manager = manager.clone();
-    Router::new().on::<RecoverAdmin, _, _>(move |request, incoming| {
-        let (manager, described) = (manager.clone(), audit::describe(&request));
-        async move {
+        .on::<RecoverAdmin, _>(async |manager, request, incoming| {
+            let described = audit::describe(&request);
             let client = incoming.identified.as_deref();
             let result = manager
                 .recover_admin(request, client, asked(&incoming), incoming.deadline)
                 .await;
             audit::record::<RecoverAdmin>(&incoming, &described, result)
-        }
-    })
+        })
 }
 
-fn policy_routes(manager: &Arc<Manager>) -> Router {
-    let (admissions, lists, keys) = (manager.clone(), manager.clone(), manager.clone());
-    Router::new()
-        .on::<SetAdmission, _, _>(move |request, incoming| {
-            let (manager, has_key) = (admissions.clone(), incoming.identified.is_some());
+fn policy_routes(manager: &Arc<Manager>) -> Router<Arc<Manager>> {
+    Router::with_state(manager)
+        .on::<SetAdmission, _>(async |manager, request, incoming| {
+            let has_key = incoming.identified.is_some();
             let asked = asked(&incoming);
-            async move {
-                let result = manager
-                    .set_admission(request, has_key, asked, incoming.deadline)
-                    .await;
-                audit::record::<SetAdmission>(&incoming, &audit::describe(&request), result)
-            }
+            let result = manager
+                .set_admission(request, has_key, asked, incoming.deadline)
+                .await;
+            audit::record::<SetAdmission>(&incoming, &audit::describe(&request), result)
         })
-        .on::<AnnounceKey, _, _>(move |new, incoming| {
+        .on::<AnnounceKey, _>(async |manager, new, incoming| {
             let old = incoming.identified.as_ref().map(|server| server.key);
-            let (manager, (asked, deadline)) =
-                (keys.clone(), (asked(&incoming), incoming.deadline));
-            async move {
-                manager
-                    .pace(incoming.identified.as_deref(), Paced::Entry)
-                    .await?;
-                let result = manager.announce_key(old, new, asked, deadline).await;
-                audit::record::<AnnounceKey>(&incoming, &new.to_string(), result)
-            }
+            manager
+                .pace(incoming.identified.as_deref(), Paced::Entry)
+                .await?;
+            let result = manager
+                .announce_key(old, new, asked(&incoming), incoming.deadline)
+                .await;
+            audit::record::<AnnounceKey>(&incoming, &new.to_string(), result)
         })
-        .on::<ListKeyless, _, _>(move |(), _| std::future::ready(lists.keyless()))
+        .on::<ListKeyless, _>(async |manager, (), _| manager.keyless())
 }
 
-fn session_routes(manager: &Arc<Manager>) -> Router {
-    let (extends, lists, ends) = (manager.clone(), manager.clone(), manager.clone());
-    Router::new()
-        .on::<ExtendClientSession, _, _>(move |session, incoming| {
-            let allowed = incoming.check_client(session.client);
-            let extended = allowed.and_then(|()| {
-                extends.extend_client_session(session, owner(&incoming), incoming.peer.clone())
-            });
-            std::future::ready(extended.map(|()| incoming.caller.grant.as_deref().cloned()))
+fn session_routes(manager: &Arc<Manager>) -> Router<Arc<Manager>> {
+    Router::with_state(manager)
+        .on::<ExtendClientSession, _>(async |manager, session, incoming| {
+            incoming.check_client(session.client)?;
+            manager.extend_client_session(session, owner(&incoming), incoming.peer.clone())?;
+            Ok(incoming.caller.grant.as_deref().cloned())
         })
-        .on::<ListClientSessions, _, _>(move |(), _| {
-            std::future::ready(lists.list_client_sessions())
-        })
-        .on::<EndClientSession, _, _>(move |client, incoming| {
-            let allowed = incoming.check_client(client);
-            std::future::ready(
-                allowed.and_then(|()| ends.end_client_session(client, owner(&incoming))),
-            )
+        .on::<ListClientSessions, _>(async |manager, (), _| manager.list_client_sessions())
+        .on::<EndClientSession, _>(async |manager, client, incoming| {
+            incoming.check_client(client)?;
+            manager.end_client_session(client, owner(&incoming))
         })
 }
 

@@ -17,7 +17,7 @@ use common::{
 };
 use discovery::RoutingCache;
 use engine::{DeviceKind, Engine, EngineConfig};
-use net::{Bulk, Endpoint, Handler, Incoming, MemNetwork, NetConfig, Router, Server, Transports};
+use net::{Bulk, Endpoint, Handler, Incoming, MemNetwork, NetConfig, Server, Transports};
 use types::{
     chain::{Chain, ChainTarget},
     checksum::Checksum,
@@ -72,7 +72,7 @@ pub(crate) struct TestNode {
 }
 
 /// Drops the node when it is killed, although its peers still have connections to it.
-struct Switch(Mutex<Option<Arc<Router>>>);
+struct Switch(Mutex<Option<Arc<dyn Handler>>>);
 
 #[net::async_trait]
 impl Handler for Switch {

@@ -75,7 +75,7 @@ impl World {
         let (env, end) = (Env::real(), Shutdown::new());
         let served = endpoint(&env);
         let buffers = served.buffers().clone();
-        let router = Router::new().on::<Exchange, _, _>(move |number, incoming| {
+        let router = Router::new().on::<Exchange, _>(move |(), number, incoming| {
             let buffers = buffers.clone();
             async move {
                 let source = match incoming.source_length(BulkIndex(0)) {

@@ -56,28 +56,17 @@ pub struct Disk {
 }
 
 pub fn router(env: &Env, node: NodeId, disk: &Arc<Mutex<Disk>>) -> Router {
-    let (update_env, update_disk) = (env.clone(), disk.clone());
-    let (read_env, read_disk) = (env.clone(), disk.clone());
-    let (last_disk, list_env, list_disk) = (disk.clone(), env.clone(), disk.clone());
-    let files_disk = disk.clone();
-    Router::new()
-        .on::<UpdateChunks, _, _>(move |request: UpdateRequest, incoming| {
-            update(
-                update_env.clone(),
-                node,
-                update_disk.clone(),
-                request,
-                incoming,
-            )
+    let routes = Router::with_state(&(env.clone(), disk.clone()))
+        .on::<UpdateChunks, _>(move |(env, disk), request, incoming| {
+            update(env, node, disk, request, incoming)
         })
-        .on::<ReadChunks, _, _>(move |request: ReadRequest, incoming| {
-            read(read_env.clone(), node, read_disk.clone(), request, incoming)
+        .on::<ReadChunks, _>(move |(env, disk), request, incoming| {
+            read(env, node, disk, request, incoming)
         })
-        .on::<QueryLastChunk, _, _>(move |request, _| ready(Ok(last(&last_disk, &request))))
-        .on::<QueryChunks, _, _>(move |request, _| {
-            list(list_env.clone(), node, list_disk.clone(), request)
-        })
-        .on::<ListFiles, _, _>(move |request, _| ready(Ok(files(&files_disk, &request))))
+        .on::<QueryLastChunk, _>(|(_, disk), request, _| ready(Ok(last(&disk, &request))))
+        .on::<QueryChunks, _>(move |(env, disk), request, _| list(env, node, disk, request))
+        .on::<ListFiles, _>(|(_, disk), request, _| ready(Ok(files(&disk, &request))));
+    Router::new().merge(routes)
 }
 
 async fn update(

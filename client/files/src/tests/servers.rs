@@ -208,20 +208,19 @@ impl World {
 pub(super) type SharedWorld = Arc<Mutex<World>>;
 
 pub(super) fn meta(env: &Env, world: &SharedWorld) -> Router {
-    let (get, look, create, open, sync, returned) = (
-        world.clone(),
-        world.clone(),
-        world.clone(),
-        world.clone(),
-        world.clone(),
-        world.clone(),
-    );
-    changes(env, world)
+    Router::new()
+        .merge(files(world))
+        .merge(closes(world))
+        .merge(changes(env, world))
         .merge(publishing(world))
         .merge(writers(world))
         .merge(quota(world))
-        .on::<GetAttr, _, _>(move |_: InodeRequest, _| {
-            let mut world = get.lock();
+}
+
+fn files(world: &SharedWorld) -> Router<SharedWorld> {
+    Router::with_state(world)
+        .on::<GetAttr, _>(|world, _: InodeRequest, _| {
+            let mut world = world.lock();
             world.asked.push(Asked::GetAttr);
             let answer = match world.is_lost {
                 true => Err(Status::new(StatusCode::Stale, "no such inode")),
@@ -235,31 +234,31 @@ pub(super) fn meta(env: &Env, world: &SharedWorld) -> Router {
                 answer
             }
         })
-        .on::<Lookup, _, _>(move |_: NameRequest, _| {
-            let mut world = look.lock();
+        .on::<Lookup, _>(|world, _: NameRequest, _| {
+            let mut world = world.lock();
             world.asked.push(Asked::Lookup);
             ready(Ok(world.inode()))
         })
-        .on::<Create, _, _>(move |request: CreateRequest, _| {
-            let mut world = create.lock();
+        .on::<Create, _>(|world, request: CreateRequest, _| {
+            let mut world = world.lock();
             world.asked.push(Asked::Create);
             ready(Ok(CreateReply {
                 inode: world.inode(),
                 directory: (request.name == NEW).then(directory),
             }))
         })
-        .on_encoded::<Open, _, _>(move |request: OpenRequest, _| {
-            let world = open.lock();
+        .on_encoded::<Open, _>(|world, request: OpenRequest, _| {
+            let world = world.lock();
             let mut inode = world.inode();
             inode.id = request.inode;
             ready(Ok(encode_reply(&inode, Some(&world.opened))))
         })
-        .on::<GiveBack, _, _>(move |_: GiveBackRequest, _| {
-            returned.lock().asked.push(Asked::GiveBack);
+        .on::<GiveBack, _>(|world, _: GiveBackRequest, _| {
+            world.lock().asked.push(Asked::GiveBack);
             ready(Ok(()))
         })
-        .on::<Sync, _, _>(move |request: SyncRequest, _| {
-            let mut world = sync.lock();
+        .on::<Sync, _>(|world, request: SyncRequest, _| {
+            let mut world = world.lock();
             world.asked.push(Asked::Sync(request.length.map(flat)));
             if world.is_lost {
                 return ready(Err(Status::new(StatusCode::Stale, "no such inode")));
@@ -279,20 +278,18 @@ pub(super) fn meta(env: &Env, world: &SharedWorld) -> Router {
         })
 }
 
-fn writers(world: &SharedWorld) -> Router {
-    let world = world.clone();
-    Router::new().on::<GetWriters, _, _>(move |_: InodeRequest, _| {
+fn writers(world: &SharedWorld) -> Router<SharedWorld> {
+    Router::with_state(world).on::<GetWriters, _>(|world, _: InodeRequest, _| {
         let world = world.lock();
         ready(Ok((world.inode(), world.is_written)))
     })
 }
 
 /// The quota gives what is asked for, and nothing to spare.
-fn quota(world: &SharedWorld) -> Router {
-    let (reserve, unreserve) = (world.clone(), world.clone());
-    Router::new()
-        .on::<Reserve, _, _>(move |ReserveRequest { bytes, .. }, _| {
-            let mut world = reserve.lock();
+fn quota(world: &SharedWorld) -> Router<SharedWorld> {
+    Router::with_state(world)
+        .on::<Reserve, _>(|world, ReserveRequest { bytes, .. }, _| {
+            let mut world = world.lock();
             world.reserved = bytes;
             let truncate_version = TruncateVersion(world.version);
             ready(Ok(Some(Reserved {
@@ -300,18 +297,17 @@ fn quota(world: &SharedWorld) -> Router {
                 truncate_version,
             })))
         })
-        .on::<Unreserve, _, _>(move |request: ReserveRequest, _| {
-            unreserve.lock().reserved = request.bytes;
+        .on::<Unreserve, _>(|world, request: ReserveRequest, _| {
+            world.lock().reserved = request.bytes;
             ready(Ok(()))
         })
 }
 
 /// All files without names are the one file.
-fn publishing(world: &SharedWorld) -> Router {
-    let (create, publish) = (world.clone(), world.clone());
-    Router::new()
-        .on::<CreateUnnamed, _, _>(move |request: CreateUnnamedRequest, _| {
-            let mut world = create.lock();
+fn publishing(world: &SharedWorld) -> Router<SharedWorld> {
+    Router::with_state(world)
+        .on::<CreateUnnamed, _>(|world, request: CreateUnnamedRequest, _| {
+            let mut world = world.lock();
             world.asked.push(Asked::CreateUnnamed);
             world.is_lost = false;
             let (hangs, inode) = (world.hangs, world.inode());
@@ -322,8 +318,8 @@ fn publishing(world: &SharedWorld) -> Router {
                 Ok(vec![inode; request.count as usize])
             }
         })
-        .on::<Publish, _, _>(move |request: PublishRequest, _| {
-            let mut world = publish.lock();
+        .on::<Publish, _>(|world, request: PublishRequest, _| {
+            let mut world = world.lock();
             world.asked.push(Asked::Publish(request.length.end));
             ready(match world.is_lost {
                 true => Err(Status::new(StatusCode::Stale, "no such inode")),
@@ -340,22 +336,22 @@ fn flat(report: LengthReport) -> (u64, u64) {
     (report.end, report.truncate_version.0)
 }
 
-fn closes(world: &SharedWorld) -> Router {
-    let (close, all) = (world.clone(), world.clone());
-    let router = Router::new().on::<CloseAll, _, _>(move |requests: Vec<CloseRequest>, _| {
-        let mut world = all.lock();
-        world.asked.push(Asked::CloseAll(requests.len()));
-        if std::mem::take(&mut world.lost_answers) > 0 {
-            return ready(Ok(None));
-        }
-        let closed = requests.iter().map(|request| {
-            world.report(request.length);
-            world.inode()
+fn closes(world: &SharedWorld) -> Router<SharedWorld> {
+    let router =
+        Router::with_state(world).on::<CloseAll, _>(|world, requests: Vec<CloseRequest>, _| {
+            let mut world = world.lock();
+            world.asked.push(Asked::CloseAll(requests.len()));
+            if std::mem::take(&mut world.lost_answers) > 0 {
+                return ready(Ok(None));
+            }
+            let closed = requests.iter().map(|request| {
+                world.report(request.length);
+                world.inode()
+            });
+            ready(Ok(Some(closed.collect())))
         });
-        ready(Ok(Some(closed.collect())))
-    });
-    router.on::<Close, _, _>(move |request: CloseRequest, _| {
-        let mut world = close.lock();
+    router.on::<Close, _>(|world, request: CloseRequest, _| {
+        let mut world = world.lock();
         let report = request.length.map(flat);
         world.asked.push(Asked::Close(request.session, report));
         let is_current = world.report(request.length);
@@ -376,81 +372,62 @@ fn truncated() -> Status {
     Status::new(StatusCode::TruncateVersionMismatch, "truncated")
 }
 
+async fn wait_for_change(env: &Env, world: &SharedWorld) {
+    let takes = world.lock().change_takes;
+    env.sleep(takes).await;
+}
+
 /// The requests that take `change_takes`. Each is recorded when it takes effect.
-fn changes(env: &Env, world: &SharedWorld) -> Router {
-    let closes = closes(world);
-    let (clock, awaits, space) = (env.clone(), world.clone(), world.clone());
-    let (env, world) = (env.clone(), world.clone());
-    let change = move || {
-        let (env, world) = (env.clone(), world.clone());
-        async move {
-            let takes = world.lock().change_takes;
-            env.sleep(takes).await;
-            world
-        }
-    };
-    let (set, unlink, lock) = (change.clone(), change.clone(), change);
-    closes
-        .on::<StatFs, _, _>(move |(), _| ready(Ok(space.lock().space.clone())))
-        .on::<AwaitLock, _, _>(move |_: GetLockRequest, _| {
-            let (env, world) = (clock.clone(), awaits.clone());
-            async move {
-                world.lock().asked.push(Asked::AwaitLock);
-                let until = env.now() + Duration::from_secs(5);
-                while world.lock().other_locks > 0 && env.now() < until {
-                    env.sleep(Duration::from_millis(10)).await;
-                }
-                Ok(world.lock().other_locks == 0)
+fn changes(env: &Env, world: &SharedWorld) -> Router<(Env, SharedWorld)> {
+    Router::with_state(&(env.clone(), world.clone()))
+        .on::<StatFs, _>(|(_, world), (), _| ready(Ok(world.lock().space.clone())))
+        .on::<AwaitLock, _>(|(env, world), _: GetLockRequest, _| async move {
+            world.lock().asked.push(Asked::AwaitLock);
+            let until = env.now() + Duration::from_secs(5);
+            while world.lock().other_locks > 0 && env.now() < until {
+                env.sleep(Duration::from_millis(10)).await;
             }
+            Ok(world.lock().other_locks == 0)
         })
-        .on::<SetAttr, _, _>(move |request: SetAttrRequest, _| {
-            let world = set();
-            async move {
-                let world = world.await;
-                let mut world = world.lock();
-                world.asked.push(Asked::SetAttr(request.change.clone()));
-                world.set_attr(&request.change)
+        .on::<SetAttr, _>(|(env, world), request: SetAttrRequest, _| async move {
+            wait_for_change(&env, &world).await;
+            let mut world = world.lock();
+            world.asked.push(Asked::SetAttr(request.change.clone()));
+            world.set_attr(&request.change)
+        })
+        .on::<Unlink, _>(|(env, world), request: UnlinkRequest, _| async move {
+            let hold = request.hold.filter(|hold| hold.inodes.contains(&FILE));
+            let held = hold.map(|hold| hold.session);
+            wait_for_change(&env, &world).await;
+            let mut world = world.lock();
+            world.asked.push(Asked::Unlink(held));
+            if std::mem::take(&mut world.lost_answers) > 0 {
+                return Err(Status::new(StatusCode::Internal, "the answer is lost"));
             }
+            Ok(ChangedNames {
+                directories: vec![directory()],
+                inodes: vec![FILE],
+                held: held.map(|_| FILE),
+            })
         })
-        .on::<Unlink, _, _>(move |request: UnlinkRequest, _| {
-            let world = unlink();
-            async move {
-                let hold = request.hold.filter(|hold| hold.inodes.contains(&FILE));
-                let held = hold.map(|hold| hold.session);
-                let world = world.await;
-                let mut world = world.lock();
-                world.asked.push(Asked::Unlink(held));
-                if std::mem::take(&mut world.lost_answers) > 0 {
-                    return Err(Status::new(StatusCode::Internal, "the answer is lost"));
+        .on::<SetLock, _>(|(env, world), request: SetLockRequest, _| async move {
+            let asked = Asked::SetLock(request.change);
+            wait_for_change(&env, &world).await;
+            let mut world = world.lock();
+            world.asked.push(asked);
+            match (world.other_locks > 0, request.change) {
+                (true, LockChange::Lock(_)) => {
+                    Err(Status::new(StatusCode::Locked, "another client has it"))
                 }
-                Ok(ChangedNames {
-                    directories: vec![directory()],
-                    inodes: vec![FILE],
-                    held: held.map(|_| FILE),
-                })
-            }
-        })
-        .on::<SetLock, _, _>(move |request: SetLockRequest, _| {
-            let world = lock();
-            async move {
-                let asked = Asked::SetLock(request.change);
-                let world = world.await;
-                let mut world = world.lock();
-                world.asked.push(asked);
-                match (world.other_locks > 0, request.change) {
-                    (true, LockChange::Lock(_)) => {
-                        Err(Status::new(StatusCode::Locked, "another client has it"))
-                    }
-                    _ => Ok(()),
-                }
+                _ => Ok(()),
             }
         })
 }
 
 pub(super) fn storage(env: &Env, world: &SharedWorld) -> Router {
     let (env, world) = (env.clone(), world.clone());
-    let router = Router::new().on::<QueryLastChunk, _, _>(|_, _| ready(Ok(None)));
-    router.on::<UpdateChunks, _, _>(move |request: UpdateRequest, _| {
+    let router = Router::new().on::<QueryLastChunk, _>(|(), _, _| ready(Ok(None)));
+    router.on::<UpdateChunks, _>(move |(), request: UpdateRequest, _| {
         let (env, world) = (env.clone(), world.clone());
         async move {
             let takes = world.lock().write_takes;

@@ -1,4 +1,6 @@
 //! Typed dispatch: a handler per method.
+//!
+//! The generic code here is compiled for each method, so it only decodes and encodes.
 
 use std::{
     collections::BTreeMap,
@@ -24,7 +26,11 @@ use super::{
 /// Unused memory that is kept for measurements of the network.
 const PROBE_POOL_BYTES: usize = 16 * probe::BYTES;
 
-type Run = dyn Fn(Arc<Incoming>) -> BoxFuture<'static, Result<Vec<u8>, Status>> + Send + Sync;
+/// A handler that is running. Its result is the encoded reply.
+type Answer = BoxFuture<'static, Result<Vec<u8>, Status>>;
+
+/// Decodes a request, and calls its handler.
+type Run = dyn Fn(Arc<Incoming>) -> Result<Answer, Status> + Send + Sync;
 
 struct Route {
     name: &'static str,
@@ -33,12 +39,15 @@ struct Route {
 }
 
 /// Methods and their handlers. A method without one is answered Unsupported.
+///
+/// Each call of a handler gets a clone of the state `S`, which is usually an `Arc`.
 #[derive(Default)]
-pub struct Router {
+pub struct Router<S = ()> {
+    state: S,
     routes: BTreeMap<(Service, u16), Route>,
 }
 
-impl fmt::Debug for Router {
+impl<S> fmt::Debug for Router<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let names = self.routes.values().map(|route| route.name);
         f.debug_list().entries(names).finish()
@@ -46,24 +55,27 @@ impl fmt::Debug for Router {
 }
 
 impl Router {
-    /// A router without methods.
+    /// A router without methods and without state.
     pub fn new() -> Self {
         Self::default()
     }
+}
 
-    fn for_measurements() -> Self {
-        let pool = BufPool::new(PROBE_POOL_BYTES);
-        Self::default()
-            .on::<Fill, _, _>(move |(), incoming| probe::fill(pool.clone(), incoming))
-            .on::<Take, _, _>(|(), incoming| probe::take(incoming))
-            .on::<Release, _, _>(|(), _| std::future::ready(Ok(RELEASE.to_owned())))
-    }
+/// Every server answers measurements of the network.
+static PROBE: LazyLock<Router<BufPool>> = LazyLock::new(|| {
+    Router::with_state(&BufPool::new(PROBE_POOL_BYTES))
+        .on::<Fill, _>(|pool, (), incoming| probe::fill(pool, incoming))
+        .on::<Take, _>(|_, (), incoming| probe::take(incoming))
+        .on::<Release, _>(async |_, (), _| Ok(RELEASE.to_owned()))
+});
 
-    fn route(&self, service: Service, method: u16) -> Option<&Route> {
-        /// Every server answers measurements of the network.
-        static PROBE: LazyLock<Router> = LazyLock::new(Router::for_measurements);
-        let key = (service, method);
-        self.routes.get(&key).or_else(|| PROBE.routes.get(&key))
+impl<S: Clone + Send + Sync + 'static> Router<S> {
+    /// A router without methods, whose handlers will get `state`.
+    pub fn with_state(state: &S) -> Self {
+        Self {
+            state: state.clone(),
+            routes: BTreeMap::new(),
+        }
     }
 
     /// Adds the handler of a method.
@@ -71,82 +83,93 @@ impl Router {
     /// # Panics
     /// When the method has one already: a bug in start-up.
     #[must_use]
-    pub fn on<M, F, Fut>(self, handler: F) -> Self
+    pub fn on<M, Fut>(
+        self,
+        handler: impl Fn(S, M::Request, Arc<Incoming>) -> Fut + Send + Sync + 'static,
+    ) -> Self
     where
         M: Rpc,
-        F: Fn(M::Request, Arc<Incoming>) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<M::Response, Status>> + Send + 'static,
     {
-        self.on_encoded::<M, _, _>(move |request, incoming| {
-            let answer = handler(request, incoming);
+        self.on_encoded::<M, _>(move |state, request, incoming| {
+            let answer = handler(state, request, incoming);
             async move { Ok(encode_reply(&answer.await?, None)) }
         })
     }
 
-    /// Like `on`, for a handler that encodes its reply with `envelope::encode_reply`, so that it can add `ReplyFields`.
+    /// Adds a handler that encodes its reply with `envelope::encode_reply`, so that it can add
+    /// `ReplyFields`.
     ///
     /// # Panics
     /// When the method has a handler already: a bug in start-up.
     #[must_use]
-    pub fn on_encoded<M, F, Fut>(mut self, handler: F) -> Self
+    pub fn on_encoded<M, Fut>(
+        self,
+        handler: impl Fn(S, M::Request, Arc<Incoming>) -> Fut + Send + Sync + 'static,
+    ) -> Self
     where
         M: Rpc,
-        F: Fn(M::Request, Arc<Incoming>) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<Vec<u8>, Status>> + Send + 'static,
     {
+        let state = self.state.clone();
         let run = move |incoming: Arc<Incoming>| {
-            // Long polls would keep the payload in memory.
-            if M::SERVICE == Service::Mgmtd && incoming.source_length(BulkIndex(0)).is_some() {
-                let refusal = Status::new(
-                    StatusCode::InvalidArgument,
-                    "requests to managers have no payload",
-                );
-                return std::future::ready(Err(refusal)).boxed();
-            }
-            let answer = incoming
-                .decode::<M>()
-                .map(|request| handler(request, incoming.clone()));
-            async move { answer?.await }.boxed()
+            let request = incoming.decode::<M>()?;
+            Ok(handler(state.clone(), request, incoming).boxed())
         };
         let route = Route {
             name: M::NAME,
             callers: M::CALLERS,
             run: Box::new(run),
         };
-        let old = self.routes.insert((M::SERVICE, M::METHOD), route);
-        assert!(old.is_none(), "{} has two handlers", M::NAME);
-        self
+        self.with_route(M::SERVICE, M::METHOD, route)
     }
 
-    /// Adds all methods of another router.
+    /// Adds all methods of another router. Their handlers keep the state of that router.
     ///
     /// # Panics
     /// When a method has a handler in both: a bug in start-up.
     #[must_use]
-    pub fn merge(mut self, other: Router) -> Self {
-        for (key, route) in other.routes {
-            let name = route.name;
-            let old = self.routes.insert(key, route);
-            assert!(old.is_none(), "{name} has two handlers");
+    pub fn merge<T>(mut self, other: Router<T>) -> Self {
+        for ((service, method), route) in other.routes {
+            self = self.with_route(service, method, route);
         }
         self
     }
+
+    fn with_route(mut self, service: Service, method: u16, route: Route) -> Self {
+        let name = route.name;
+        let old = self.routes.insert((service, method), route);
+        assert!(old.is_none(), "{name} has two handlers");
+        self
+    }
+
+    fn route(&self, service: Service, method: u16) -> Option<&Route> {
+        let key = (service, method);
+        self.routes.get(&key).or_else(|| PROBE.routes.get(&key))
+    }
+
+    fn start(&self, request: Incoming) -> Result<Answer, Status> {
+        let Incoming {
+            service, method, ..
+        } = request;
+        let Some(route) = self.route(service, method) else {
+            let message = format!("method {method} of service {service:?} is not served here");
+            return Err(Status::new(StatusCode::Unsupported, message));
+        };
+        // Long polls would keep the payload in memory.
+        if service == Service::Mgmtd && request.source_length(BulkIndex(0)).is_some() {
+            let message = "requests to managers have no payload";
+            return Err(Status::new(StatusCode::InvalidArgument, message));
+        }
+        (route.run)(Arc::new(request))
+    }
 }
 
-impl Handler for Router {
+impl<S: Clone + Send + Sync + 'static> Handler for Router<S> {
     /// Not `async`, so that it needs no box of its own.
     fn handle<'a: 'b, 'b>(&'a self, request: Incoming) -> BoxFuture<'b, Result<Vec<u8>, Status>> {
-        match self.route(request.service, request.method) {
-            Some(route) => (route.run)(Arc::new(request)),
-            None => std::future::ready(Err(Status::new(
-                StatusCode::Unsupported,
-                format!(
-                    "method {} of service {:?} is not served here",
-                    request.method, request.service
-                ),
-            )))
-            .boxed(),
-        }
+        self.start(request)
+            .unwrap_or_else(|refusal| std::future::ready(Err(refusal)).boxed())
     }
 
     fn method_name(&self, service: Service, method: u16) -> Option<&'static str> {

@@ -89,7 +89,7 @@ impl Fixture {
         let (env, buffers) = (self.env.clone(), endpoint.buffers().clone());
         let produced = self.produced.clone();
         let router = Router::new()
-            .on::<Length, _, _>(move |pause, incoming| {
+            .on::<Length, _>(move |(), pause, incoming| {
                 let env = env.clone();
                 async move {
                     let length = match incoming.source_length(BulkIndex(0)) {
@@ -100,7 +100,7 @@ impl Fixture {
                     Ok(length as u64)
                 }
             })
-            .on::<Produce, _, _>(move |(), incoming| {
+            .on::<Produce, _>(move |(), (), incoming| {
                 let (buffers, produced) = (buffers.clone(), produced.clone());
                 async move {
                     let length = incoming.destination_length(BulkIndex(0)).unwrap_or(0);
@@ -404,7 +404,7 @@ async fn a_server_refuses_clients_of_another_cluster() {
     let fixture = Fixture::new(NetConfig::default());
     let serving = fixture.endpoint();
     serving.join_cluster(ClusterId(1));
-    let router = Router::new().on::<Length, _, _>(|_, _| std::future::ready(Ok(0)));
+    let router = Router::new().on::<Length, _>(|(), _, _| std::future::ready(Ok(0)));
     let served = serving.serve("127.0.0.1:0", Arc::new(router), fixture.shutdown.signal());
     let address = served.await.unwrap().address();
     for (cluster, is_served) in [(None, true), (Some(1), true), (Some(2), false)] {
@@ -426,7 +426,7 @@ async fn a_server_refuses_clients_of_another_cluster() {
 async fn a_server_that_learns_its_cluster_closes_connections_of_others() {
     let fixture = Fixture::new(NetConfig::default());
     let (serving, client) = (fixture.endpoint(), fixture.endpoint());
-    let router = Router::new().on::<Length, _, _>(|_, _| std::future::ready(Ok(0)));
+    let router = Router::new().on::<Length, _>(|(), _, _| std::future::ready(Ok(0)));
     let served = serving.serve("127.0.0.1:0", Arc::new(router), fixture.shutdown.signal());
     let address = served.await.unwrap().address();
     client.join_cluster(ClusterId(2));

@@ -184,7 +184,7 @@ async fn calls_fail_while_the_link_is_down_and_then_use_rdma_again() {
         };
         Endpoint::new(&env, transports, buffers, config)
     };
-    let router = Router::new().on::<Length, _, _>(async |(), incoming| {
+    let router = Router::new().on::<Length, _>(async |(), (), incoming| {
         Ok(incoming.pull(BulkIndex(0)).await?.len() as u64)
     });
     let (server, client) = (endpoint(), endpoint());

@@ -295,7 +295,7 @@ async fn buffers_of_a_broken_connection_are_never_used_again() {
     let arrived = Arc::new(Notify::new());
     let arrival = arrived.clone();
     // The request never ends, so the server has its buffers when it is killed.
-    let router = Router::new().on::<Hold, _, _>(move |(), _| {
+    let router = Router::new().on::<Hold, _>(move |(), (), _| {
         arrival.notify_one();
         std::future::pending()
     });
@@ -349,7 +349,7 @@ async fn a_disk_that_does_not_finish_ends_the_connection() {
     let fixture = Fixture::new(NetConfig::default());
     let held = Arc::new(Mutex::new(None));
     let holder = held.clone();
-    let router = Router::new().on::<Hold, _, _>(move |(), incoming| {
+    let router = Router::new().on::<Hold, _>(move |(), (), incoming| {
         let holder = holder.clone();
         async move {
             *holder.lock() = incoming.lend(BulkIndex(0), 0, 4096)?;
