@@ -26,10 +26,10 @@ use std::{
 use client::{Origin, Since};
 use common::{
     env::Env,
-    trace::{self, Subject},
+    trace::{self, Subject, Work},
 };
 use discovery::OPERATION_LIMIT;
-use files::{FileSystem, HandleId, Needs, Tenant, WriteOptions};
+use files::{BegunOperation, FileSystem, HandleId, Needs, Tenant, WriteOptions};
 use fuse_session::{Entry, Header, Limits, Message, Offer, Reply};
 use tokio::runtime::Handle;
 use types::{
@@ -121,6 +121,24 @@ async fn measured(env: Env, operation: &'static str, work: impl Future<Output = 
     let started = env.now();
     work.await;
     metrics::request(operation, env.now().saturating_duration_since(started));
+}
+
+/// What surrounds the work of each operation: its metrics, trace, time limit and origin.
+struct Watched {
+    env: Env,
+    request: trace::Request,
+    begun: BegunOperation,
+    origin: Option<Arc<Origin>>,
+}
+
+impl Watched {
+    /// The work is borrowed from its task, so this is compiled once and still allocates nothing.
+    async fn run(self, work: Work<'_, ()>) {
+        let operation = self.request.operation;
+        let limited = pin!(FileSystem::on_behalf_of(self.origin, self.begun.run(work)));
+        let traced = pin!(trace::watch(&self.env, self.request, limited));
+        measured(self.env.clone(), operation, traced).await;
+    }
 }
 
 /// Turns each request of the kernel into an operation of `Core`, and sends its reply.
@@ -262,9 +280,8 @@ impl Adapter {
         W: FnOnce(Arc<Core>) -> F,
         F: Future<Output = ()> + Send + 'static,
     {
-        let limited = self.core.files.operation(work(self.core.clone()));
-        let limited = limited.map(|limited| FileSystem::on_behalf_of(origin, limited));
-        self.start_limited(operation, limited);
+        let work = work(self.core.clone());
+        self.start_limited(operation, self.core.files.begin_operation(), origin, work);
     }
 
     /// Writes what programs have changed in mapped pages.
@@ -281,23 +298,28 @@ impl Adapter {
                 Err(status) => reply.error(errno::of("write", &status)),
             }
         };
-        self.start_limited("write", self.core.files.write_back_operation(work));
+        self.start_limited("write", self.core.files.begin_write_back(), None, work);
     }
 
     /// Starts the task of an operation.
     fn start_limited(
         &self,
         operation: &'static str,
-        limited: Option<impl Future<Output = ()> + Send + 'static>,
+        begun: Option<BegunOperation>,
+        origin: Option<Arc<Origin>>,
+        work: impl Future<Output = ()> + Send + 'static,
     ) {
-        let core = &self.core;
-        // At the end of the mount there is no operation, and the reply in it has answered the kernel with an error.
-        if let Some(limited) = limited {
-            let env = core.env().clone();
-            let request = trace::Request::new(&env, operation);
-            let watcher = env.clone();
-            let watched = async move { trace::watch(&watcher, request, pin!(limited)).await };
-            let task = measured(env.clone(), operation, watched);
+        // At the end of the mount there is no operation. Dropping the reply in `work` answers the
+        // kernel with an error.
+        if let Some(begun) = begun {
+            let env = self.core.env();
+            let watched = Watched {
+                env: env.clone(),
+                request: trace::Request::new(env, operation),
+                begun,
+                origin,
+            };
+            let task = async move { watched.run(pin!(work)).await };
             let _context = self.runtime.enter();
             match operation {
                 // Its first part computes checksums, and this thread should soon read the next request.

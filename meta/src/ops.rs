@@ -50,7 +50,7 @@ use crate::{
     error::MetaError,
     leases::{OpenElsewhere, Opened},
     limiters::GrowthPermit,
-    rules::{chain_picker::ChainPicker, permission::Ownership},
+    rules::{chain_picker::ChainPicker, grant::Uses, permission::Ownership},
     store::{
         self,
         filesets::tasks::Task,
@@ -156,26 +156,53 @@ pub async fn attempt<M: Operation>(
     ctx: &Context<'_>,
     request: &M::Request,
 ) -> Result<M::Response, MetaError> {
+    let keys = || first_keys::<M>(ctx.caller, request);
+    let uses = || M::uses(request);
+    let stored = prepare(txn, ctx, recorded_as::<M>(request), &keys, &uses).await?;
+    // The first condition lets the compiler leave out the decoders of most responses.
+    if M::is_recorded(request)
+        && let Some(stored) = stored
+    {
+        return store::idempotency::decode_response(ctx.caller, &stored);
+    }
+    let response = M::run(txn, ctx, request).await?;
+    if M::is_recorded(request) {
+        store::idempotency::record::<M>(txn, ctx.caller, ctx.now_ns, &response);
+    }
+    Ok(response)
+}
+
+/// The number of the method, if the result of this request is stored.
+pub(crate) fn recorded_as<M: Operation>(request: &M::Request) -> Option<u16> {
+    M::is_recorded(request).then_some(M::METHOD)
+}
+
+/// Does what precedes every operation. Returns the encoded response if the request has taken effect
+/// before. Otherwise checks that the grant of the client allows the request.
+async fn prepare(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    recorded_as: Option<u16>,
+    first_keys: &(dyn Fn() -> Vec<Vec<u8>> + Sync),
+    uses: &(dyn Fn() -> Option<Uses> + Sync),
+) -> Result<Option<Vec<u8>>, MetaError> {
     if txn.is_remote() {
-        let keys = first_keys::<M>(ctx.caller, request);
+        let keys = first_keys();
         if keys.len() > 1 {
             txn.prefetch(keys.into()).await?;
         }
     }
-    let is_recorded = M::is_recorded(request);
-    if is_recorded && let Some(response) = store::idempotency::replay::<M>(txn, ctx.caller).await? {
+    if let Some(method) = recorded_as
+        && let Some(response) = store::idempotency::replay(txn, ctx.caller, method).await?
+    {
         ctx.replayed.store(true, Ordering::Relaxed);
-        return Ok(response);
+        return Ok(Some(response));
     }
     if let Some(grant) = &ctx.caller.grant {
-        let may_list = uses::check(txn, grant, ctx.identity(), M::uses(request)).await?;
+        let may_list = uses::check(txn, grant, ctx.identity(), uses()).await?;
         ctx.hides_names.store(!may_list, Ordering::Relaxed);
     }
-    let response = M::run(txn, ctx, request).await?;
-    if is_recorded {
-        store::idempotency::record::<M>(txn, ctx.caller, ctx.now_ns, &response);
-    }
-    Ok(response)
+    Ok(None)
 }
 
 /// The input of an operation besides its request. It is the same in every attempt of one request.

@@ -3,6 +3,7 @@
 
 mod admissions;
 mod attempts;
+mod call;
 mod capabilities;
 mod changes;
 pub mod duty;

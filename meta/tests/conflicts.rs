@@ -503,7 +503,8 @@ async fn a_stored_result_adds_its_own_key() {
         fields: RequestFields::default(),
     };
     let mut txn = world.kv.begin();
-    let replayed = meta::store::idempotency::replay::<SetXattr>(&mut *txn, &caller).await;
+    let method = <SetXattr as types::rpc::Rpc>::METHOD;
+    let replayed = idempotency::replay(&mut *txn, &caller, method).await;
     assert_eq!(replayed, Ok(None));
     meta::store::idempotency::record::<SetXattr>(&mut *txn, &caller, NOW_NS, &());
     let answer = idempotency::key(caller.client, caller.request.channel());

@@ -245,7 +245,19 @@ impl Manager {
         &self,
         work: impl FnOnce(&mut Memory, &Arc<Cluster>, Instant) -> T,
     ) -> Result<T, Status> {
-        let mut memory = self.memory.lock();
+        let mut locked = self.memory.lock();
+        let (memory, now) = self.memory_of_term(&mut locked)?;
+        // Read while the memory is locked: a node that was declared failed gets a lease again only after
+        // `LeaseTable::decided`, and then its fence is in this state.
+        let cluster = self.member.cluster();
+        Ok(work(memory, &cluster, now))
+    }
+
+    /// Checks that this manager leads. Returns the memory of its term, and the time of the check.
+    fn memory_of_term<'a>(
+        &self,
+        memory: &'a mut Option<Memory>,
+    ) -> Result<(&'a mut Memory, Instant), Status> {
         let now = self.env.now();
         let Some(term) = self.leadership.at(now) else {
             if let Some(memory) = memory.as_mut().filter(|_| self.member.believes_to_lead()) {
@@ -273,10 +285,7 @@ impl Manager {
             view: Arc::default(),
             watched_until: None,
         }));
-        // Read while the memory is locked: a node that was declared failed gets a lease again only after
-        // `LeaseTable::decided`, and then its fence is in this state.
-        let cluster = self.member.cluster();
-        Ok(work(memory, &cluster, now))
+        Ok((memory, now))
     }
 
     /// Puts a command into the log.

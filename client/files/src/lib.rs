@@ -80,6 +80,7 @@ pub use self::{
     cache::{Cache, NameCache, Scope, Tenant, inode::ContentStamp},
     errno::errno,
     locks::{OnConflict, WHOLE_FILE},
+    operation::BegunOperation,
     ops::{
         allocate::Allocation,
         create::{CreateOptions, Created, NewMode},
@@ -335,29 +336,25 @@ impl FileSystem {
         &self,
         work: F,
     ) -> Option<impl Future<Output = F::Output> + use<F>> {
-        self.operation_within(OPERATION_LIMIT, work)
+        Some(self.begin_operation()?.run(work))
     }
 
-    /// Does the same as [`operation`](Self::operation) for data that a page cache writes back, with a time limit of an
-    /// hour. The program has written this data long ago and cannot write it again.
-    pub fn write_back_operation<F: Future>(
-        &self,
-        work: F,
-    ) -> Option<impl Future<Output = F::Output> + use<F>> {
-        self.operation_within(SEND_LIMIT, work)
+    /// Begins an [`operation`](Self::operation) whose work is passed later. Returns `None` after
+    /// `disconnect` was called.
+    pub fn begin_operation(&self) -> Option<BegunOperation> {
+        self.begin_within(OPERATION_LIMIT)
     }
 
-    fn operation_within<F: Future>(
-        &self,
-        limit: Duration,
-        work: F,
-    ) -> Option<impl Future<Output = F::Output> + use<F>> {
-        let under_way = self.ctx.user_limits.begin()?;
-        let limited = operation::run(self.env().now() + limit, work);
-        Some(async move {
-            let output = limited.await;
-            drop(under_way);
-            output
+    /// Begins an operation for data that a page cache writes back, with a time limit of an hour.
+    /// The program has written this data long ago and cannot write it again.
+    pub fn begin_write_back(&self) -> Option<BegunOperation> {
+        self.begin_within(SEND_LIMIT)
+    }
+
+    fn begin_within(&self, limit: Duration) -> Option<BegunOperation> {
+        Some(BegunOperation {
+            under_way: self.ctx.user_limits.begin()?,
+            deadline: self.env().now() + limit,
         })
     }
 

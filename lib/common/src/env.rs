@@ -17,6 +17,7 @@ mod mistake;
 mod polling;
 
 use std::{
+    any::Any,
     fmt,
     future::{Future, poll_fn},
     io,
@@ -74,6 +75,9 @@ impl Aborter {
 
 /// A future of any type with this result.
 type Boxed<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+
+/// A result of any type.
+type AnyResult = Box<dyn Any + Send>;
 
 impl<T> Task<T> {
     /// The name that was given to `Env::spawn`.
@@ -429,6 +433,28 @@ impl Env {
     /// # Panics
     /// When `work` panics.
     pub async fn blocking<T, F>(&self, work: F) -> T
+    where
+        F: FnOnce() -> T + Send + 'static,
+        T: Send + 'static,
+    {
+        let result = self.run_blocking(Box::new(|| Box::new(work()))).await;
+        *result.downcast().expect("this is the result of `work`")
+    }
+
+    /// For tokio all this work has one type, so the code of its tasks is compiled once.
+    fn run_blocking(
+        &self,
+        work: Box<dyn FnOnce() -> AnyResult + Send>,
+    ) -> Pin<Box<dyn Future<Output = AnyResult> + Send + '_>> {
+        Box::pin(self.blocking_unboxed(work))
+    }
+
+    /// Works like `blocking` without its allocations, but the code of tokio's tasks is compiled
+    /// again for each caller. It is meant for the reads and writes of a disk.
+    ///
+    /// # Panics
+    /// When `work` panics.
+    pub async fn blocking_unboxed<T, F>(&self, work: F) -> T
     where
         F: FnOnce() -> T + Send + 'static,
         T: Send + 'static,

@@ -8,12 +8,16 @@ use common::{env::Instant, sync::Mutex, trace};
 use futures::future::BoxFuture;
 use kv::{ReadMode, Transaction, transact};
 use types::{
-    id::{ClientId, InodeId, SessionId},
+    id::{ClientId, InodeId},
     rpc::Caller,
     status::{Retry, Status, StatusCode},
 };
 
-use super::{Namespace, Ran, leasing::NewWriteLease};
+use super::{
+    Namespace, Ran,
+    call::{Call, Typed},
+    leasing::NewWriteLease,
+};
 use crate::{
     error::MetaError,
     leases::{Asking, Author, LeasedKv, Reading},
@@ -42,39 +46,6 @@ pub(super) fn keep_result<'a, T: Send>(
     })
 }
 
-struct Typed<'a, M: Operation> {
-    request: &'a M::Request,
-    response: Mutex<Option<M::Response>>,
-}
-
-impl<M: Operation> Attempt for Typed<'_, M> {
-    fn run<'a>(
-        &'a self,
-        txn: &'a mut dyn Transaction,
-        ctx: &'a Context<'_>,
-    ) -> BoxFuture<'a, Result<(), MetaError>> {
-        keep_result(ops::attempt::<M>(txn, ctx, self.request), &self.response)
-    }
-}
-
-/// What the loop has to know of a request.
-struct Plan {
-    fresh: InodeId,
-    /// Its `reading` is that of a client with leases.
-    author: Author,
-    session: Option<SessionId>,
-    /// `None` if the client gets no leases.
-    asking: Option<Asking>,
-}
-
-struct Committed<'a> {
-    is_new: bool,
-    is_alone: bool,
-    /// Other clients have written files whose attributes a listing contains.
-    has_old_attributes: bool,
-    leased: NewWriteLease<'a>,
-}
-
 impl Namespace {
     pub(super) async fn run_once<M: Operation>(
         &self,
@@ -82,56 +53,12 @@ impl Namespace {
         deadline: Instant,
         request: &M::Request,
     ) -> Result<Ran<M::Response>, MetaError> {
-        self.run_asking::<M>(caller, deadline, request, &mut None)
-            .await
-    }
-
-    /// Runs an operation for a client that may get leases. `asking` is renewed if the request has
-    /// to wait before it reads.
-    pub(super) async fn run_asking<M: Operation>(
-        &self,
-        caller: &Caller,
-        deadline: Instant,
-        request: &M::Request,
-        asking: &mut Option<Asking>,
-    ) -> Result<Ran<M::Response>, MetaError> {
-        let fresh = match M::MAKES_INODE {
-            true => self.fresh_inode(asking, deadline).await?,
-            false => InodeId(0),
-        };
-        let plan = Plan {
-            fresh,
-            asking: *asking,
-            author: Author {
-                expected: M::hold(request).and_then(|hold| hold.expected),
-                reading: M::READING,
-                is_read: M::is_read(request),
-                fresh: asking.map_or(InodeId(0), |_| fresh),
-                ..Author::new(
-                    if M::TELLS_CALLER {
-                        ClientId(0)
-                    } else {
-                        caller.client
-                    },
-                    deadline,
-                )
-            },
-            session: M::session(request),
-        };
-        let response = Mutex::new(None);
-        let typed = Typed::<M> { request, response };
-        let committed = self.commit(caller, deadline, plan, &typed).await?;
-        let response = typed.response.lock().take();
-        let mut response = response.expect("only a run with a response is committed");
-        if committed.has_old_attributes {
-            M::drop_attributes(&mut response);
-        }
-        committed.leased.keep_if(M::written(request, &response));
-        let (is_new, is_alone) = (committed.is_new, committed.is_alone);
+        let mut call = Typed::<M>::new(request);
+        let ran = self.commit(caller, deadline, &mut call, &mut None).await?;
         Ok(Ran {
-            response,
-            is_new,
-            is_alone,
+            response: call.into_response(),
+            is_new: ran.is_new,
+            is_alone: ran.is_alone,
         })
     }
 
@@ -144,12 +71,24 @@ impl Namespace {
         request: &M::Request,
         error: MetaError,
     ) -> MetaError {
-        match M::is_recorded(request) && caller.fields.is_repeated {
-            true => {
-                self.record_failure(caller, deadline, M::METHOD, error.into())
+        self.make_final_as(caller, deadline, ops::recorded_as::<M>(request), error)
+            .await
+    }
+
+    /// The part of `make_final` that does not depend on the type of the operation.
+    pub(super) async fn make_final_as(
+        &self,
+        caller: &Caller,
+        deadline: Instant,
+        recorded_as: Option<u16>,
+        error: MetaError,
+    ) -> MetaError {
+        match recorded_as {
+            Some(method) if caller.fields.is_repeated => {
+                self.record_failure(caller, deadline, method, error.into())
                     .await
             }
-            false => error,
+            _ => error,
         }
     }
 
@@ -232,23 +171,44 @@ impl Namespace {
         }
     }
 
-    async fn commit(
+    /// Runs an operation and commits it. The response is in `call` then.
+    ///
+    /// `asking` is `None` if the client gets no leases. It is renewed if the request has to wait
+    /// before it reads.
+    pub(super) async fn commit(
         &self,
         caller: &Caller,
         deadline: Instant,
-        plan: Plan,
-        attempt: &dyn Attempt,
-    ) -> Result<Committed<'_>, MetaError> {
+        call: &mut dyn Call,
+        asking: &mut Option<Asking>,
+    ) -> Result<Ran<()>, MetaError> {
+        let plan = call.plan();
+        let fresh = if plan.makes_inode {
+            self.fresh_inode(asking, deadline).await?
+        } else {
+            InodeId(0)
+        };
         self.served.fetch_add(1, Ordering::Relaxed);
-        let fresh = plan.fresh;
-        let (mut ctx, mut author) = (self.context(caller, fresh), plan.author);
+        let mut ctx = self.context(caller, fresh);
+        let client = if plan.tells_caller {
+            ClientId(0)
+        } else {
+            caller.client
+        };
+        let mut author = Author {
+            expected: plan.hold.and_then(|hold| hold.expected),
+            reading: plan.reading,
+            is_read: plan.is_read,
+            fresh: asking.map_or(InodeId(0), |_| fresh),
+            ..Author::new(client, deadline)
+        };
         if author.reading == Reading::Names && !self.leases.has_term(caller.client) {
             // A library client lists a directory for the attributes.
             author.reading = Reading::Attributes;
         }
         let kv = self.kv.on_behalf_of(Some(author), &ctx.open_elsewhere);
-        let leased = NewWriteLease::new(self, plan.asking, fresh, plan.session);
-        let result = self.until_satisfied(&kv, &mut ctx, deadline, attempt).await;
+        let leased = NewWriteLease::new(self, *asking, fresh, plan.session);
+        let result = self.until_satisfied(&kv, &mut ctx, deadline, call).await;
         ctx.admissions.clear();
         self.end_closed(&ctx.open_elsewhere, deadline).await;
         let hides_names = ctx.hides_names.load(Ordering::Relaxed);
@@ -265,11 +225,15 @@ impl Namespace {
             MetaError::NotFound { parent } if hides_names => MetaError::NotFoundUnlisted { parent },
             error => error,
         })?;
-        Ok(Committed {
+        if author.reading == Reading::Names && kv.has_old() {
+            // Other clients have written files whose attributes the listing contains.
+            call.drop_attributes();
+        }
+        leased.keep_if(call.written());
+        Ok(Ran {
+            response: (),
             is_new: is_new && !hides_names,
             is_alone: kv.is_alone(),
-            has_old_attributes: author.reading == Reading::Names && kv.has_old(),
-            leased,
         })
     }
 }

@@ -19,7 +19,11 @@ use types::{
     user::Identity,
 };
 
-use super::{Namespace, Ran, capabilities};
+use super::{
+    Namespace, Ran,
+    call::{Call, Plan},
+    capabilities,
+};
 use crate::{
     error::MetaError,
     leases::{Asking, Granted, LeaseServer, Opened},
@@ -43,14 +47,11 @@ impl Cacheable<'_> {
         granted.unwrap_or_default()
     }
 
-    fn grant_response<M: Operation>(
-        &self,
-        request: &M::Request,
-        ran: &Ran<M::Response>,
-    ) -> Granted {
-        match ran.is_new {
-            true => self.grant(|| M::seen(request, &ran.response)),
-            false => Granted::default(),
+    fn grant_response<T>(&self, ran: &Ran<T>, seen: impl FnOnce() -> Vec<Fact>) -> Granted {
+        if ran.is_new {
+            self.grant(seen)
+        } else {
+            Granted::default()
         }
     }
 
@@ -59,7 +60,7 @@ impl Cacheable<'_> {
         request: &M::Request,
         ran: &Ran<M::Response>,
     ) -> Vec<u8> {
-        let granted = self.grant_response::<M>(request, ran);
+        let granted = self.grant_response(ran, || M::seen(request, &ran.response));
         encode_reply(&ran.response, Some(&reply_fields(granted, false)))
     }
 
@@ -140,20 +141,26 @@ impl Drop for NewWriteLease<'_> {
 
 impl Namespace {
     /// Answers a request, and tells the client whether it may keep what the response says (protocol LE3).
-    pub(super) async fn answer<M: Operation>(
+    pub(super) async fn answer(
         &self,
         incoming: &Incoming,
-        request: &M::Request,
+        call: &mut dyn Call,
     ) -> Result<Vec<u8>, Status> {
         let (caller, deadline) = (&incoming.caller, incoming.deadline);
-        let (mut lease, mut may_wait) = (self.lease(incoming), M::is_read(request));
+        let Plan {
+            recorded_as,
+            makes_inode,
+            is_read,
+            ..
+        } = call.plan();
+        let mut lease = self.lease(incoming);
+        let mut may_wait = is_read;
         let (ran, granted) = loop {
-            let ran = self
-                .run_asking::<M>(caller, deadline, request, &mut lease.asking)
-                .await;
+            let ran = self.commit(caller, deadline, call, &mut lease.asking).await;
             let granted = match &ran {
-                Ok(ran) => lease.grant_response::<M>(request, ran),
-                Err(error) => M::missing(request, error)
+                Ok(ran) => lease.grant_response(ran, || call.seen()),
+                Err(error) => call
+                    .missing(error)
                     .map(|it| lease.grant(|| vec![it]))
                     .unwrap_or_default(),
             };
@@ -170,20 +177,22 @@ impl Namespace {
             Ok(ran) => ran,
             Err(error) => {
                 let code = error.code();
-                let status =
-                    Status::from(self.make_final::<M>(caller, deadline, request, error).await);
+                let status = Status::from(
+                    self.make_final_as(caller, deadline, recorded_as, error)
+                        .await,
+                );
                 return Err(match granted.is_cacheable && status.code == code {
                     true => status.with_detail(Detail::Cacheable),
                     false => status,
                 });
             }
         };
-        if M::is_durable(request, &ran.response) {
+        if call.is_durable() {
             self.kv.sync().await.map_err(MetaError::from)?;
         }
-        let has_write_lease = match (M::written(request, &ran.response), lease.asking) {
+        let has_write_lease = match (call.written(), lease.asking) {
             (Some(opened), Some(asking)) if granted.is_cacheable => {
-                self.grant_write_lease(caller, asking, opened, M::MAKES_INODE, ran.is_alone)
+                self.grant_write_lease(caller, asking, opened, makes_inode, ran.is_alone)
                     .await
             }
             _ => false,
@@ -191,11 +200,11 @@ impl Namespace {
         let mut fields = reply_fields(granted, has_write_lease);
         // An older response may show permissions that have been taken away since.
         if let Some(client) = incoming.limited().filter(|_| ran.is_new) {
-            let files = M::files(&ran.response);
-            let has_session = M::written(request, &ran.response).is_some();
+            let has_session = call.written().is_some();
+            let files = call.files();
             capabilities::attach(&mut fields, client, files, has_session, self.env.now());
         }
-        Ok(encode_reply(&ran.response, Some(&fields)))
+        Ok(call.encode_reply(&fields))
     }
 
     /// Gives a client the write lease of a file that it has opened, if no other client may know the file or has it open for writing.

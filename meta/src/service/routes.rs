@@ -21,7 +21,7 @@ use types::{
     status::Status,
 };
 
-use super::{Namespace, capabilities, inspection, leasing, lock_waits, peers};
+use super::{Namespace, call::Typed, capabilities, inspection, leasing, lock_waits, peers};
 use crate::{leases::Opened, ops::Operation};
 
 /// The routes of all requests.
@@ -215,7 +215,8 @@ trait OperationRoutes {
 impl OperationRoutes for Router<Arc<Namespace>> {
     fn operation<M: Operation>(self) -> Self {
         self.on_encoded::<M, _>(|namespace, request, incoming| async move {
-            namespace.answer::<M>(&incoming, &request).await
+            let mut call = Typed::<M>::new(&request);
+            namespace.answer(&incoming, &mut call).await
         })
     }
 }

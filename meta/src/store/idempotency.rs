@@ -5,7 +5,7 @@
 //! stored only if another attempt of the request may still be under way.
 
 use kv::{KeyRange, RangeOptions, ReadMode, Transaction};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use types::{
     codec::{self, DecodeError, Versioned},
     id::{ChannelId, ClientId, RequestId},
@@ -45,11 +45,12 @@ pub fn key_of(caller: &Caller) -> [u8; 22] {
     key(caller.client, caller.request.channel())
 }
 
-/// The stored result of `caller`'s request, if it ran before. Concurrent runs of one request conflict.
-pub async fn replay<M: Rpc>(
+/// The encoded response to `caller`'s request, if it ran before. Concurrent runs of one request conflict.
+pub async fn replay(
     txn: &mut dyn Transaction,
     caller: &Caller,
-) -> Result<Option<M::Response>, MetaError> {
+    method: u16,
+) -> Result<Option<Vec<u8>>, MetaError> {
     let key = key_of(caller);
     let Some(value) = txn.get(&key, ReadMode::Serializable).await? else {
         return Ok(None);
@@ -64,23 +65,29 @@ pub async fn replay<M: Rpc>(
             reason: "a later request of the same channel has taken effect",
         });
     }
-    let corrupt = |source| MetaError::Corrupt {
-        key: super::printable(&key),
-        source,
-    };
     if answer.method == FAILED {
-        return Err(MetaError::Remote(
-            codec::decode_body(&answer.response).map_err(corrupt)?,
-        ));
+        return Err(MetaError::Remote(decode_response(
+            caller,
+            &answer.response,
+        )?));
     }
-    if answer.method != M::METHOD {
+    if answer.method != method {
         return Err(MetaError::InvalidArgument {
             reason: "the request id was used for another method",
         });
     }
-    codec::decode_body(&answer.response)
-        .map(Some)
-        .map_err(corrupt)
+    Ok(Some(answer.response))
+}
+
+/// Decodes what `replay` has returned.
+pub(crate) fn decode_response<T: DeserializeOwned>(
+    caller: &Caller,
+    response: &[u8],
+) -> Result<T, MetaError> {
+    codec::decode_body(response).map_err(|source| MetaError::Corrupt {
+        key: super::printable(&key_of(caller)),
+        source,
+    })
 }
 
 /// Stores the result of `caller`'s request.
@@ -194,6 +201,16 @@ mod tests {
         }
     }
 
+    async fn replayed<M: Rpc>(
+        txn: &mut dyn Transaction,
+        caller: &Caller,
+    ) -> Result<Option<M::Response>, MetaError> {
+        let stored = replay(txn, caller, M::METHOD).await?;
+        stored
+            .map(|bytes| decode_response(caller, &bytes))
+            .transpose()
+    }
+
     #[tokio::test]
     async fn a_record_answers_its_own_request_only() {
         let kv = MemKv::new();
@@ -202,12 +219,12 @@ mod tests {
             inode_count: 3,
             ..StatFsReply::default()
         };
-        assert_eq!(replay::<StatFs>(&mut *txn, &caller(1)).await, Ok(None));
+        assert_eq!(replayed::<StatFs>(&mut *txn, &caller(1)).await, Ok(None));
         record::<StatFs>(&mut *txn, &caller(1), 10, &reply);
-        let again = replay::<StatFs>(&mut *txn, &caller(1)).await;
+        let again = replayed::<StatFs>(&mut *txn, &caller(1)).await;
         assert_eq!(again, Ok(Some(reply)));
-        assert_eq!(replay::<StatFs>(&mut *txn, &caller(2)).await, Ok(None));
-        let other = replay::<Rmdir>(&mut *txn, &caller(1)).await;
+        assert_eq!(replayed::<StatFs>(&mut *txn, &caller(2)).await, Ok(None));
+        let other = replayed::<Rmdir>(&mut *txn, &caller(1)).await;
         assert!(matches!(other, Err(MetaError::InvalidArgument { .. })));
     }
 
@@ -216,13 +233,13 @@ mod tests {
         let kv = MemKv::new();
         let mut txn = kv.begin();
         record::<SetXattr>(&mut *txn, &caller(2), 10, &());
-        let late = replay::<SetXattr>(&mut *txn, &caller(1)).await;
+        let late = replayed::<SetXattr>(&mut *txn, &caller(1)).await;
         assert!(matches!(late, Err(MetaError::InvalidArgument { .. })));
         record::<SetXattr>(&mut *txn, &caller(3), 10, &());
-        let late = replay::<SetXattr>(&mut *txn, &caller(2)).await;
+        let late = replayed::<SetXattr>(&mut *txn, &caller(2)).await;
         assert!(matches!(late, Err(MetaError::InvalidArgument { .. })));
         assert_eq!(
-            replay::<SetXattr>(&mut *txn, &caller(3)).await,
+            replayed::<SetXattr>(&mut *txn, &caller(3)).await,
             Ok(Some(()))
         );
     }
@@ -247,9 +264,9 @@ mod tests {
             rest: None,
         };
         assert_eq!(rest, Ok(expected));
-        assert_eq!(replay::<SetXattr>(&mut *txn, &caller(3)).await, Ok(None));
+        assert_eq!(replayed::<SetXattr>(&mut *txn, &caller(3)).await, Ok(None));
         assert_eq!(
-            replay::<SetXattr>(&mut *txn, &caller(2)).await,
+            replayed::<SetXattr>(&mut *txn, &caller(2)).await,
             Ok(Some(()))
         );
     }

@@ -9,7 +9,7 @@ use types::{rpc::Rpc, status::Status};
 const REQUEST_CHARS_MAX: usize = 1000;
 
 /// Describes a request for `record`. `Debug` escapes line breaks, so a caller cannot forge a line.
-pub(crate) fn describe(request: &impl Debug) -> String {
+pub(crate) fn describe(request: &dyn Debug) -> String {
     let text = format!("{request:?}");
     text.chars().take(REQUEST_CHARS_MAX).collect()
 }
@@ -21,16 +21,19 @@ pub(crate) fn record<M: Rpc>(
     request: &str,
     result: Result<M::Response, Status>,
 ) -> Result<M::Response, Status> {
+    log(incoming, M::NAME, request, result.as_ref().err());
+    result
+}
+
+fn log(incoming: &Incoming, method: &str, request: &str, failure: Option<&Status>) {
     let client = incoming.identified.as_deref();
-    let failure = result.as_ref().err();
     tracing::info!(
         by = client.map(|client| client.principal.name.as_str()),
         key = client.map(|client| tracing::field::display(client.key)),
         peer = %incoming.peer,
-        method = M::NAME,
+        method,
         request = %request,
         failure = failure.map(|status| tracing::field::debug(status.code)),
         "a change was requested"
     );
-    result
 }

@@ -187,7 +187,7 @@ impl FileSystem {
     }
 
     /// Notes that something is lost that a program has changed through a mapping: the next `sync` and `flush` return the
-    /// error. Write such changes within [`write_back_operation`](Self::write_back_operation).
+    /// error. Write such changes in an operation of [`begin_write_back`](Self::begin_write_back).
     pub fn lose_pages(&self, handle: HandleId, offset: u64, status: &Status) {
         if let Ok(open) = self.ctx.handles.file(handle) {
             let file = self.ctx.describe(open.file.inode);

@@ -164,7 +164,9 @@ async fn what_a_page_cache_writes_back_has_more_time() {
     }
     let data = || files.buffers().copy_from(&megabyte);
     let write = files.operation(files.write_behind(handle, at, data(), false));
-    let pages = files.write_back_operation(files.write_behind(handle, at, data(), false));
+    let pages = files
+        .begin_write_back()
+        .map(|begun| begun.run(files.write_behind(handle, at, data(), false)));
     let back = async {
         files.env().sleep(95 * SECOND).await;
         disk.lock().faults.clear();

@@ -41,7 +41,7 @@ impl DirectDevice {
         let permit = permit.map_err(|_| closed())?;
         let files = self.files.clone();
         self.env
-            .blocking(move || {
+            .blocking_unboxed(move || {
                 let result = work(&*files.get(id)?);
                 drop(permit);
                 result
