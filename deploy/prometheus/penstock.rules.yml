@@ -59,6 +59,14 @@ groups:
         annotations:
           summary: A storage node keeps failing and returning.
           remedy: Run `penstock status`.
+      - alert: PenstockRequestPanicked
+        expr: max without (instance) (penstock_cluster_check{check="request-panicked"}) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: A request has failed because of a bug in a server.
+          remedy: Run `penstock status`.
       - alert: PenstockRestartNeeded
         expr: max without (instance) (penstock_cluster_check{check="restart-needed"}) > 0
         for: 1h

@@ -19,7 +19,7 @@ pub fn now() -> Instant {
 /// that is never sent.
 pub fn pause(duration: Duration) {
     let unused = Mutex::new(());
-    let timed_out = Condvar::new().wait_for(&mut unused.lock(), duration);
+    let timed_out = Condvar::default().wait_while_for(&mut unused.lock(), |()| true, duration);
     assert!(timed_out.timed_out(), "this is never signalled");
 }
 

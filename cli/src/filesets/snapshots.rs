@@ -186,7 +186,7 @@ async fn restore(env: &Env, path: &Path, snapshot: &OsStr, is_json: bool) -> any
     let (filesets, names) = (connect(env), Mutex::new(0));
     let restoring = filesets.restore(path, snapshot.as_bytes(), |done| *names.lock() = done);
     let restored = with_progress(env, restoring, || {
-        format!("{} names restored", names.lock())
+        format!("{} names restored", *names.lock())
     })
     .await;
     let (top, before) = restored.map_err(failed("restore", path))?;

@@ -26,7 +26,7 @@ pub(crate) async fn run(env: &Env, TrashArgs { json, verb }: &TrashArgs) -> anyh
         TrashVerb::Empty { directory } => {
             let (filesets, directory, names) =
                 (connect(env), resolve(directory)?, Mutex::new(0_u64));
-            let line = || format!("deleted {} names for good", names.lock());
+            let line = || format!("deleted {} names for good", *names.lock());
             let emptying = filesets.empty_trash(&directory, |_, _| *names.lock() += 1);
             with_progress(env, emptying, line)
                 .await
@@ -89,7 +89,7 @@ async fn restore(
     let (filesets, so_far) = (connect(env), Mutex::new(0));
     let restoring = filesets.restore_trash(path, since_ns, |done| *so_far.lock() = done.restored);
     let done = with_progress(env, restoring, || {
-        format!("{} names restored", so_far.lock())
+        format!("{} names restored", *so_far.lock())
     })
     .await
     .map_err(failed("restore", path))?;

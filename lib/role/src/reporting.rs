@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use common::{config, env::Env, logging};
+use common::{config, env::Env, logging, panics};
 use types::{
     node::NodeKind,
     release::{self, RELEASE},
@@ -28,6 +28,7 @@ pub(crate) async fn run<R: Role>(reports: Reports, env: Env, mut settings: Setti
         let (due, reported) = (env.now() + REPORT_INTERVAL, settings.states.clone());
         let mut details = ServerDetails {
             awaiting_restart: settings.awaiting_restart(),
+            panic_count: panics::failed_requests(),
             ..reports.details.clone()
         };
         let report = ServerReport {

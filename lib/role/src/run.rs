@@ -4,6 +4,7 @@ use std::{error::Error, io, pin::pin, time::Duration};
 
 use common::{
     env::Env,
+    panics,
     shutdown::{self, Shutdown, Termination},
 };
 use futures::future::BoxFuture;
@@ -49,6 +50,7 @@ pub(crate) async fn run_with<R: Role>(
     settings: Settings<R>,
     serve: Serve<R>,
 ) -> Result<(), RunError> {
+    panics::end_process_under_locks();
     let shutdown = Shutdown::new();
     let starting = serve(config, env.clone(), shutdown.clone());
     let mut running = starting.await.map_err(|error| RunError::Start {

@@ -104,6 +104,8 @@ kinds! {
     MetaThrottled = "meta-throttled", Warning;
     /// In the last ten minutes, metadata servers have retired one that still ran. They could not reach it, or it was suspended.
     MetaRetired = "meta-retired", Warning;
+    /// A request has failed because of a bug in a server. The warning stays until that server restarts.
+    RequestPanicked = "request-panicked", Warning;
     /// A server has refused a setting.
     SettingRefused = "setting-refused", Warning;
     /// The file of a server has changed, and the server still runs with the old values.

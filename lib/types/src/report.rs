@@ -86,6 +86,8 @@ pub struct ServerDetails {
     pub disks: Vec<DiskDetails>,
     /// The fullest quotas that a metadata server has found, at most `QUOTAS_MAX`.
     pub quotas: Vec<QuotaUse>,
+    /// How many requests have failed with a panic since the server started.
+    pub panic_count: u64,
 }
 
 /// See `ServerDetails::quotas`.

@@ -149,6 +149,7 @@ impl Reports {
             let details = Arc::make_mut(details);
             details.awaiting_restart.clear();
             details.quotas.clear();
+            details.panic_count = 0;
             details
                 .disks
                 .iter_mut()

@@ -7,7 +7,7 @@
 
 use std::{panic::AssertUnwindSafe, pin::pin, task::Poll};
 
-use common::env::yield_to_ready_tasks;
+use common::{env::yield_to_ready_tasks, panics};
 use engine::Engine;
 use futures::{
     FutureExt, StreamExt,
@@ -38,6 +38,7 @@ pub(crate) fn part<'a, T>(
     let result = ended.map(move |ended| match ended {
         Ok(result) => result,
         Err(_) => {
+            panics::note_failed_request(method);
             let why = format!("a part of {method} failed with a bug; see the server's log");
             Err(Status::new(StatusCode::Internal, why))
         }

@@ -2,8 +2,9 @@
 //!
 //! A handler runs to its end, as a task of its own. It is not dropped between two awaits, neither at its deadline nor
 //! when the caller or the connection is gone. A request that arrives after its deadline is not run. A reply that is
-//! late is dropped, because no caller waits for it; a transport may tell the client that its buffers are free. When a handler panics, the caller gets Internal, and the server
-//! keeps running.
+//! late is dropped, because no caller waits for it; a transport may tell the client that its buffers are free.
+//! When a handler panics, the caller gets Internal. The server keeps running, unless the handler
+//! held a lock (`common::panics`).
 
 use std::{fmt, panic::AssertUnwindSafe, pin::pin, sync::Arc};
 
@@ -12,7 +13,7 @@ use bytes::Bytes;
 use common::{
     buf::{ForeignBuf, SharedBuf},
     env::{Env, Instant},
-    trace,
+    panics, trace,
 };
 use futures::FutureExt;
 use types::{
@@ -438,16 +439,16 @@ fn prepare(
     Ok((service, caller, body.slice(body.len() - rest.len()..)))
 }
 
-/// Turns a panic into a status.
+/// Turns a panic into a status. The outcome is unknown, because the request may have taken effect.
 async fn guard<F>(name: &'static str, handler: F) -> Result<Vec<u8>, Status>
 where
     F: Future<Output = Result<Vec<u8>, Status>>,
 {
-    // The owner of shared state checks what a panicking handler left there (see common::sync).
+    // A panic under a lock of shared state does not get here, because it ends the server.
     match AssertUnwindSafe(handler).catch_unwind().await {
         Ok(result) => result,
         Err(_) => {
-            tracing::error!(method = name, "a handler panicked");
+            panics::note_failed_request(name);
             let message = format!("the handler of {name} {HANDLER_PANICKED}; see the server's log");
             Err(Status::new(StatusCode::Internal, message))
         }

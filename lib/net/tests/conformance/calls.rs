@@ -106,8 +106,11 @@ pub(crate) async fn a_panicking_handler_is_an_internal_error(subject: Subject) {
     let fixture = Fixture::new(subject);
     let (server, client) = (fixture.endpoint(), fixture.endpoint());
     let address = fixture.serve(&server).await.address();
+    let failed_before = common::panics::failed_requests();
     let answer = fixture.ask::<Panic>(&client, &address, &()).await;
     assert_eq!(code(&answer), Some(StatusCode::Internal));
+    assert!(answer.is_err_and(|status| status.outcome == types::status::Outcome::Unknown));
+    assert!(common::panics::failed_requests() > failed_before);
     assert_eq!(
         fixture.ask::<Echo>(&client, &address, &vec![1]).await,
         Ok(vec![1])

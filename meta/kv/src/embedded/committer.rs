@@ -19,7 +19,10 @@ use std::{
     time::Duration,
 };
 
-use common::env::{Env, Instant};
+use common::{
+    env::{Env, Instant},
+    panics,
+};
 use smallvec::SmallVec;
 use tokio::sync::{mpsc, oneshot};
 
@@ -72,10 +75,10 @@ pub(super) fn start(
     env.spawn_thread("kv-commit", move || {
         let mut waiting = Vec::new();
         while jobs.blocking_recv_many(&mut waiting, BATCH_MAX) > 0 {
-            shared
-                .committer
-                .lock()
-                .run(&shared, shared.env.now(), waiting.drain(..));
+            panics::contained(|| {
+                let mut committer = shared.committer.lock();
+                committer.run(&shared, shared.env.now(), waiting.drain(..));
+            });
         }
         drop(shared);
         // The store may have been dropped without a caller that waits for this.
@@ -102,7 +105,7 @@ pub(super) fn commit_here(shared: &OpenStore, job: Job) -> Option<Job> {
     }
     let run = || committer.run(shared, now, std::iter::once(job));
     // After a panic the caller gets no answer, as from the thread. The panic hook has logged it.
-    let _panicked = catch_unwind(AssertUnwindSafe(run)).is_err();
+    let _panicked = catch_unwind(AssertUnwindSafe(|| panics::contained(run))).is_err();
     None
 }
 

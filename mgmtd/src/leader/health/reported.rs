@@ -30,6 +30,7 @@ impl Judge<'_> {
         self.stores();
         self.settings();
         self.restarts();
+        self.panics();
         self.threads();
         self.quotas();
         self.filesets();
@@ -237,6 +238,20 @@ impl Judge<'_> {
                 remedy += ". A new disk needs no restart, but `penstock admin disk init DIR` on its machine";
             }
             self.add(Kind::RestartNeeded, format!("node {node}"), text, remedy);
+        }
+    }
+
+    fn panics(&mut self) {
+        let details = self.facts.details.iter();
+        for (node, details) in details.filter(|(_, it)| it.panic_count > 0) {
+            let text = format!(
+                "requests to node {node} have failed because of a bug: {} since its start",
+                details.panic_count
+            );
+            let remedy = format!(
+                "report the lines with `panicked` in its log. Restart it when this says yes: penstock admin node ok-to-stop {node}"
+            );
+            self.add(Kind::RequestPanicked, format!("node {node}"), text, remedy);
         }
     }
 

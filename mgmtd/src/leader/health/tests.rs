@@ -5,7 +5,7 @@ use types::{
     health::Severity,
     job::{Goal, JobChange},
     release::{self, RELEASE},
-    report::{Measurements, ServerReport},
+    report::{Measurements, ServerDetails, ServerReport},
 };
 
 use super::*;
@@ -93,6 +93,19 @@ fn the_nodes_that_served_last_are_named() {
     model.kill(1);
     model.kill(2);
     assert!(text_of(&model, Kind::ChainUnavailable).contains("repair their disks: 2."));
+}
+
+#[test]
+fn a_request_that_panicked_is_a_warning_until_the_server_restarts() {
+    let mut model = Model::new(3, 1, 0).with_chains(2, 3);
+    for (panic_count, expected) in [(2, &["request-panicked"][..]), (0, &[])] {
+        let details = ServerDetails {
+            panic_count,
+            ..ServerDetails::default()
+        };
+        model.facts.details.insert(NodeId(1), details.into());
+        assert_eq!(problems(&model), expected);
+    }
 }
 
 #[test]

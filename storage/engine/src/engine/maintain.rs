@@ -14,6 +14,7 @@ use std::{
 
 use common::{
     env::{Env, Instant, Task},
+    panics,
     sync::Mutex,
 };
 
@@ -49,7 +50,9 @@ impl Maintenance {
         let guard = FailOnPanic(inner.health.clone());
         let engine = Arc::downgrade(inner);
         let work = run(env, engine, guard, wake.clone(), stopping.clone());
-        let task = inner.env.spawn("engine-maintenance", work);
+        let task = inner
+            .env
+            .spawn("engine-maintenance", panics::contained_task(work));
         Self {
             stopping,
             wake,

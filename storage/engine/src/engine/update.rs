@@ -15,7 +15,10 @@ mod shape;
 
 use std::sync::Arc;
 
-use common::trace::{self, Subject};
+use common::{
+    panics,
+    trace::{self, Subject},
+};
 use types::{
     chunk::ChunkMeta,
     stored_namespace::is_log,
@@ -85,7 +88,11 @@ impl Engine {
         work: impl Future<Output = Result<T, EngineError>> + Send + 'static,
     ) -> Result<T, EngineError> {
         let _step = trace::step("disk", Subject::None);
-        let result = self.inner.env.spawn("engine-update", work).join().await;
+        let task = self
+            .inner
+            .env
+            .spawn("engine-update", panics::contained_task(work));
+        let result = task.join().await;
         result.unwrap_or_else(|| {
             let reason = "an update of a chunk panicked".to_owned();
             Err(self.inner.health.fail(reason))
