@@ -1,5 +1,5 @@
 //! The store of the tests: in memory, or the one that `PENSTOCK_KV` names: `embedded` (on disk), or `fdb` (FoundationDB,
-//! or the substitute for its client library in `tests/fdb`). One test runs all others on each of these two.
+//! or the substitute for its client library in `tests/fdb`). For each of these two, a test runs all others on it.
 //!
 //! Most tests run in simulated time, which tokio advances whenever all tasks wait. It must not advance while a store
 //! works on threads of its own. tokio stops the clock while a blocking task runs, so such a task runs beside each call.
@@ -26,24 +26,26 @@ use tempfile::TempDir;
 pub(crate) const VARIABLE: &str = "PENSTOCK_KV";
 
 #[test]
-fn all_other_tests_pass_on_the_other_stores() {
-    for store in ["embedded", "fdb"] {
-        let mut suite = Command::new(std::env::current_exe().unwrap());
-        // The substitute for FoundationDB makes one in 50 commits fail or have an unknown result.
-        suite
-            .args([
-                "--quiet",
-                "--skip",
-                "budgets::",
-                "--skip",
-                "all_other_tests_pass_on_the_other_stores",
-            ])
-            .env(VARIABLE, store)
-            .env("PENSTOCK_FDB_FAULTS", "50");
-        let ended = suite.output().unwrap();
-        let said = String::from_utf8_lossy(&ended.stdout);
-        assert!(ended.status.success(), "{store}: {said}");
-    }
+fn all_other_tests_pass_on_the_embedded_store() {
+    run_all_other_tests("embedded");
+}
+
+#[test]
+fn all_other_tests_pass_on_foundationdb() {
+    run_all_other_tests("fdb");
+}
+
+fn run_all_other_tests(store: &str) {
+    let mut suite = Command::new(std::env::current_exe().unwrap());
+    // The substitute for FoundationDB makes one in 50 commits fail or have an unknown result.
+    suite
+        .args(["--quiet", "--skip", "budgets::"])
+        .args(["--skip", "all_other_tests_pass_on"])
+        .env(VARIABLE, store)
+        .env("PENSTOCK_FDB_FAULTS", "50");
+    let ended = suite.output().unwrap();
+    let said = String::from_utf8_lossy(&ended.stdout);
+    assert!(ended.status.success(), "{store}: {said}");
 }
 
 /// An empty store.

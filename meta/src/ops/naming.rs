@@ -120,7 +120,7 @@ pub(super) fn give_imported_name(
     parent: InodeId,
     name: &str,
 ) {
-    debug_assert!(inode.data_set.is_some());
+    assert!(inode.data_set.is_some());
     store::inode::store(txn, inode);
     store::dentry::store_unsaved(txn, parent, name.as_bytes(), &dentry_of(inode));
     store::directory_times::raise(txn, parent, ctx.now_ns);

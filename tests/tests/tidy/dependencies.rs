@@ -12,7 +12,7 @@ use super::files;
 
 /// For each crate, the crates of this workspace that it may use. All crates may use `types` and `common`, except these
 /// two themselves.
-const ALLOWED: [(&str, &[&str]); 35] = [
+const ALLOWED: [(&str, &[&str]); 36] = [
     ("types", &[]),
     // Memory that is shared with other processes. `ring` uses it too.
     ("mapping", &[]),
@@ -140,6 +140,8 @@ const ALLOWED: [(&str, &[&str]); 35] = [
     ),
     // A substitute for an external library.
     ("fdb", &[]),
+    // It has no code, and only chooses the features of libraries.
+    ("features", &["mover"]),
     // Only tests use it.
     ("test-peers", &["types", "common", "net"]),
     (
@@ -199,7 +201,7 @@ const ALLOWED: [(&str, &[&str]); 35] = [
 
 /// External crates that only one of our crates may use, so that they can be replaced.
 const CONFINED: [(&str, &[&str]); 8] = [
-    ("foundationdb", &["kv-fdb"]),
+    ("foundationdb", &["kv-fdb", "features"]),
     ("openraft", &["mgmtd"]),
     ("fuse-abi", &["fuse-session"]),
     ("io-uring", &["engine"]),

@@ -21,7 +21,7 @@ const UNSAFE_ALLOWED: [&str; 21] = [
     "fuse/session/src/device.rs",
     "cli/src/filesets/ioctl.rs",
     // The interface to C libraries: calls to FoundationDB's library, and a substitute for it.
-    "meta/kv/fdb/src/network.rs",
+    "meta/kv/fdb/src/client/network.rs",
     "tests/fdb/",
     // A test that counts allocations and readings of the clock.
     "meta/tests/budgets.rs",

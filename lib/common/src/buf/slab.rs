@@ -178,7 +178,7 @@ impl Slab {
 
     /// The memory at `offset` from the start of the slab.
     pub(super) fn at(&self, offset: usize) -> NonNull<u8> {
-        debug_assert!(offset <= self.bytes(), "outside of the slab");
+        assert!(offset <= self.bytes(), "outside of the slab");
         // SAFETY: callers stay inside their extent, and thereby inside the allocation.
         unsafe { self.start.add(offset) }
     }

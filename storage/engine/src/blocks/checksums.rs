@@ -58,7 +58,7 @@ fn shift_by(crc: u32, length: u32) -> u32 {
 
 /// The checksum of two adjacent pieces of content: `first`, and `next`, which has `length` bytes and at most one block.
 pub(crate) fn append_block(first: Checksum, next: Checksum, length: u32) -> Checksum {
-    debug_assert!(length <= BLOCK_BYTES);
+    assert!(length <= BLOCK_BYTES);
     Checksum(shift_by(first.0, length) ^ next.0)
 }
 
@@ -75,7 +75,7 @@ pub(crate) fn of_blocks(content: &[u8]) -> impl Iterator<Item = Checksum> {
 
 /// The checksum of `length` bytes of content, computed from the checksums of its blocks.
 pub(crate) fn of_whole(blocks: &[Checksum], length: u32) -> Checksum {
-    debug_assert_eq!(blocks.len(), block_count(length) as usize);
+    assert_eq!(blocks.len(), block_count(length) as usize);
     let mut left = length;
     blocks.iter().fold(Checksum::default(), |whole, &block| {
         let block_length = left.min(BLOCK_BYTES);

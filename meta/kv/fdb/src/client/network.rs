@@ -15,7 +15,7 @@ use foundationdb::{
 };
 use kv::KvError;
 
-use crate::error;
+use super::error;
 
 static NETWORK: Mutex<Network> = Mutex::new(Network::Unused);
 
