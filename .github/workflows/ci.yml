@@ -19,8 +19,11 @@ jobs:
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
+        # The number of commits chooses the shift.
+        with: {fetch-depth: 0}
+      - uses: mamba-org/setup-micromamba@v2
       # The tests need root. Rust is installed in the home directory of the runner.
-      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" scripts/test
+      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/run
 
   book:
     runs-on: ubuntu-latest

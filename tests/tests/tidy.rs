@@ -7,4 +7,5 @@ mod language;
 mod metrics;
 mod modules;
 mod names;
+mod schedule;
 mod sources;

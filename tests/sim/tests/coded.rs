@@ -71,6 +71,7 @@ fn a_replaced_disk_is_rebuilt_without_a_spare_node() {
 }
 
 #[test]
+#[ignore = "the suite `simulation` runs it"]
 fn every_planted_mistake_with_codes_is_found() {
     let trials = [
         coded::missing_shard,

@@ -61,11 +61,13 @@ fn a_sample_of_seeds_with_the_namespace_on_the_chains_breaks_no_rule() {
 }
 
 #[test]
+#[ignore = "the suite `simulation` runs it"]
 fn every_planted_mistake_with_marks_is_found() {
     find(sim::MARK_MISTAKES, Load::Servers, 2000);
 }
 
 #[test]
+#[ignore = "the suite `simulation` runs it"]
 fn every_planted_mistake_with_write_leases_of_other_servers_is_found() {
     // Only about one of 1,000 seeds shows this one, so its race is also run on purpose.
     let rare = Mistake::LendAfterRecall;
@@ -100,6 +102,7 @@ fn two_servers_that_cannot_reach_each_other_are_one_pause() {
 }
 
 #[test]
+#[ignore = "the suite `simulation` runs it"]
 fn every_planted_mistake_on_the_chains_is_found() {
     find(sim::CHAIN_MISTAKES, Load::Chains, 1000);
 }
@@ -130,6 +133,7 @@ fn seed_19981_goes_on_after_an_abandoned_seal() {
 }
 
 #[test]
+#[ignore = "the suite `simulation` runs it"]
 fn every_planted_mistake_with_layers_is_found() {
     let (of_seals, others) = sim::LAYER_MISTAKES.split_at(3);
     assert_eq!(sim::directed::layers::wrong_reads(None), Ok(vec![]));
@@ -151,6 +155,7 @@ fn short_attacks_fail() {
 }
 
 #[test]
+#[ignore = "the suite `simulation` runs it"]
 fn every_planted_mistake_with_attacks_is_found() {
     find(
         [Mistake::SkipCapability, Mistake::SkipConfirmation],
@@ -165,6 +170,7 @@ fn writers_that_pause_replace_no_synced_write() {
 }
 
 #[test]
+#[ignore = "the suite `simulation` runs it"]
 fn every_planted_mistake_with_pauses_is_found() {
     find(sim::PAUSE_MISTAKES, Load::Pauses, 1000);
 }
@@ -184,11 +190,13 @@ fn find(mistakes: impl IntoIterator<Item = Mistake>, load: Load, seeds: u64) {
 }
 
 #[test]
+#[ignore = "the suite `simulation` runs it"]
 fn every_planted_mistake_is_found() {
     find(sim::MISTAKES, Load::Chunks, 1000);
 }
 
 #[test]
+#[ignore = "the suite `simulation` runs it"]
 fn every_planted_mistake_with_files_is_found() {
     find(sim::FILE_MISTAKES, Load::Files, 1000);
 }
