@@ -12,6 +12,7 @@ use clap::Args as ClapArgs;
 use client::{Client, ClientOptions, MetaClient};
 use common::{
     buf::BufPool,
+    collect::CollectTree as _,
     env::{Env, Instant},
     shutdown::Shutdown,
 };
@@ -173,7 +174,7 @@ impl Cluster {
             .await
             .into_iter()
             .flatten()
-            .collect()
+            .collect_tree()
     }
 
     /// Asks a server for its release.

@@ -28,6 +28,7 @@ use std::{os::unix::process::CommandExt as _, process::ExitCode};
 use anyhow::Context as _;
 use clap::Parser;
 use common::{counts::Counting, env::Env};
+use futures::future::LocalBoxFuture;
 
 use crate::{
     command::{Args, Command},
@@ -74,7 +75,10 @@ fn main() -> ExitCode {
             return ExitCode::from(error::FAILED);
         }
     };
-    let ended = runtime.block_on(run(args.command));
+    // The box hides the type of the future. Otherwise the code of all commands is compiled three
+    // times: once in each code generation unit with a part of `block_on` that polls it.
+    let command: LocalBoxFuture<'_, _> = Box::pin(run(args.command));
+    let ended = runtime.block_on(command);
     // Do not wait for blocked system calls, for example on a mount that hangs.
     runtime.shutdown_background();
     match ended {

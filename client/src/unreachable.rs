@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use common::env::Env;
+use common::{collect::CollectTree as _, env::Env};
 use discovery::{MgmtdClient, RoutingCache};
 use futures::future::join_all;
 use net::{Endpoint, probe};
@@ -64,7 +64,7 @@ impl Unreachable {
                 });
             }
         }
-        let silent: BTreeSet<NodeId> = join_all(asked).await.into_iter().flatten().collect();
+        let silent: BTreeSet<NodeId> = join_all(asked).await.into_iter().flatten().collect_tree();
         let lasting: Vec<NodeId> = silent.intersection(&self.silent).copied().collect();
         self.silent = silent;
         if std::mem::replace(&mut self.note_reported, !lasting.is_empty()) || self.note_reported {

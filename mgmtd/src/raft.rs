@@ -8,6 +8,7 @@
 use std::{collections::BTreeMap, io, path::Path, sync::Arc};
 
 use common::{
+    collect::CollectTree as _,
     env::{Env, Instant},
     sync::Mutex,
 };
@@ -166,7 +167,7 @@ impl RaftMember {
         let nodes: BTreeMap<u64, BasicNode> = members
             .iter()
             .map(|(id, address)| (u64::from(id.0), BasicNode::new(address)))
-            .collect();
+            .collect_tree();
         match self.raft.initialize(nodes).await {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
             Err(error) => Err(core_error(error)),

@@ -20,6 +20,7 @@ use std::{
 
 use client::{FileBelow, files_below};
 use common::{
+    collect::CollectTree as _,
     env::Instant,
     worker::{Next, Worker},
 };
@@ -115,7 +116,8 @@ impl Worker for UploadWorker {
             .filter(|upload| duty.has(upload.directory))
             .collect();
         // Another mover may change what belongs to the others.
-        let directories: BTreeSet<InodeId> = mine.iter().map(|upload| upload.directory).collect();
+        let directories: BTreeSet<InodeId> =
+            mine.iter().map(|upload| upload.directory).collect_tree();
         let others;
         (self.states, others) = std::mem::take(&mut self.states)
             .into_iter()

@@ -11,6 +11,7 @@ use std::{
 };
 
 use common::{
+    collect::CollectTree as _,
     env::{Env, Instant, Mistake, Polling},
     http::Readiness,
     line_limit::{LineDecision, LineLimit},
@@ -220,7 +221,7 @@ impl Node {
     pub(crate) fn all_disks(&self) -> BTreeMap<DiskIndex, Arc<Disk>> {
         let (configured, targets) = (self.disks(), self.targets.read());
         let disks = targets.disks.values().chain(configured.iter());
-        disks.map(|disk| (disk.index, disk.clone())).collect()
+        disks.map(|disk| (disk.index, disk.clone())).collect_tree()
     }
 
     pub(crate) fn target(&self, id: TargetId) -> Option<Arc<Target>> {

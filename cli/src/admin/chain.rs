@@ -9,6 +9,7 @@ use std::{
 
 use anyhow::bail;
 use clap::{Args as ClapArgs, Subcommand};
+use common::collect::CollectTree as _;
 use serde::Serialize;
 use types::{
     chain::default_count,
@@ -282,7 +283,13 @@ async fn create(cluster: &Cluster, args: &ChainCreateArgs, json: bool) -> anyhow
     out::say(&format!(
         "to code the files of a directory: penstock fileset set DIRECTORY --table {table}"
     ));
-    if BTreeSet::from_iter(disks.iter().map(|disk| disk.node)).len() == code.width() {
+    if disks
+        .iter()
+        .map(|disk| disk.node)
+        .collect_tree::<BTreeSet<_>>()
+        .len()
+        == code.width()
+    {
         out::warn(
             "each group needs all storage nodes, so a lost node is rebuilt only after another one has been added",
         );

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use clap::{Args as ClapArgs, Subcommand};
+use common::collect::CollectTree as _;
 use serde::Serialize;
 use types::{
     id::{ChainId, DiskIndex, NodeId, TargetId},
@@ -94,7 +95,7 @@ pub(super) async fn run(cluster: &Cluster, verb: &TargetVerb, json: bool) -> any
 async fn list(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
     let routing = cluster.routing().await?;
     let space = cluster.ask::<GetSpace>(&()).await?;
-    let local: BTreeMap<TargetId, LocalState> = space.targets.into_iter().collect();
+    let local: BTreeMap<TargetId, LocalState> = space.targets.into_iter().collect_tree();
     let targets: Vec<TargetLine> = routing
         .targets
         .values()

@@ -14,7 +14,7 @@ use std::{
 
 use anyhow::{Context as _, bail};
 use clap::Args as ClapArgs;
-use common::{env::Env, trace::TraceId};
+use common::{collect::CollectTree as _, env::Env, trace::TraceId};
 use rustix::io::Errno;
 use serde::Serialize;
 use types::access::without_key;
@@ -252,7 +252,7 @@ fn waited_for(text: &str) -> impl Iterator<Item = TraceId> {
 /// The lines of a request, of those that it carried, and of those that carried it or that it waited for.
 fn of_request(lines: &[Line], id: TraceId) -> Vec<Line> {
     let own = lines.iter().filter(|line| line.trace == id);
-    let mut ids: BTreeSet<TraceId> = own.flat_map(|line| carried(&line.text)).collect();
+    let mut ids: BTreeSet<TraceId> = own.flat_map(|line| carried(&line.text)).collect_tree();
     ids.insert(id);
     loop {
         let before = ids.len();
@@ -299,7 +299,7 @@ async fn names(env: &Env, file: &Path) -> BTreeMap<String, String> {
         let addresses = node.addresses.into_iter();
         addresses.map(move |address| (without_key(&address).to_owned(), name.clone()))
     });
-    named.collect()
+    named.collect_tree()
 }
 
 /// Adds the name of the server to each known address in the text.

@@ -14,7 +14,7 @@ use std::{
 
 use anyhow::Context as _;
 use client::{Client, ClientOptions, MetaClient};
-use common::{env::Env, shutdown::Shutdown};
+use common::{collect::CollectTree as _, env::Env, shutdown::Shutdown};
 use futures::future::{join_all, try_join_all};
 use measure::{
     Failure,
@@ -87,7 +87,7 @@ async fn measure(env: &Env, args: &MetaArgs, servers: &mut Servers) -> anyhow::R
     out::progress("starting the servers");
     servers.start(env, out::progress).await?;
     let mut rows = Vec::new();
-    let counts: BTreeSet<u32> = args.clients.iter().copied().collect();
+    let counts: BTreeSet<u32> = args.clients.iter().copied().collect_tree();
     for count in counts {
         let end = Shutdown::new();
         let connected = (0..count).map(|_| connect(env, servers, &end));

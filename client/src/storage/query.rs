@@ -7,7 +7,7 @@ use std::{
     sync::Arc,
 };
 
-use common::env::Instant;
+use common::{collect::CollectTree as _, env::Instant};
 use discovery::{Retries, is_silence};
 use futures::{StreamExt, TryStreamExt, future::BoxFuture, stream};
 use types::{
@@ -116,7 +116,7 @@ impl StorageClient {
         Box::pin(async move {
             let shared = &self.shared;
             let columns = &self.columns(layout).await?;
-            let chains: BTreeSet<ChainId> = columns.iter().copied().collect();
+            let chains: BTreeSet<ChainId> = columns.iter().copied().collect_tree();
             let Some((first, _)) = boundary(layout, length) else {
                 return Ok((Vec::new(), false));
             };

@@ -4,6 +4,7 @@
 
 pub mod backoff;
 pub mod buf;
+pub mod collect;
 pub mod config;
 pub mod counts;
 pub mod data_dir;

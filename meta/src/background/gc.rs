@@ -18,6 +18,7 @@ use std::{
 
 use common::{
     backoff::Backoff,
+    collect::CollectTree as _,
     env::Instant,
     shutdown::ShutdownSignal,
     worker::{Next, Worker},
@@ -437,7 +438,7 @@ fn note_failure(namespace: &Namespace, failed: &mut BTreeMap<Entry, Failed>, ent
 /// The chains that have no serving target.
 fn unavailable_chains(map: &RoutingInfo) -> BTreeSet<ChainId> {
     let headless = map.chains.values().filter(|chain| chain.head().is_none());
-    headless.map(|chain| chain.id).collect()
+    headless.map(|chain| chain.id).collect_tree()
 }
 
 /// The result for an entry: how many chunks were removed.

@@ -8,6 +8,7 @@ use std::{
 };
 
 use common::{
+    collect::CollectTree as _,
     env::Instant,
     worker::{Next, Worker},
 };
@@ -98,13 +99,13 @@ impl SessionPruner {
             .cluster
             .clients(env.now() + CALL_TIME)
             .await?;
-        let alive: BTreeSet<_> = alive.iter().map(|session| session.client).collect();
+        let alive: BTreeSet<_> = alive.iter().map(|session| session.client).collect_tree();
         let now = env.now();
         let absent: BTreeSet<_> = held
             .iter()
             .map(SessionOrLocks::client)
             .filter(|client| !alive.contains(client))
-            .collect();
+            .collect_tree();
         self.missing.retain(|client, _| absent.contains(client));
         for client in absent {
             self.missing.entry(client).or_insert(now);

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use common::collect::CollectTree as _;
 use types::{
     chunk::ChunkId,
     id::{ChainId, InodeId},
@@ -38,7 +39,7 @@ impl<'a> HeldFiles<'a> {
             let absent = map.chains.get(id).filter(|chain| chain.head().is_none());
             absent.and_then(|chain| chain.group()?.spare(map)).is_some()
         };
-        let chains: BTreeSet<ChainId> = chains.copied().filter(|id| !is_spare(id)).collect();
+        let chains: BTreeSet<ChainId> = chains.copied().filter(|id| !is_spare(id)).collect_tree();
         let mut held = Self {
             chunks,
             chains: BTreeMap::new(),

@@ -5,6 +5,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use client::{Found, StorageClient, WriteRange};
 use common::{
     buf::BufPool,
+    collect::CollectTree as _,
     env::{Env, Mistake},
 };
 use discovery::{MgmtdClient, RoutingCache};
@@ -332,11 +333,11 @@ impl Files {
     /// Removes the files that can never be in a record again, because `files` is recorded: old ones, and those of servers that failed.
     pub(super) async fn remove_others(&self, files: &StoredNamespace) -> Result<(), Status> {
         let map = self.routing.current();
-        let chains: BTreeSet<_> = map
+        let chains: BTreeSet<&_> = map
             .tables
             .values()
             .flat_map(|table| &table.chains)
-            .collect();
+            .collect_tree();
         let mut result = Ok(());
         for chain in chains {
             // One page is enough, because the next image continues.

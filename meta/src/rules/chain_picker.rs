@@ -12,7 +12,7 @@ use std::{
     },
 };
 
-use common::sync::Mutex;
+use common::{collect::CollectTree as _, sync::Mutex};
 use types::{
     chain::ChainTable,
     id::{ChainId, ChainTableId},
@@ -243,7 +243,7 @@ fn short_of_space(routing: &RoutingInfo, space: &SpaceReply) -> ShortOfSpace {
         .tables
         .keys()
         .map(|(table, _version)| *table)
-        .collect();
+        .collect_tree();
     for table in tables
         .into_iter()
         .filter_map(|table| routing.newest_table(table))

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use common::collect::CollectTree as _;
 use types::{
     chunk::NEW_CHUNK_PERCENT,
     id::{ChainId, DiskIndex, NodeId},
@@ -49,7 +50,7 @@ pub(crate) fn of_chains(
             };
             ((disk.node, disk.disk), space)
         })
-        .collect();
+        .collect_tree();
     let chains = routing.chains.values().filter_map(|chain| {
         let targets = chain.targets.iter();
         let targets = targets.filter_map(|target| routing.targets.get(&target.id));
@@ -96,7 +97,7 @@ pub(crate) fn available(
             let id = (disk.node, disk.disk);
             Some((id, of_disk(disk) / targets.get(&id)?))
         })
-        .collect();
+        .collect_tree();
     let least = |disks: &Vec<_>| disks.iter().filter_map(|it| shares.get(it)).copied().min();
     striped(chains.iter().filter_map(least).collect(), stripe)
 }

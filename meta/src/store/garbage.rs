@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 
+use common::collect::CollectTree as _;
 use kv::{KeyRange, Kv, RangeOptions, ReadMode, Transaction, key};
 use types::{codec, id::InodeId, layout::Layout};
 
@@ -84,7 +85,7 @@ pub fn range(shard: u8) -> KeyRange {
 /// Removes from `inodes` those whose inode has an entry in the queue. Each page is read in a transaction of its own,
 /// because the queue can be long.
 pub async fn leave_out(kv: &dyn Kv, inodes: &mut BTreeSet<InodeId>) -> Result<(), MetaError> {
-    let shards: BTreeSet<u8> = inodes.iter().copied().map(shard_of).collect();
+    let shards: BTreeSet<u8> = inodes.iter().copied().map(shard_of).collect_tree();
     for shard in shards {
         let mut left = Some(range(shard));
         while let Some(range) = left {

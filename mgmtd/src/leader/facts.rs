@@ -9,7 +9,10 @@ use std::{
     time::Duration,
 };
 
-use common::env::{Instant, Mistake};
+use common::{
+    collect::CollectTree as _,
+    env::{Instant, Mistake},
+};
 use documented::DocumentedFields;
 use serde::{Deserialize, Serialize};
 use types::{
@@ -160,7 +163,9 @@ impl Facts {
     /// The quotas that the metadata servers have reported, each once.
     pub(crate) fn quotas(&self) -> impl Iterator<Item = &QuotaUse> {
         let all = self.details.values().flat_map(|it| &it.quotas);
-        BTreeMap::from_iter(all.map(|quota| (quota.top, quota))).into_values()
+        all.map(|quota| (quota.top, quota))
+            .collect_tree::<BTreeMap<_, _>>()
+            .into_values()
     }
 
     /// The servers that are alive and have not reported the release of this manager.
@@ -314,7 +319,7 @@ impl Timers {
         let ages = self.overfull.update(now, above.map(|(at, _)| *at));
         let limit = Duration::from_millis(facts.settings.last_replica_ms);
         let lasting = ages.into_iter().filter(|(_, age)| *age >= limit);
-        lasting.map(|(at, _)| at).collect()
+        lasting.map(|(at, _)| at).collect_tree()
     }
 
     fn add_reports(&mut self, now: Instant, cluster: &Cluster, facts: &mut Facts) {

@@ -14,7 +14,10 @@ use std::{
     time::Duration,
 };
 
-use common::text::{self, some_of};
+use common::{
+    collect::CollectTree as _,
+    text::{self, some_of},
+};
 use types::{
     chain::Chain,
     health::{ChainCount, Check, Kind, Overview},
@@ -90,7 +93,7 @@ fn shares_a_rack(routing: &RoutingInfo) -> bool {
         .nodes
         .values()
         .filter_map(|node| Some((node.id, rack_of(node)?)));
-    let racks: BTreeMap<NodeId, &str> = racks.collect();
+    let racks: BTreeMap<NodeId, &str> = racks.collect_tree();
     let targets = routing.targets.values();
     let used = targets.filter_map(|target| {
         let rack = *racks.get(&target.node)?;
@@ -158,7 +161,7 @@ impl Judge<'_> {
             let last = members.filter(|member| member.state == PublicState::LastServing);
             let nodes: BTreeSet<NodeId> = last
                 .filter_map(|member| Some(routing.node_of(member.id)?.id))
-                .collect();
+                .collect_tree();
             let remedy = format!(
                 "these nodes served last, so start them or repair their disks: {}. If they are lost for ever: penstock admin chain force-last-serving --help",
                 some_of(nodes.iter().map(NodeId::to_string))
@@ -349,7 +352,7 @@ impl Judge<'_> {
         });
         let links: BTreeSet<_> = cut_off
             .filter(|(_, to)| !facts.away.contains_key(to))
-            .collect();
+            .collect_tree();
         for (from, to) in links {
             let text = format!("node {to} is out of reach of node {from}, which would resync it");
             self.add(

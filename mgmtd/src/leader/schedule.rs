@@ -16,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-use common::env::Mistake;
+use common::{collect::CollectTree as _, env::Mistake};
 use types::{
     chain::Chain,
     id::{ChainId, JobId, NodeId, TargetId},
@@ -113,7 +113,7 @@ pub(crate) fn schedule(cluster: &Cluster, facts: &Facts) -> Schedule {
             .map(Step::TakeOver),
     );
     let progress = jobs.all.values().map(|job| (job.id, unstarted(*job)));
-    let mut progress: BTreeMap<JobId, JobProgress> = progress.collect();
+    let mut progress: BTreeMap<JobId, JobProgress> = progress.collect_tree();
     let has_work = jobs.active().next().is_some()
         || !jobs.moves.is_empty()
         || facts.is_quiet
@@ -168,7 +168,7 @@ fn unstarted(job: Job) -> JobProgress {
 /// Whether so many nodes are away that the network is the likely cause. Then copies would only fill the other nodes (OP10).
 pub(crate) fn is_outage(cluster: &Cluster, facts: &Facts) -> bool {
     let routing = &cluster.routing;
-    let in_use: BTreeSet<NodeId> = routing.targets.values().map(|it| it.node).collect();
+    let in_use: BTreeSet<NodeId> = routing.targets.values().map(|it| it.node).collect_tree();
     let storage = routing
         .nodes
         .values()

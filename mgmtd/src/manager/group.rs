@@ -8,6 +8,7 @@ use std::{collections::BTreeMap, sync::atomic::Ordering, time::Duration};
 
 use common::{
     backoff::Backoff,
+    collect::CollectTree as _,
     env::{Env, Instant},
 };
 use net::protection::Identified;
@@ -346,7 +347,7 @@ impl Manager {
                 let now = self.address_of(*id)?;
                 (now != *logged).then_some((*id, now))
             })
-            .collect();
+            .collect_tree();
         if moved.is_empty() {
             return Ok(());
         }

@@ -5,6 +5,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
+use common::collect::CollectTree as _;
 use role::StoredMap;
 use types::{
     access::{Principal, PublicKey, Role},
@@ -82,7 +83,7 @@ pub(crate) fn rebuild(
     cluster.next_target += TARGETS_SKIPPED;
     cluster.answered.clear();
     replace_managers(&mut cluster, manager, keys);
-    let present: BTreeSet<NodeId> = files.iter().map(|it| it.node).collect();
+    let present: BTreeSet<NodeId> = files.iter().map(|it| it.node).collect_tree();
     let (mut missing, mut uncertain) = (BTreeSet::new(), 0);
     for chain in newest.chains.values() {
         let lacking = stop_chain(&mut cluster, chain.clone(), &present);

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use common::collect::CollectTree as _;
 use types::data_set::directory_of;
 
 /// The most files and bytes of a wave, unless it is a single checkpoint or file.
@@ -196,7 +197,7 @@ fn link(pending: Vec<Pending<'_>>) -> Vec<Planned<'_>> {
     let marked = pending
         .iter()
         .filter(|file| file.key.ends_with("/.metadata"));
-    let marked: BTreeSet<&str> = marked.map(|file| directory_of(file.key)).collect();
+    let marked: BTreeSet<&str> = marked.map(|file| directory_of(file.key)).collect_tree();
     let mut counts = BTreeMap::<&str, usize>::new();
     for directory in pending.iter().flat_map(|file| directories(file.key)) {
         *counts.entry(directory).or_default() += 1;

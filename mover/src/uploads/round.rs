@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use client::Layers;
-use common::sync::Mutex;
+use common::{collect::CollectTree as _, sync::Mutex};
 use futures::{FutureExt as _, StreamExt as _, stream};
 use tokio::sync::watch;
 use types::{
@@ -167,7 +167,7 @@ impl<'a, 'b> Round<'a, 'b> {
         let gone = checkpoints()
             .zip(&held)
             .filter(|(_, held)| **held == Err(Outcome::Gone));
-        let gone: BTreeSet<&str> = gone.filter_map(|(checkpoint, _)| checkpoint).collect();
+        let gone: BTreeSet<&str> = gone.filter_map(|(checkpoint, _)| checkpoint).collect_tree();
         for (checkpoint, held) in checkpoints().zip(&mut held) {
             if checkpoint.is_some_and(|it| gone.contains(it)) {
                 *held = Err(Outcome::Gone);

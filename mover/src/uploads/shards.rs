@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use client::Layers;
+use common::collect::CollectTree as _;
 use types::{
     data_set::directory_of,
     inode::Inode,
@@ -42,7 +43,7 @@ fn names_in(metadata: &[u8]) -> BTreeSet<&[u8]> {
             (end.saturating_sub(255)..end).filter(|start| metadata[*start..].starts_with(b"__"));
         starts.map(move |start| &metadata[start..end + ENDING.len()])
     });
-    names.collect()
+    names.collect_tree()
 }
 
 impl Uploads {

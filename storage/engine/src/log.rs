@@ -23,6 +23,7 @@ use std::{
 
 use common::{
     buf::{BufPool, SharedBuf},
+    collect::CollectTree as _,
     sync::Mutex,
 };
 use tokio::sync::{Notify, futures::Notified};
@@ -189,9 +190,9 @@ impl Log {
     /// they are dropped.
     pub(crate) fn new(parts: LogParts) -> (Self, BTreeMap<u64, Arc<Segment>>) {
         let segment_bytes = segment_bytes(parts.log_bytes);
-        let sizes: BTreeMap<u32, u64> = parts.files.iter().copied().collect();
+        let sizes: BTreeMap<u32, u64> = parts.files.iter().copied().collect_tree();
         let reusable = |file: u32| sizes.get(&file) == Some(&segment_bytes);
-        let holding: BTreeSet<u32> = parts.segments.values().copied().collect();
+        let holding: BTreeSet<u32> = parts.segments.values().copied().collect_tree();
         let (free, to_remove): (Vec<u32>, Vec<u32>) = sizes
             .keys()
             .filter(|file| !holding.contains(file))

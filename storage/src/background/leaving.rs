@@ -5,6 +5,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use common::collect::CollectTree as _;
 use futures::future::join_all;
 use types::{
     id::TargetId,
@@ -38,7 +39,9 @@ pub(crate) async fn ask_for_reports(node: Arc<Node>, closed: Vec<TargetId>) {
         .flat_map(|chain| chain.serving())
         .filter_map(|id| map.node_of(id));
     let others = others.filter(|other| other.id != node.id);
-    let addresses: BTreeSet<&String> = others.filter_map(|other| other.addresses.first()).collect();
+    let addresses: BTreeSet<&String> = others
+        .filter_map(|other| other.addresses.first())
+        .collect_tree();
     let (caller, deadline) = (node.caller(), node.env.now() + REPORT_LIMIT);
     let ask = |address: &'_ str| {
         let (address, node, caller) = (address.to_owned(), &node, &caller);

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use common::{shutdown::ShutdownSignal, sync::Mutex};
+use common::{collect::CollectTree as _, shutdown::ShutdownSignal, sync::Mutex};
 use futures::future::join_all;
 use net::probe;
 use types::id::NodeId;
@@ -62,7 +62,7 @@ impl Links {
         in_turn
             .chain(slow.map(|(id, _)| id).take(LINKS_MAX))
             .copied()
-            .collect()
+            .collect_tree()
     }
 
     async fn measure_once(&self, node: &Node, round: usize) {
@@ -88,7 +88,7 @@ impl Links {
         let answered = join_all(asked).await.into_iter().flatten();
         let mut links = self.0.lock();
         let before = chosen.iter().filter_map(|id| links.remove_entry(id));
-        let mut before: BTreeMap<_, _> = before.collect();
+        let mut before: BTreeMap<_, _> = before.collect_tree();
         for (id, micros) in answered {
             let mut times = before.remove(&id).unwrap_or_default();
             times.truncate(SAMPLES - 1);

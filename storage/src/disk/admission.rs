@@ -16,6 +16,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use common::collect::CollectTree as _;
 use types::{
     id::{ClusterId, DiskId, DiskIndex, NodeId},
     routing::RoutingInfo,
@@ -109,8 +110,12 @@ pub(crate) fn admit(membership: &Membership, found: &[FoundDirectory]) -> Vec<Di
             Err(refusal) => drop(refused.insert(position, refusal)),
         }
     }
-    let mut reported: BTreeSet<DiskIndex> = taken.keys().copied().collect();
-    let missing: BTreeSet<DiskIndex> = membership.in_use.difference(&reported).copied().collect();
+    let mut reported: BTreeSet<DiskIndex> = taken.keys().copied().collect_tree();
+    let missing: BTreeSet<DiskIndex> = membership
+        .in_use
+        .difference(&reported)
+        .copied()
+        .collect_tree();
     for (position, refusal) in refused {
         let by_position = u8::try_from(position).ok().map(DiskIndex);
         let free = |index: &DiskIndex| !reported.contains(index);

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::bail;
+use common::collect::CollectTree as _;
 use serde::Serialize;
 use types::{
     chain::Chain,
@@ -122,7 +123,7 @@ pub(crate) async fn run(cluster: &Cluster, id: Option<ChainId>, json: bool) -> a
 }
 
 fn views(routing: &RoutingInfo, space: &SpaceReply, id: Option<ChainId>) -> Vec<ChainView> {
-    let local: BTreeMap<TargetId, LocalState> = space.targets.iter().copied().collect();
+    let local: BTreeMap<TargetId, LocalState> = space.targets.iter().copied().collect_tree();
     let resyncs = by_target(space);
     let wanted = routing
         .chains
@@ -157,7 +158,7 @@ fn views(routing: &RoutingInfo, space: &SpaceReply, id: Option<ChainId>) -> Vec<
 /// The reported resyncs, by the target that receives the chunks.
 pub(crate) fn by_target(space: &SpaceReply) -> BTreeMap<TargetId, &ResyncReport> {
     let resyncs = space.resyncs.iter();
-    resyncs.map(|report| (report.target, report)).collect()
+    resyncs.map(|report| (report.target, report)).collect_tree()
 }
 
 fn print(chain: &ChainView) {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use client::{Client, Layers};
+use common::collect::CollectTree as _;
 use meta::{backup::check::Subject, store::filesets::references::ReferenceHolder};
 use types::{
     chunk::ChunkId,
@@ -135,7 +136,7 @@ async fn add_marked(client: &Client, report: &mut Report) -> anyhow::Result<()> 
         .iter()
         .filter(|it| it.kind == Kind::MissingChunks)
         .map(|it| it.inode)
-        .collect();
+        .collect_tree();
     for file in lost::all(client)
         .await?
         .into_iter()
@@ -174,11 +175,13 @@ async fn of_namespace(
 ) -> Result<Vec<Problem>, Status> {
     let all = |scan: &Scan| {
         let problems = scan.problems.subjects.iter().zip(&scan.problems.described);
-        BTreeMap::from_iter(problems.map(|(subject, text)| {
-            // The numbers in the text about a counter change with the content of its directory.
-            let lasting = (!matches!(subject, Subject::Counter(_))).then(|| text.clone());
-            ((format!("{subject:?}"), lasting), (*subject, text.clone()))
-        }))
+        problems
+            .map(|(subject, text)| {
+                // The numbers in the text about a counter change with the content of its directory.
+                let lasting = (!matches!(subject, Subject::Counter(_))).then(|| text.clone());
+                ((format!("{subject:?}"), lasting), (*subject, text.clone()))
+            })
+            .collect_tree::<BTreeMap<_, _>>()
     };
     let (before, mut problems) = (all(first), Vec::new());
     for (_, (subject, text)) in all(second)

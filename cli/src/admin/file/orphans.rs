@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use anyhow::Context as _;
 use client::Client;
+use common::collect::CollectTree as _;
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
 use types::rpc::meta::IsLayerUsed;
@@ -38,7 +39,7 @@ struct StoredFiles {
 pub(super) async fn run(client: &Client, list: bool, json: bool) -> anyhow::Result<()> {
     let map = client.routing.current();
     let chains = map.tables.values().flat_map(|table| &table.chains);
-    let chains: BTreeSet<ChainId> = chains.copied().collect();
+    let chains: BTreeSet<ChainId> = chains.copied().collect_tree();
     let mut held = StoredFiles {
         inodes: list.then(BTreeSet::new),
         ..StoredFiles::default()

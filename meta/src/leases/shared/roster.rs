@@ -14,6 +14,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use common::{
+    collect::CollectTree as _,
     env::{Instant, Mistake},
     worker::{Next, Worker},
 };
@@ -142,7 +143,13 @@ impl Roster {
     }
 
     fn known_processes(&self) -> BTreeSet<ProcessId> {
-        self.peers.known.lock().others.keys().copied().collect()
+        self.peers
+            .known
+            .lock()
+            .others
+            .keys()
+            .copied()
+            .collect_tree()
     }
 
     /// Whether this server goes on standing by. After `APART`, it does so while it reaches some live servers and not all. If it reaches none,

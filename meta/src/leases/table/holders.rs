@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use common::env::Instant;
+use common::{collect::CollectTree as _, env::Instant};
 use types::{
     id::ClientId,
     lease::{Fact, TERM, Unit},
@@ -274,7 +274,7 @@ impl Table {
             .terms
             .values()
             .filter(|term| term.until > now && term.held > ENDED_MAX);
-        silent.chain(large).map(|term| term.client).collect()
+        silent.chain(large).map(|term| term.client).collect_tree()
     }
 }
 

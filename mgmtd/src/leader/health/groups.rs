@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use common::text::some_of;
+use common::{collect::CollectTree as _, text::some_of};
 use types::{
     code::Group,
     health::{ChainCount, Kind},
@@ -38,8 +38,9 @@ impl Judge<'_> {
                 .iter()
                 .flat_map(absent)
                 .flat_map(|chain| chain.targets.first());
-            let nodes =
-                BTreeSet::from_iter(targets.filter_map(|it| Some(routing.node_of(it.id)?.id)));
+            let nodes = targets
+                .filter_map(|it| Some(routing.node_of(it.id)?.id))
+                .collect_tree::<BTreeSet<_>>();
             let remedy = format!(
                 "start these nodes, or repair their disks: {}. If their data is gone for ever, see `penstock admin chain force-last-serving --help`",
                 some_of(nodes.iter().map(NodeId::to_string))

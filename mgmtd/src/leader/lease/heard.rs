@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use common::env::Instant;
+use common::{collect::CollectTree as _, env::Instant};
 use types::{
     chain::{Chain, ChainTarget},
     id::{DiskId, NodeId, TargetId},
@@ -118,7 +118,7 @@ impl Heard {
             .filter(|(id, _)| !self.is_silent(now, **id));
         running
             .filter_map(|(id, lease)| Some((*id, lease.back_at?.saturating_duration_since(now))))
-            .collect()
+            .collect_tree()
     }
 
     /// Returns the resyncs that alive nodes have reported.

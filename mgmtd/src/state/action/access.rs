@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use common::collect::CollectTree as _;
 use types::{
     access::{Principal, PublicKey, Role},
     grant::Grant,
@@ -282,7 +283,7 @@ pub(crate) fn unused_node(cluster: &Cluster) -> NodeId {
         .copied()
         .chain(invited)
         .chain(cluster.jobs.removed.iter().copied())
-        .collect();
+        .collect_tree();
     let free = (1..=u32::MAX).map(NodeId).find(|id| !used.contains(id));
     free.unwrap_or_default()
 }

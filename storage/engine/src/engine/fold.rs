@@ -23,7 +23,7 @@ use std::{
     sync::Arc,
 };
 
-use common::buf::SharedBuf;
+use common::{buf::SharedBuf, collect::CollectTree as _};
 use futures::{StreamExt as _, stream};
 use types::checksum::Checksum;
 
@@ -109,7 +109,7 @@ impl Inner {
     /// Whether reading the segments is worthwhile. It is not if all their blocks belong to pending versions or to
     /// committed versions that share a slot with a pending one, which can last for a long time.
     fn can_fold(&self, segments: &[Arc<Segment>]) -> bool {
-        let numbers: BTreeSet<u64> = segments.iter().map(|segment| segment.number).collect();
+        let numbers: BTreeSet<u64> = segments.iter().map(|segment| segment.number).collect_tree();
         let lies_there = |logged: &Logged| {
             let location = logged.data.log_ref();
             location.is_some_and(|location| numbers.contains(&location.segment))
@@ -157,7 +157,7 @@ impl Inner {
                 .flat_map(|(data, location)| {
                     location.at / WINDOW_BLOCKS..=(location.at + data.blocks - 1) / WINDOW_BLOCKS
                 })
-                .collect();
+                .collect_tree();
             wanted.extend(windows.into_iter().map(|window| (segment.clone(), window)));
         }
         let reads = stream::iter(wanted.into_iter().map(|(segment, window)| async move {
