@@ -58,7 +58,9 @@ fn every_file_equals_its_object_whatever_fails() {
 
 #[test]
 fn a_lost_chain_and_a_refusing_bucket_are_handled() {
-    let world = World::new(&["--storage", "2", "--replicas", "1", "--chains", "2"]);
+    // The namespace must not be on the chain that is lost.
+    let shape = ["--storage", "2", "--replicas", "1", "--chains", "2"];
+    let world = World::new(&[&shape[..], &["--kv", "embedded"]].concat());
     let bytes = content(5, 3 << 20);
     for key in ["a", "b", "c", "d", "e"] {
         world.bucket.put(key, bytes.clone(), 1);

@@ -88,6 +88,12 @@ impl Cluster {
         cluster
     }
 
+    /// Creates and starts a cluster whose namespace is on the disk of its metadata server. Names
+    /// then need no storage node, and take no space there.
+    pub fn with_local_namespace(args: &[&str]) -> Self {
+        Self::up(&[args, &["--kv", "embedded"]].concat())
+    }
+
     /// Creates an empty directory. Nothing is started.
     pub fn prepare() -> Self {
         let dir = tempfile::Builder::new()
@@ -127,7 +133,16 @@ impl Cluster {
     pub fn mount_at(&self, dir: &str, options: &str) -> Ended {
         let log = self.dir().join("logs/second-mount.log");
         let log = log.display().to_string();
-        self.command(&["mount", dir, "-o", options, "--log-file", &log])
+        let transport = format!("--transport={}", self.transport());
+        self.command(&["mount", dir, &transport, "-o", options, "--log-file", &log])
+    }
+
+    /// The transport of its first mount, which further mounts use too.
+    pub fn transport(&self) -> String {
+        let state = fs::read(self.dir().join("dev.json")).expect("the cluster was created");
+        let state: serde_json::Value = serde_json::from_slice(&state).expect("it is JSON");
+        let transport = state["shape"]["transport"].as_str();
+        transport.expect("it names the transport").to_owned()
     }
 
     /// Where everything of it lies.

@@ -53,6 +53,8 @@ impl SecondMount {
         let mount = [
             "mount",
             &point,
+            "--transport",
+            &cluster.transport(),
             "--join",
             token,
             "--cluster",

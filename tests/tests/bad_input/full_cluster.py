@@ -23,7 +23,7 @@ def mount_again():
     os.makedirs(mount, exist_ok=True)
     if os.path.ismount(mount):
         subprocess.run([penstock, 'umount', mount], check=True)
-    arguments = [mount, '--cluster', cluster, '--log-file', os.path.join(local, 'log')]
+    arguments = [mount, '--transport=tcp', '--cluster', cluster, '--log-file', os.path.join(local, 'log')]
     subprocess.run([penstock, 'mount', *arguments], check=True, stdout=subprocess.DEVNULL)
 
 

@@ -262,7 +262,11 @@ fn a_removed_client_is_refused_everywhere_and_others_notice_nothing() {
     fs::create_dir_all(&dir).expect("a directory can be made");
     let dir = dir.display().to_string();
     let log = cluster.dir().join("logs/gpu-7.log").display().to_string();
-    with_file(&file, &["mount", &dir, "--log-file", &log]).expect_ok("mount");
+    with_file(
+        &file,
+        &["mount", &dir, "--transport=tcp", "--log-file", &log],
+    )
+    .expect_ok("mount");
     let theirs = PathBuf::from(&dir);
     let _detached = Detached(dir);
     let change = ["admin", "access", "change", "gpu-7", "--keep-root"];

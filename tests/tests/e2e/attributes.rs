@@ -260,7 +260,9 @@ fn a_second_mount_with_its_own_process_ids_knows_groups_and_removed_directories(
     fs::create_dir_all(&second).expect("a directory can be made");
     let mut unshare = Command::new("unshare");
     unshare.args(["--pid", "--fork", "--kill-child"]);
-    unshare.arg(binary::path()).args(["mount", "--foreground"]);
+    unshare
+        .arg(binary::path())
+        .args(["mount", "--foreground", "--transport=tcp"]);
     unshare.arg(&second).arg("--cluster");
     unshare.arg(cluster.dir().join("cluster.toml"));
     let mut mount = unshare.stdout(Stdio::piped()).spawn().expect("unshare");

@@ -62,6 +62,7 @@ pub(super) fn lose_and_restore(cluster: &Cluster, backup: &Path) -> Ended {
     fs::remove_dir_all(dir.join("data")).expect("the directory can be removed");
     let to = dir.display().to_string();
     let restored = admin(cluster, "restore", backup, &["--to", &to]).expect_ok("restore");
+    admin(cluster, "continue", &dir, &[]).expect_ok("continue");
     cluster.start("meta-1");
     cluster.start("mount");
     restored

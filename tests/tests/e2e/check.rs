@@ -109,6 +109,12 @@ fn a_busy_cluster_has_no_findings() {
     assert_eq!(found, [""; 0]);
     let said = admin(&cluster, "check").expect_ok("check").stdout;
     assert!(said.contains("is removed, but still open on"), "{said}");
+}
+
+#[test]
+fn chains_that_do_not_answer_are_reported_as_not_checked() {
+    let cluster = Cluster::with_local_namespace(&SHAPE);
+    super::lost_writes::write_files(&cluster, 1);
     cluster.kill("storage-1");
     cluster.kill("storage-2");
     let said = admin(&cluster, "check")

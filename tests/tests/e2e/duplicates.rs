@@ -58,7 +58,7 @@ impl Copied {
 
 #[test]
 fn copies_beside_running_servers_end_and_do_not_start_again() {
-    let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);
+    let cluster = Cluster::with_local_namespace(&["--storage", "1", "--replicas", "1"]);
     let copies = ["storage", "meta"].map(|role| Copied::of(&cluster, role));
     write_files(&cluster, 2);
     for copy in copies {
@@ -101,7 +101,7 @@ fn a_copy_without_its_volume_stays_idle_also_when_the_original_is_away() {
 /// Its background tasks would remove chunks by an old namespace.
 #[test]
 fn a_replaced_metadata_server_that_cannot_write_the_mark_closes_its_store() {
-    let cluster = Cluster::up(&SHAPE);
+    let cluster = Cluster::with_local_namespace(&SHAPE);
     let copy = Copied::of(&cluster, "meta");
     fs::create_dir(copy.dir.join("data/DUPLICATE")).expect("it can be made");
     let first = cluster.pid("meta-1");
@@ -120,7 +120,12 @@ fn a_replaced_metadata_server_that_cannot_write_the_mark_closes_its_store() {
 
 /// The first process follows the maps, in which its node serves, but it has not got the second generation of files.
 fn replace_during_a_pause(role: &'static str) -> (Cluster, Copied) {
-    let (cluster, service) = (Cluster::up(&SHAPE), format!("{role}-1"));
+    // On the chains, the directory of a metadata server is only a cache, so no copy is outdated.
+    let cluster = match role {
+        "meta" => Cluster::with_local_namespace(&SHAPE),
+        _ => Cluster::up(&SHAPE),
+    };
+    let service = format!("{role}-1");
     let copy = Copied::of(&cluster, role);
     let first = cluster.pid(&service);
     process::signal(first, Signal::STOP);

@@ -7,6 +7,7 @@ use rustix::fs::statvfs;
 use serde::Deserialize;
 use tests::{cluster::Cluster, run, wait};
 
+const SHAPE: [&str; 4] = ["--storage", "3", "--replicas", "3"];
 const DIRECTORIES: usize = 4;
 /// Small, so that files are created quickly. Each file uses a chunk on three disks.
 const BYTES: usize = 5000;
@@ -25,10 +26,20 @@ struct StoredFiles {
 
 #[test]
 fn files_removed_while_servers_die_leave_no_chunk_behind() {
+    // The log of the namespace grows by some records for each file, on the same disks.
+    remove_while_servers_die(&Cluster::up(&SHAPE), BYTES / 2);
+}
+
+#[test]
+fn files_removed_while_servers_die_give_all_their_space_back() {
+    remove_while_servers_die(&Cluster::with_local_namespace(&SHAPE), 0);
+}
+
+/// For each file, `logged_bytes` may stay in use.
+fn remove_while_servers_die(cluster: &Cluster, logged_bytes: usize) {
     let files: usize = by_effort(1000, 5000, 100_000);
     let files = files.next_multiple_of(DIRECTORIES);
-    let cluster = Cluster::up(&["--storage", "3", "--replicas", "3", "--meta", "1"]);
-    let before = used_bytes(&cluster);
+    let before = used_bytes(cluster);
     let directories: Vec<_> = (0..DIRECTORIES)
         .map(|number| cluster.mount().join(format!("d{number}")))
         .collect();
@@ -38,9 +49,9 @@ fn files_removed_while_servers_die_leave_no_chunk_behind() {
             fs::write(directory.join(file.to_string()), [7; BYTES]).expect("a file can be written");
         }
     });
-    assert!(held(&cluster).files >= files as u64);
+    assert!(held(cluster).files >= files as u64);
     let full = wait::until("the files to take space", LIMIT, || {
-        let used = used_bytes(&cluster);
+        let used = used_bytes(cluster);
         let enough = used >= before + (files * BYTES) as u64;
         enough
             .then_some(used)
@@ -67,13 +78,13 @@ fn files_removed_while_servers_die_leave_no_chunk_behind() {
     let removed = wait::now();
     let limit = LIMIT + Duration::from_secs(files as u64 / FILES_PER_SECOND);
     let left = wait::until("the chunks to go", limit, || {
-        let used = used_bytes(&cluster);
+        let used = used_bytes(cluster);
         let still = format!("{used} bytes used, {before} before");
         // Counting sends requests for each remaining file, and this load would delay the removals.
-        if used > before {
+        if used > before + (files * logged_bytes) as u64 {
             return Err(still);
         }
-        let held = held(&cluster);
+        let held = held(cluster);
         match held.files {
             0 => Ok(used),
             _ => Err(format!("{still}, {held:?}")),

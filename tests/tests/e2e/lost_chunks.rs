@@ -89,6 +89,7 @@ fn append(path: &Path, bytes: &[u8]) {
 
 /// Continues with the targets of node 2, which have missed what was written while it was away.
 fn lose_first_node(cluster: &Cluster) {
+    cluster.kill("meta-1");
     cluster.kill("storage-1");
     cluster.wait_node_out(1);
     cluster.start("storage-2");
@@ -106,6 +107,10 @@ fn lose_first_node(cluster: &Cluster) {
         ];
         cluster.command(&force).expect_ok("force-last-serving");
     }
+    // The log of the namespace has lost its end too, but the store of the server has all of it.
+    let store = cluster.dir().join("meta-1");
+    super::backups::admin(cluster, "continue", &store, &[]).expect_ok("continue");
+    cluster.start("meta-1");
 }
 
 #[test]

@@ -9,7 +9,8 @@ const REASON_LIMIT: Duration = Duration::from_secs(20);
 
 #[test]
 fn managers_and_a_metadata_server_that_return_empty_lose_nothing() {
-    let cluster = Cluster::up(&["--storage", "1", "--replicas", "1", "--mgmtd", "3"]);
+    let cluster =
+        Cluster::with_local_namespace(&["--storage", "1", "--replicas", "1", "--mgmtd", "3"]);
     let file = cluster.mount().join("file");
     fs::write(&file, "kept").expect("a file can be written");
     let written = fs::File::open(&file).expect("it can be opened");

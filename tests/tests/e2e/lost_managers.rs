@@ -79,7 +79,7 @@ fn follow_advice(cluster: &Cluster, advice: &str, servers: &[&str]) -> Vec<Node>
 fn mount(cluster: &Cluster, verb: &str) {
     let point = cluster.mount().display().to_string();
     match verb {
-        "mount" => cluster.command(&[verb, &point]),
+        "mount" => cluster.command(&[verb, &point, "--transport=tcp"]),
         _ => run::penstock([verb, &point]),
     }
     .expect_ok(verb);
@@ -156,16 +156,7 @@ fn the_managers_are_lost_during_a_drain_after_a_node_was_away() {
 
 #[test]
 fn the_managers_and_the_metadata_server_are_lost_just_after_a_new_image() {
-    let cluster = Cluster::up(&[
-        "--storage",
-        "3",
-        "--replicas",
-        "2",
-        "--chains",
-        "3",
-        "--kv",
-        "chains",
-    ]);
+    let cluster = Cluster::up(&["--storage", "3", "--replicas", "2", "--chains", "3"]);
     write_files(&cluster, 1);
     admin(&cluster, "node drain 3").expect_ok("drain");
     // `backup continue` makes the server write its store as a new image.
@@ -214,7 +205,7 @@ fn the_directory_of_a_manager_keeps_its_settings_and_a_lost_node_can_be_given_up
 
 #[test]
 fn a_restore_makes_the_whole_directory_of_a_lost_metadata_server() {
-    let cluster = Cluster::up(&["--storage", "1", "--kv", "chains"]);
+    let cluster = Cluster::up(&["--storage", "1"]);
     write_files(&cluster, 1);
     let (backup, dir) = (cluster.dir().join("backup"), cluster.dir().join("meta-1"));
     admin(&cluster, &format!("backup create {}", backup.display())).expect_ok("create");

@@ -106,7 +106,7 @@ fn blocked_requests_of_one_user_do_not_block_others() {
     if !run::installed("python3") {
         return;
     }
-    let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);
+    let cluster = Cluster::with_local_namespace(&["--storage", "1", "--replicas", "1"]);
     let second = cluster.local("second");
     fs::create_dir_all(&second).expect("a directory can be made");
     let second = second.display().to_string();

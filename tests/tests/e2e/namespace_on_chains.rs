@@ -26,14 +26,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(25);
 
 /// Its log is replaced by an image every few seconds.
 fn cluster(servers: u32) -> Cluster {
-    let cluster = Cluster::up(&[
-        "--storage",
-        "2",
-        "--kv",
-        "chains",
-        "--meta",
-        &servers.to_string(),
-    ]);
+    let cluster = Cluster::up(&["--storage", "2", "--meta", &servers.to_string()]);
     for name in (1..=servers).map(|number| format!("meta-{number}")) {
         cluster.kill(&name);
         cluster.configure(&name, "embedded.log_bytes", "0");
@@ -207,12 +200,12 @@ fn another_server_takes_over_while_the_first_one_is_suspended_for_two_images() {
 
 #[test]
 fn an_existing_store_moves_to_the_chains_and_a_backup_replaces_them_only_on_command() {
-    let cluster = Cluster::up(&["--storage", "1"]);
+    let cluster = Cluster::with_local_namespace(&["--storage", "1"]);
     let config = cluster.dir().join("meta-1/config.toml");
     let local = fs::read_to_string(&config).expect("it is there");
     let (on_chains, _) = local
         .split_once("[embedded")
-        .expect("dev up sets the interval");
+        .expect("dev up has chosen the store");
     make(&cluster, "first");
     let restart = |text: &str| {
         cluster.kill("meta-1");
@@ -301,7 +294,7 @@ fn a_chosen_store_never_replaces_what_another_server_has_stored_during_a_pause()
 
 #[test]
 fn a_chosen_store_that_is_killed_before_or_after_its_record_replaces_the_namespace_once() {
-    let cluster = Cluster::up(&["--storage", "1", "--kv", "chains"]);
+    let cluster = Cluster::up(&["--storage", "1"]);
     let (directory, other) = (data(&cluster, "meta-1"), cluster.dir().join("other"));
     let backup = cluster.dir().join("backup").display().to_string();
     make(&cluster, "first");
@@ -357,7 +350,7 @@ fn a_chosen_store_that_is_killed_before_or_after_its_record_replaces_the_namespa
 /// Checks protocol NL7.
 #[test]
 fn files_can_be_removed_from_a_full_cluster_whose_log_has_grown() {
-    let cluster = Cluster::up(&["--storage", "1", "--kv", "chains"]);
+    let cluster = Cluster::up(&["--storage", "1"]);
     cluster.dev(&["down"]).expect_ok("dev down");
     cluster.configure("storage-1", "capacity_bytes", "268435456");
     cluster.dev_up(&[]).expect_ok("dev up");

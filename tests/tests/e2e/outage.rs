@@ -121,7 +121,8 @@ fn write_during_outage(cluster: &Cluster, nodes: &[&str], files: &Files, mut oth
 
 #[test]
 fn writers_wait_for_their_chains_and_all_others_continue() {
-    let cluster = Cluster::up(&["--storage", "2", "--replicas", "1", "--chains", "2"]);
+    let cluster =
+        Cluster::with_local_namespace(&["--storage", "2", "--replicas", "1", "--chains", "2"]);
     let chains = cluster.chains();
     let chain_of = |node: u32| {
         let chain = chains.iter().find(|chain| chain.targets[0].node == node);

@@ -51,8 +51,16 @@ fn open(path: &Path, appends: bool) -> File {
 }
 
 impl Hosts {
+    /// Hosts that can use names while the storage node is away.
     fn new() -> Self {
-        let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);
+        Self::of(Cluster::with_local_namespace(&["--storage", "1"]))
+    }
+
+    fn with_namespace_on_chains() -> Self {
+        Self::of(Cluster::up(&["--storage", "1"]))
+    }
+
+    fn of(cluster: Cluster) -> Self {
         let second = SecondMount::new(&cluster);
         let hosts = Self { second, cluster };
         // The mount learns that there is enough space to close files without waiting.
@@ -380,7 +388,7 @@ print(sync(views[0]), flush=True)
 
 #[test]
 fn old_changes_through_a_mapping_replace_nothing() {
-    let hosts = Hosts::new();
+    let hosts = Hosts::with_namespace_on_chains();
     let mut python = Command::new("python3");
     python.args(["-c", MAPPER]).arg(hosts.cluster.mount());
     let started = python.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
@@ -408,7 +416,7 @@ fn old_changes_through_a_mapping_replace_nothing() {
 /// The server cannot ask the first host before the second one writes, because that needs no request.
 #[test]
 fn close_waits_if_a_client_without_leases_has_the_file_open() {
-    let hosts = Hosts::new();
+    let hosts = Hosts::with_namespace_on_chains();
     let other = SecondMount::invited(
         &hosts.cluster,
         "uncached",
@@ -433,7 +441,7 @@ fn close_waits_if_a_client_without_leases_has_the_file_open() {
 /// Checks protocol LE13.
 #[test]
 fn others_do_not_wait_for_the_idle_files_of_a_host_that_hangs() {
-    let hosts = Hosts::new();
+    let hosts = Hosts::with_namespace_on_chains();
     let (mut log, database) = (hosts.create("log"), hosts.create("database"));
     log.write_all(OLD.as_bytes()).expect("it can be written");
     database.lock().expect("it can be locked");

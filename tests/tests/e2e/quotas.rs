@@ -17,7 +17,10 @@ const MIB: u64 = 1 << 20;
 
 /// A cluster with the empty directory `/team`.
 fn with_team() -> (Cluster, PathBuf) {
-    let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);
+    add_team(Cluster::up(&["--storage", "1", "--replicas", "1"]))
+}
+
+fn add_team(cluster: Cluster) -> (Cluster, PathBuf) {
     let team = cluster.mount().join("team");
     fs::create_dir(&team).expect("a directory can be made");
     (cluster, team)
@@ -139,7 +142,7 @@ fn open_files_give_back_their_spare_bytes_before_another_mount_gets_edquot() {
 
 #[test]
 fn a_removed_file_that_was_closed_does_not_count() {
-    let (cluster, team) = with_team();
+    let (cluster, team) = add_team(Cluster::with_local_namespace(&["--storage", "1"]));
     set_quota(&cluster);
     // Its close ends in the background when the chains have the data, which takes as long as the storage node is stopped.
     let mut next = File::create(team.join("next")).expect("a file fits");

@@ -1,6 +1,6 @@
 //! Settings reach the servers through the managers, and the reports of servers reach operators (protocol OP24, OP29).
 
-use std::{fs, os::unix::fs::FileExt as _, path::PathBuf};
+use std::fs;
 
 use tests::{cluster::Cluster, metrics, wait};
 use types::release::RELEASE;
@@ -102,21 +102,7 @@ fn operators_see_releases_backups_and_damage() {
     let file = cluster.mount().join("file");
     fs::write(&file, vec![0xa5; 1 << 20]).expect("a file can be written");
     cluster.remount();
-    let entries = |dir: PathBuf| {
-        fs::read_dir(dir)
-            .expect("it can be listed")
-            .map(|entry| entry.expect("an entry").path())
-    };
-    for group in entries(cluster.dir().join("storage-1/data/disk-0/groups")).flat_map(entries) {
-        let group = fs::OpenOptions::new()
-            .write(true)
-            .open(group)
-            .expect("it opens");
-        group
-            .write_all_at(&[0; 4096], 0)
-            .and_then(|()| group.sync_all())
-            .expect("it can be damaged");
-    }
+    assert!(super::rings::zero_copy::damage(&cluster, "storage-1", &[0xa5; 64]) > 0);
     assert!(fs::read(&file).is_err());
     until_status(&cluster, "no other replica could repair");
 }

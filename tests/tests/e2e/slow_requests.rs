@@ -31,7 +31,8 @@ fn signal(cluster: &Cluster, services: [&str; 2], signal: &str) {
 
 #[test]
 fn a_slow_write_leads_to_the_node_that_hangs() {
-    let cluster = Cluster::up(&["--chains", "1"]);
+    // The open must not wait for the chain that hangs.
+    let cluster = Cluster::with_local_namespace(&["--chains", "1"]);
     let file = cluster.mount().join("slow");
     fs::write(&file, b"before").expect("the cluster works");
     let chain = cluster.chains().remove(0);

@@ -444,7 +444,7 @@ fn no_manager_accepts_the_key_of_a_removed_one() {
 /// With shared memory or RDMA, a connection gives a server access to all buffers of the client.
 #[test]
 fn clients_disconnect_from_a_removed_storage_node_that_keeps_its_connections() {
-    let cluster = Cluster::up(&["--storage", "2", "--replicas", "2"]);
+    let cluster = Cluster::up(&["--storage", "2", "--replicas", "2", "--transport", "shm"]);
     for number in 0..16 {
         let mut file =
             std::fs::File::create(cluster.mount().join(number.to_string())).expect("a file");

@@ -30,7 +30,8 @@ fn content() -> Vec<u8> {
     (0..2 << 20).map(|at: u32| (at % 251) as u8 + 1).collect()
 }
 
-/// Runs `work` while the storage node pauses.
+/// Runs `work` while the storage node pauses. The cluster needs a local namespace: on the chains,
+/// the first create would wait until the pause is over.
 fn during_a_pause(cluster: &Cluster, work: impl FnOnce()) {
     let storage = cluster.pid("storage-1");
     process::signal(storage, Signal::STOP);
@@ -64,7 +65,7 @@ fn expect_whole(path: &Path) {
 
 #[test]
 fn a_machine_can_be_switched_off_after_it_has_unmounted() {
-    let cluster = Cluster::up(&ONE_NODE);
+    let cluster = Cluster::with_local_namespace(&ONE_NODE);
     let helper = cluster.dir().join("umount.fuse");
     symlink(binary::path(), &helper).expect("a link can be made");
     let mut own = Command::new(binary::path());
@@ -105,7 +106,7 @@ fn until_ended(pid: u32) {
 
 #[test]
 fn the_serving_process_writes_its_data_and_mappings_if_its_holder_is_killed() {
-    let cluster = Cluster::up(&ONE_NODE);
+    let cluster = Cluster::with_local_namespace(&ONE_NODE);
     let mount = SecondMount::new(&cluster);
     let (holder, serving) = (mount.holder_pid(), mount.serving_pid());
     let source = cluster.local("source");
@@ -137,7 +138,7 @@ fn in_foreground(cluster: &Cluster, wrapper: &str, name: &str) -> (Child, PathBu
     let mut command = Command::new(wrapper);
     command
         .arg(binary::path())
-        .args(["mount", "--foreground"])
+        .args(["mount", "--foreground", "--transport=tcp"])
         .arg(&dir);
     command
         .arg("--cluster")
@@ -160,7 +161,7 @@ fn in_foreground(cluster: &Cluster, wrapper: &str, name: &str) -> (Child, PathBu
 
 #[test]
 fn a_mount_whose_terminal_is_closed_writes_its_data() {
-    let cluster = Cluster::up(&ONE_NODE);
+    let cluster = Cluster::with_local_namespace(&ONE_NODE);
     for wrapper in ["env", "nohup"] {
         let (mut holder, dir) = in_foreground(&cluster, wrapper, wrapper);
         let send = |signal| kill_process_group(Pid::from_child(&holder), signal);
@@ -179,7 +180,7 @@ fn a_mount_whose_terminal_is_closed_writes_its_data() {
 
 #[test]
 fn a_mount_whose_serving_process_dies_while_it_ends_fails() {
-    let cluster = Cluster::up(&ONE_NODE);
+    let cluster = Cluster::with_local_namespace(&ONE_NODE);
     let (holder, dir) = in_foreground(&cluster, "env", "second");
     let serving = process::child_of(holder.id()).expect("a process serves");
     let storage = cluster.pid("storage-1");
@@ -207,7 +208,7 @@ fn umount_writes_the_data_and_does_not_wait_for_a_bind_mount() {
     if !is_root() {
         return;
     }
-    let cluster = Cluster::up(&ONE_NODE);
+    let cluster = Cluster::with_local_namespace(&ONE_NODE);
     let (mount, bound) = (SecondMount::new(&cluster), cluster.local("bound"));
     let holder = mount.holder_pid();
     fs::create_dir(&bound).expect("a directory can be made");
@@ -304,7 +305,7 @@ const PROMISES: [(&str, OFlags, bool); 8] = [
 
 #[test]
 fn what_options_and_flags_promise_survives_a_kill_of_both_processes() {
-    let cluster = Cluster::up(&ONE_NODE);
+    let cluster = Cluster::with_local_namespace(&ONE_NODE);
     let mounts = PROMISES.iter().enumerate().map(|(index, promise)| {
         let mount = SecondMount::with_options(&cluster, &format!("host-{index}"), promise.0);
         let dir = mount.path().join(index.to_string());
