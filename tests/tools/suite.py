@@ -78,8 +78,10 @@ def start_cluster(data, *options):
     """Runs `penstock dev up` in a new directory. Returns the cluster file.
 
     With SUITE_STORE=chains or fdb, it has three metadata servers. FoundationDB is that of FDB_CLUSTER_FILE, or else the substitute.
+    A `--kv` among the options takes precedence.
     """
-    if store := os.environ.get("SUITE_STORE"):
+    store = None if "--kv" in options else os.environ.get("SUITE_STORE")
+    if store:
         options += ("--kv", store, "--meta", "3")
     if store == "fdb" and "FDB_CLUSTER_FILE" not in os.environ:
         start_substitute(Path(f"{data}-fdb"))

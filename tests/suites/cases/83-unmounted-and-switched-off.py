@@ -8,7 +8,8 @@ import time
 from case import MIB, another_machine, end, get, own_cluster, put, server_of, undo
 from suite import FACTOR, PROGRAM, run
 
-(data, cluster), block = own_cluster(), os.urandom(4 * MIB)
+# On the chains, the create would wait until the storage node continues.
+(data, cluster), block = own_cluster("--kv", "embedded"), os.urandom(4 * MIB)
 process, U = another_machine(cluster=cluster)
 server, storage = server_of(process), lambda name: run(PROGRAM, "dev", "kill", "storage-1", "--signal", name, "--data", data)
 put(os.path.join(U, "first"), block)

@@ -14,7 +14,8 @@ from suite import until
 # A mount buffers 64 MiB of one file.
 BLOCKS, BUFFERED, BLOCK = 160, 128, MIB // 2
 data = tempfile.mkdtemp()
-start_cluster(data)
+# Only the data may wait for the storage nodes.
+start_cluster(data, "--kv", "embedded")
 undo.append(lambda: run(PROGRAM, "dev", "down", "--data", data))
 nodes = [it["pid"] for it in json.loads(run(PROGRAM, "dev", "status", "--data", data, "--json")) if it["name"].startswith("storage")]
 file, written = os.open(os.path.join(data, "mnt/file"), os.O_RDWR | os.O_CREAT), []

@@ -33,9 +33,9 @@ for name in sorted(os.listdir(sys.argv[2])):
 
 
 @contextmanager
-def killed_cluster():
+def killed_cluster(*options):
     """Gives the cluster, and a function that puts the data directory of each server back as it was after the kill."""
-    with Cluster() as cluster:
+    with Cluster(*options) as cluster:
         expected, draw = cluster.dir / "expected", random.Random(1)
         expected.mkdir()
         for generation in range(3):
@@ -137,9 +137,9 @@ def outcome(cluster, where):
     return "right" if set(results.values()) == {"right"} else "EIO", refusals
 
 
-def at_random_places(server, places, seed):
+def at_random_places(server, places, seed, *options):
     seen = Counter()
-    with killed_cluster() as (cluster, restore):
+    with killed_cluster(*options) as (cluster, restore):
         assert outcome(cluster, "without damage")[0] == "right"
         saved = cluster.dir / server / "saved"
         files = {path.relative_to(saved): used_blocks(path) for path in sorted(saved.rglob("*")) if path.is_file()}
@@ -161,7 +161,7 @@ def at_random_places(server, places, seed):
 
 def in_the_journal_of_the_namespace():
     """Protocol DU6: the server refuses a journal with a block of zeros, says why, and leaves it as it was."""
-    with killed_cluster() as (cluster, _):
+    with killed_cluster("--kv", "embedded") as (cluster, _):
         journal = next(cluster.dir.glob("meta-1/data/kv/engine/*.jnl"))
         blocks = used_blocks(journal)
         damage(journal, blocks[len(blocks) // 2], "zeros", None)

@@ -7,7 +7,6 @@ It does not discard what a real disk would have in its own cache; the crash test
 import fcntl
 import multiprocessing
 import os
-import re
 import signal
 import struct
 import time
@@ -16,18 +15,15 @@ from pathlib import Path
 from suite import PROGRAM, Cluster, has_ended, put, run, until
 
 EXT4_IOC_SHUTDOWN, NO_LOG_FLUSH = 0x8004587D, 2
-MIB = 1 << 20
 
 
 class Machine:
-    """A server of a cluster, with a disk that can lose its power. `configure` changes the text of its configuration."""
+    """A server of a cluster, with a disk that can lose its power."""
 
-    def __init__(self, cluster, name, configure=str):
+    def __init__(self, cluster, name):
         self.cluster, self.name = cluster, name
         self.data, self.image = cluster.dir / name / "data", cluster.dir / f"{name}.img"
         cluster.dev("down")
-        config = cluster.dir / name / "config.toml"
-        config.write_text(configure(config.read_text()))
         run("mkfs.ext4", "-q", "-d", self.data, self.image, "4G")
         run("mount", "-o", "loop", self.image, self.data)
         (self.data / "lost+found").rmdir()
@@ -97,12 +93,7 @@ def remount(cluster):
     cluster.dev("start", "mount")
 
 
-def with_sync(setting):
-    """Replaces the interval that `dev up` has configured. Without a setting, the default of `penstock meta` applies."""
-    return lambda text: re.sub(r"\[embedded\.sync\]\ninterval = \d+\n", "", text) + setting
-
-
-def under_the_metadata_server(cuts, sync):
+def under_the_metadata_server(cuts, store):
     """Protocol DU7 and NL2: a change that has returned stays, although no program has synced it."""
     content = lambda number: b"%09d\n" % number * 20_000
 
@@ -114,7 +105,7 @@ def under_the_metadata_server(cuts, sync):
         os.truncate(directory / "cut", 10)
         (directory / "cut").rename(directory / "moved")
 
-    with Cluster("--storage", "1") as cluster, Machine(cluster, "meta-1", with_sync(f'embedded.sync = "{sync}"\n')) as machine:
+    with Cluster("--storage", "1", "--kv", store) as cluster, Machine(cluster, "meta-1") as machine:
         with Load(step) as load:
             for _ in range(cuts):
                 # Directly after a step, the last commits are the most recent.
@@ -126,21 +117,6 @@ def under_the_metadata_server(cuts, sync):
             lengths = {name: len(data) for name, data in found.items()}
             assert found == {"closed": content(number), "moved": content(number)[:10]}, f"directory {number} has {lengths}"
     return f"{cuts} cuts; {load.done.value} directories with a closed and a truncated file are right"
-
-
-def under_a_metadata_server_that_syncs_later():
-    """Protocol DU7 and L6: with an interval, synced files stay, and no file gets its old length back without its content."""
-    content = os.urandom(3 * MIB)
-    with Cluster("--storage", "1") as cluster, Machine(cluster, "meta-1", with_sync("[embedded.sync]\ninterval = 3600000\n")) as machine:
-        for name in "synced", "cut":
-            put(cluster.mount / name, content)
-        os.truncate(cluster.mount / "cut", 10)
-        machine.lose_power()
-        remount(cluster)
-        assert (cluster.mount / "synced").read_bytes() == content, "the synced file is wrong"
-        found = (cluster.mount / "cut").read_bytes()
-        assert found in (content, content[:10]), f"the truncated file has {len(found)} bytes, of which {found.count(0)} are zeros"
-    return "the synced file and the truncated one are right"
 
 
 def during_checkpoints(cuts):

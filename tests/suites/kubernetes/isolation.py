@@ -41,7 +41,7 @@ time.sleep(600)
 
 
 def start():
-    world = World("--storage", "1", "--replicas", "1")
+    world = World("--storage", "1", "--replicas", "1", "--kv", "embedded")
     world.node = Node(world.key)
     world.reader = compile_c("tests/suites/capi/example.c", Path("reader").absolute())
     for name in ["a", "b"]:

@@ -20,7 +20,7 @@ BLOCK, BLOCKS = 128 << 10, 8
 
 
 def start():
-    world = World("--storage", "3", "--replicas", "3", "--kv", "chains")
+    world = World("--storage", "3", "--replicas", "3")
     world.program = compile_c("tests/suites/kubernetes/program.c", Path("program").absolute())
     return world
 

@@ -10,7 +10,7 @@ CLAIMS, PUBLISHED = 10_000, 1_000
 
 
 def start():
-    return World("--storage", "3", "--replicas", "3", "--kv", "chains")
+    return World("--storage", "3", "--replicas", "3")
 
 
 def milliseconds(call, *arguments):

@@ -11,6 +11,7 @@ import uuid
 
 import penstock
 import pytest
+import suite
 
 
 @pytest.fixture(scope="session")
@@ -23,6 +24,16 @@ def cluster():
 def client(cluster):
     with penstock.Client(cluster) as client:
         yield client
+
+
+@pytest.fixture
+def local_namespace(tmp_path, monkeypatch):
+    """Selects a cluster of its own, whose names need no storage node. Returns its cluster file."""
+    monkeypatch.setenv("PENSTOCK_DATA", str(tmp_path / "data"))
+    file = suite.start_cluster(tmp_path / "data", "--kv", "embedded")
+    monkeypatch.setenv("PENSTOCK_CLUSTER", file)
+    yield file
+    suite.penstock("dev", "down")
 
 
 @pytest.fixture

@@ -76,9 +76,9 @@ def test_tr6_existing_files_are_given_to_a_cache_only_on_request(client, directo
     until("an empty directory", lambda: not os.listdir(mounted))
 
 
-def test_tr6_a_value_is_missing_while_its_storage_nodes_are_gone(directory):
+def test_tr6_a_value_is_missing_while_its_storage_nodes_are_gone(local_namespace):
     nodes = ["storage-1", "storage-2", "storage-3"]
-    with Store(directory) as store:
+    with Store("/values", local_namespace) as store:
         assert store.set(["key"], [b"value"]) == [True]
         try:
             for node in nodes:

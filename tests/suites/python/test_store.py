@@ -28,6 +28,13 @@ def store(cluster, directory):
         yield store
 
 
+@pytest.fixture
+def local_store(local_namespace):
+    """A store whose lookups work while all storage nodes are paused."""
+    with Store("/values", local_namespace) as store:
+        yield store
+
+
 def read(store, key, length):
     buffer = bytearray(length)
     return buffer if store.get([key], [buffer]) == [True] else None
@@ -125,7 +132,8 @@ def test_tr8_buffers_are_free_when_the_result_is_there(store):
         memory.close()
 
 
-def test_tr8_lookups_do_not_wait_behind_writes(store):
+def test_tr8_lookups_do_not_wait_behind_writes(local_store):
+    store = local_store
     with paused("storage"):
         # More than can be under way at the same time.
         batch = store.start_set([str(number) for number in range(300)], [b"x"] * 300)
@@ -157,7 +165,8 @@ def interrupt():
     signal.signal(signal.SIGUSR1, previous)
 
 
-def test_tr8_an_interrupt_is_raised_when_the_buffers_are_free(store, interrupt):
+def test_tr8_an_interrupt_is_raised_when_the_buffers_are_free(local_store, interrupt):
+    store = local_store
     store.set(["a"], [b"12345"])
     buffer, has_returned = bytearray(5), threading.Event()
 
@@ -244,7 +253,8 @@ penstock.kv.Store(sys.argv[2], sys.argv[1]).start_set(["dropped"], [b"y" * 20_00
     assert [read(store, key, 20_000_000) for key in ("kept", "dropped")] == [b"x" * 20_000_000, b"y" * 20_000_000]
 
 
-def test_tr8_the_child_of_a_fork_needs_its_own_store(store, cluster, directory):
+def test_tr8_the_child_of_a_fork_needs_its_own_store(local_store, local_namespace):
+    store = local_store
     store.set(["a"], [b"12345"])
 
     def work():
@@ -253,7 +263,7 @@ def test_tr8_the_child_of_a_fork_needs_its_own_store(store, cluster, directory):
                 call()
             assert raised.value.errno == errno.EBADF
         store.close()
-        with Store(directory, cluster) as own:
+        with Store("/values", local_namespace) as own:
             return own.exists(["a"]) == [True]
 
     with paused("storage"):
