@@ -11,8 +11,11 @@ use types::{
     rpc::mgmtd::{CreateChains, CreateChainsRequest},
 };
 
-use super::state::Shape;
-use crate::cluster::Cluster;
+use super::{
+    services,
+    state::{ServiceKind, Shape, State},
+};
+use crate::{cluster::Cluster, out};
 
 /// The only chain table of a development cluster.
 const TABLE: ChainTableId = ChainTableId(1);
@@ -51,6 +54,32 @@ pub(crate) async fn ensure(
             .context("create the chains")?;
         made = Some(reply.chains.len());
     }
+}
+
+/// Waits until the namespace of a new cluster is on its chains, and the metadata servers have loaded
+/// it. A client that comes earlier is refused, and waits for a second before it asks again.
+pub(crate) async fn wait_for_namespace(
+    env: &Env,
+    cluster: &Path,
+    state: &State,
+    deadline: Instant,
+) -> anyhow::Result<()> {
+    let cluster = Cluster::open(env, cluster)?;
+    let mut routing = RoutingInfo::default();
+    while routing.stored.is_none() {
+        if env.now() >= deadline {
+            bail!("the namespace is not on the chains yet; `penstock dev status` shows the reason");
+        }
+        if let Some(newer) = cluster.watch(&routing, deadline).await? {
+            routing = newer;
+        }
+    }
+    for service in &state.services {
+        if service.kind == ServiceKind::Meta {
+            services::wait_ready(env, service, None, deadline, out::say).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Why the chains are not ready; `None` when they are.
