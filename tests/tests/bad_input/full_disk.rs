@@ -79,9 +79,10 @@ def is_refused(file, data, offset):
 names = ['open', 'closed', 'elsewhere']
 files = [os.open(os.path.join(here, name), os.O_RDWR | os.O_CREAT) for name in names]
 assert not any(is_refused(file, b'k' * KEPT, 0) for file in files)
+# Its chunks are as large as those of the later writes, so that no space is left for one of these.
 filler, offset, refusals = os.open(os.path.join(here, 'filler'), os.O_WRONLY | os.O_CREAT), 0, 0
 while refusals < 8:
-    refusals = refusals + 1 if is_refused(filler, b'f' * CHUNK, offset) else 0
+    refusals = refusals + 1 if is_refused(filler, b'f' * (CHUNK // 2), offset) else 0
     offset += CHUNK
     assert offset < 400 * CHUNK, 'the cluster is never full'
 partial = 0

@@ -1,6 +1,11 @@
 //! Removed files leave nothing behind, even if servers die in the meantime.
 
-use std::{fs, path::Path, time::Duration};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
+    time::Duration,
+};
 
 use common::testing::by_effort;
 use rustix::fs::statvfs;
@@ -57,24 +62,7 @@ fn remove_while_servers_die(cluster: &Cluster, logged_bytes: usize) {
             .then_some(used)
             .ok_or_else(|| format!("{used} bytes"))
     });
-    let mut deaths = 0;
-    std::thread::scope(|scope| {
-        let removing = scope.spawn(|| {
-            each(&directories, |directory| {
-                fs::remove_dir_all(directory).expect("a directory can be removed");
-            });
-        });
-        let victims = ["meta-1", "storage-2", "storage-1", "meta-1", "storage-3"];
-        for victim in victims.into_iter().cycle() {
-            cluster.kill(victim);
-            wait::pause(Duration::from_millis(300));
-            cluster.start(victim);
-            deaths += 1;
-            if removing.is_finished() && deaths >= victims.len() {
-                break;
-            }
-        }
-    });
+    let deaths = remove_and_kill(cluster, &directories, files);
     let removed = wait::now();
     let limit = LIMIT + Duration::from_secs(files as u64 / FILES_PER_SECOND);
     let left = wait::until("the chunks to go", limit, || {
@@ -96,8 +84,43 @@ fn remove_while_servers_die(cluster: &Cluster, logged_bytes: usize) {
     ));
 }
 
+/// Removes the directories with their files, and kills servers meanwhile. Returns how many it has
+/// killed.
+fn remove_and_kill(cluster: &Cluster, directories: &[PathBuf], files: usize) -> usize {
+    let (mut deaths, removed) = (0, AtomicUsize::new(0));
+    std::thread::scope(|scope| {
+        let removing = scope.spawn(|| {
+            each(directories, |directory| {
+                for entry in fs::read_dir(directory).expect("it can be listed") {
+                    let path = entry.expect("it can be listed").path();
+                    fs::remove_file(path).expect("a file can be removed");
+                    removed.fetch_add(1, Relaxed);
+                }
+                fs::remove_dir(directory).expect("a directory can be removed");
+            });
+        });
+        let victims = ["meta-1", "storage-2", "storage-1", "meta-1", "storage-3"];
+        for victim in victims.into_iter().cycle() {
+            cluster.kill(victim);
+            wait::pause(Duration::from_millis(300));
+            cluster.start(victim);
+            deaths += 1;
+            if removing.is_finished() && deaths >= victims.len() {
+                break;
+            }
+            // On the chains, each death pauses the removals. They need some time between two deaths.
+            wait::until("further removals", LIMIT, || {
+                let count = removed.load(Relaxed);
+                let goes_on = count >= files / 10 * deaths || removing.is_finished();
+                goes_on.then_some(()).ok_or(format!("{count} are removed"))
+            });
+        }
+    });
+    deaths
+}
+
 /// Runs `work` for all directories at the same time.
-fn each(directories: &[std::path::PathBuf], work: impl Fn(&Path) + Sync) {
+fn each(directories: &[PathBuf], work: impl Fn(&Path) + Sync) {
     std::thread::scope(|scope| {
         for directory in directories {
             scope.spawn(|| work(directory));
