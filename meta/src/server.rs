@@ -456,6 +456,7 @@ async fn start(
         readiness,
         measured: Measured::default(),
         quotas: Arc::default(),
+        resumed: Arc::default(),
         log: log.as_ref().map(|it| it.activity.clone()),
     };
     starting.start(settled.then(FilesetReports::new(&namespace, mgmtd)));
@@ -491,10 +492,12 @@ fn start_reports(
     } = links;
     let quotas = check.quotas.clone();
     starting.report(
-        Reports::new(node, kind, mgmtd.clone()).measuring(move |details| {
-            details.quotas = quotas.lock().for_report();
-            measured.lock().clone()
-        }),
+        Reports::new(node, kind, mgmtd.clone())
+            .hurried_by(check.resumed.clone())
+            .measuring(move |details| {
+                details.quotas = quotas.lock().for_report();
+                measured.lock().clone()
+            }),
     );
     starting.start(disk.watch(&env, config.data.clone()));
     let presence = Presence {

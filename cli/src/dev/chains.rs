@@ -8,14 +8,11 @@ use types::{
     id::ChainTableId,
     node::{NodeKind, NodeStatus},
     routing::RoutingInfo,
-    rpc::mgmtd::{CreateChains, CreateChainsRequest},
+    rpc::mgmtd::{CreateChains, CreateChainsRequest, GetOverview},
 };
 
-use super::{
-    services,
-    state::{ServiceKind, Shape, State},
-};
-use crate::{cluster::Cluster, out};
+use super::{services, state::Shape};
+use crate::cluster::Cluster;
 
 /// The only chain table of a development cluster.
 const TABLE: ChainTableId = ChainTableId(1);
@@ -56,30 +53,27 @@ pub(crate) async fn ensure(
     }
 }
 
-/// Waits until the namespace of a new cluster is on its chains, and the metadata servers have loaded
-/// it. A client that comes earlier is refused, and waits for a second before it asks again.
+/// Waits until the managers know that a metadata server serves the namespace from the chains. Before
+/// that, `penstock status` reports an error, and a mount is refused and waits for a second.
 pub(crate) async fn wait_for_namespace(
     env: &Env,
     cluster: &Path,
-    state: &State,
     deadline: Instant,
 ) -> anyhow::Result<()> {
     let cluster = Cluster::open(env, cluster)?;
-    let mut routing = RoutingInfo::default();
-    while routing.stored.is_none() {
+    loop {
+        let servers = cluster.ask::<GetOverview>(&()).await?.meta;
+        if servers
+            .iter()
+            .any(|(_, state)| !state.stands_by && state.store_failure.is_none())
+        {
+            return Ok(());
+        }
         if env.now() >= deadline {
-            bail!("the namespace is not on the chains yet; `penstock dev status` shows the reason");
+            bail!("no metadata server serves yet; `penstock status` shows the reason");
         }
-        if let Some(newer) = cluster.watch(&routing, deadline).await? {
-            routing = newer;
-        }
+        env.sleep(services::POLL).await;
     }
-    for service in &state.services {
-        if service.kind == ServiceKind::Meta {
-            services::wait_ready(env, service, None, deadline, out::say).await?;
-        }
-    }
-    Ok(())
 }
 
 /// Why the chains are not ready; `None` when they are.

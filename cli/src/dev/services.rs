@@ -27,7 +27,7 @@ use super::{
 use crate::{cluster::Cluster, out};
 
 /// The interval of health checks while a service starts.
-const POLL: Duration = Duration::from_millis(25);
+pub(super) const POLL: Duration = Duration::from_millis(25);
 /// If a service is not ready after this time, the reason is printed.
 const REPORT_AFTER: Duration = Duration::from_secs(2);
 /// How long a server may take to shut down.

@@ -62,9 +62,9 @@ pub(crate) async fn run(env: &Env, args: &DevUpArgs) -> anyhow::Result<()> {
             "  {:<12} {count} created, {replicas} replicas each",
             "chains"
         ));
-        if state.shape.kv == KvBackend::Chains {
-            chains::wait_for_namespace(env, &paths.cluster(), &state, deadline).await?;
-        }
+    }
+    if state.shape.kv == KvBackend::Chains {
+        chains::wait_for_namespace(env, &paths.cluster(), deadline).await?;
     }
     start_mount(env, &paths, &mut state, deadline).await?;
     check::works(env, state.mount().address.as_ref(), CHECK_LIMIT).await?;

@@ -70,7 +70,11 @@ pub(crate) async fn run<R: Role>(reports: Reports, env: Env, mut settings: Setti
         }
         // An operator waits for the effect of a change.
         if settings.states == reported {
-            env.sleep_until(due).await;
+            tokio::select! {
+                biased;
+                () = reports.urgent.notified() => {}
+                () = env.sleep_until(due) => {}
+            }
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The reports of a server to the managers, whose replies have its settings (protocol OP24, OP29). They are separate from heartbeats, so
 //! that no lease waits for them.
 
-use std::{fmt, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
 use common::{
     config::{self, Config},
@@ -9,6 +9,7 @@ use common::{
 };
 use discovery::MgmtdClient;
 use futures::future::BoxFuture;
+use tokio::sync::Notify;
 use types::{
     id::NodeId,
     node::NodeKind,
@@ -72,6 +73,7 @@ pub struct Reports {
     /// The details that never change.
     pub(crate) details: ServerDetails,
     pub(crate) measure: Box<Measure>,
+    pub(crate) urgent: Arc<Notify>,
     pub(crate) apply: Box<dyn Fn(toml::Table) + Send + Sync>,
 }
 
@@ -91,6 +93,7 @@ impl Reports {
             recipient: Box::new(recipient),
             details: ServerDetails::default(),
             measure: Box::new(|_| Measurements::default()),
+            urgent: Arc::default(),
             apply: Box::new(drop),
         }
     }
@@ -102,6 +105,13 @@ impl Reports {
         measure: impl Fn(&mut ServerDetails) -> Measurements + Send + Sync + 'static,
     ) -> Self {
         self.measure = Box::new(measure);
+        self
+    }
+
+    /// Sends the next report at once whenever `urgent` is notified.
+    #[must_use]
+    pub fn hurried_by(mut self, urgent: Arc<Notify>) -> Self {
+        self.urgent = urgent;
         self
     }
 

@@ -9,6 +9,7 @@ use common::{
     worker::{Next, Worker},
 };
 use kv::{Kv, ReadMode};
+use tokio::sync::Notify;
 use types::{
     id::{DiskIndex, ROOT_INODE},
     limit::LimitKind,
@@ -83,6 +84,8 @@ pub(crate) struct StoreCheck {
     pub(crate) readiness: Readiness,
     pub(crate) measured: Measured,
     pub(crate) quotas: Arc<Mutex<Quotas>>,
+    /// Notified when the server begins to serve, so that `penstock status` shows it at once.
+    pub(crate) resumed: Arc<Notify>,
     /// Set if the namespace is on the chains.
     pub(crate) log: Option<Arc<Mutex<Activity>>>,
 }
@@ -159,6 +162,11 @@ impl Worker for StoreCheck {
         }) {
             tracing::warn!(failure, "this metadata server cannot use its store");
         }
+        let is_paused = stands_by || failure.is_some();
+        let was_paused = measured
+            .meta
+            .as_ref()
+            .is_none_or(|it| it.stands_by || it.store_failure.is_some());
         measured.refusing = Vec::from_iter(kv.is_full().then_some(DiskIndex(0)));
         measured.meta = Some(MetaState {
             is_on_foundationdb: peers.is_some(),
@@ -168,19 +176,11 @@ impl Worker for StoreCheck {
             throttled_ms: u32::try_from(throttled.as_millis()).unwrap_or(u32::MAX),
             retirements: count(peers.map_or(0, |peers| peers.retirements(RETIREMENTS_KEPT))),
         });
+        if was_paused && !is_paused {
+            self.resumed.notify_one();
+        }
         // The end of a pause should show soon.
-        Next::Wait(
-            if stands_by
-                || measured
-                    .meta
-                    .as_ref()
-                    .is_some_and(|it| it.store_failure.is_some())
-            {
-                INTERVAL / 20
-            } else {
-                INTERVAL
-            },
-        )
+        Next::Wait(if is_paused { INTERVAL / 20 } else { INTERVAL })
     }
 
     fn status(&self) -> String {
