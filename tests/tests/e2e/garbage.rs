@@ -8,7 +8,6 @@ use std::{
 };
 
 use common::testing::by_effort;
-use rustix::fs::statvfs;
 use serde::Deserialize;
 use tests::{cluster::Cluster, run, wait};
 
@@ -32,7 +31,7 @@ struct StoredFiles {
 #[test]
 fn files_removed_while_servers_die_leave_no_chunk_behind() {
     // The log of the namespace grows by some records for each file, on the same disks.
-    remove_while_servers_die(&Cluster::up(&SHAPE), BYTES / 2);
+    remove_while_servers_die(&Cluster::up(&SHAPE), BYTES);
 }
 
 #[test]
@@ -137,7 +136,10 @@ fn held(cluster: &Cluster) -> StoredFiles {
     held
 }
 
+/// The bytes on the fullest disk. The figure of `df` would also depend on what other tests write to
+/// the same file system.
 fn used_bytes(cluster: &Cluster) -> u64 {
-    let space = statvfs(cluster.mount()).expect("the mount says how full it is");
-    (space.f_blocks - space.f_bfree) * space.f_frsize
+    let disks = super::jobs::json(cluster, "disk list");
+    let used = disks.iter().filter_map(|disk| disk["used_bytes"].as_u64());
+    used.max().expect("the cluster has disks")
 }

@@ -61,7 +61,7 @@ impl Found {
             .any(|it| self.unchecked.contains(it))
     }
 
-    /// Counts a chunk that a chain has.
+    /// Counts a chunk that a chain has, unless it belongs to the log or the image of the namespace.
     fn count(
         &mut self,
         map: &RoutingInfo,
@@ -70,9 +70,11 @@ impl Found {
         id: ChunkId,
         length: u32,
     ) {
+        if types::stored_namespace::owns(id.inode) {
+            return;
+        }
         self.chunks += 1;
         match file {
-            None if types::stored_namespace::owns(id.inode) => {}
             None => drop(self.unknown.entry(id.inode).or_default().insert(chain)),
             Some(file) if file.layout.is_coded() => *self.shards.entry(id.inode).or_default() += 1,
             Some(file)
