@@ -258,10 +258,10 @@ pub(crate) struct DevUpArgs {
     #[arg(long)]
     pub(crate) open: bool,
     /// How the mount transfers data to and from the storage nodes. An existing cluster keeps its choice unless this is
-    /// given [default: auto].
+    /// given [default: tcp].
     #[arg(long, value_enum)]
     pub(crate) transport: Option<Transport>,
-    /// The store for the namespace [default: embedded, or chains with several metadata servers].
+    /// The store for the namespace [default: chains].
     #[arg(long, value_enum)]
     pub(crate) kv: Option<KvBackend>,
     /// The cluster file of FoundationDB, for --kv fdb.
@@ -329,7 +329,7 @@ impl Transport {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum KvBackend {
-    /// The metadata server's own data directory.
+    /// The metadata server's own data directory, synced before each answer.
     Embedded,
     /// The chains, as in production. One metadata server serves, and others stand by.
     Chains,
@@ -340,8 +340,6 @@ pub(crate) enum KvBackend {
 /// The store of a benchmark.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum BenchStore {
-    /// The embedded store, synced every 10 ms.
-    Interval,
     /// The embedded store, synced before each answer.
     Always,
     /// Chains with three replicas. Also measures a start of the server with an empty directory.

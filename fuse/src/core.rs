@@ -42,7 +42,7 @@ use self::{
 use crate::{
     flags,
     kernel::cache::{KernelCache, OpenFlags},
-    options::{Checker, CloseWait, MountOptions, Synchronous},
+    options::{Checker, CloseWait, MountOptions},
     top::Top,
 };
 
@@ -73,7 +73,6 @@ pub(crate) struct Core {
     space: LastKnown<StatFsReply>,
     /// How long the kernel uses names and attributes if there are no leases.
     has_leases: bool,
-    synchronous: Synchronous,
     pub(crate) repeating: Repeating,
 }
 
@@ -90,7 +89,7 @@ impl Core {
         let cache = Arc::new(KernelCache::new(&client.env, &known, &client.handover, top));
         let files = FileSystem::below(cache.clone(), known, client, options.requests_max);
         files.limit_read_ahead((options.prefetch_mib as usize) << 20);
-        if options.close == CloseWait::Always || options.synchronous == Synchronous::Everything {
+        if options.close == CloseWait::Always || options.is_synchronous {
             files.sync_on_close();
         }
         let users = match options.allows_others() {
@@ -115,23 +114,12 @@ impl Core {
             top_attributes: LastKnown::default(),
             space: LastKnown::default(),
             has_leases: options.cache,
-            synchronous: options.synchronous,
             repeating: Repeating::default(),
         }
     }
 
     pub(crate) fn env(&self) -> &Env {
         self.files.env()
-    }
-
-    /// Makes a change durable that the metadata server has just made, if the options of the mount include this kind of change.
-    async fn sync_if(&self, kind: Synchronous) -> Result<(), Status> {
-        if self.synchronous < kind {
-            return Ok(());
-        }
-        // The metadata server syncs its whole store.
-        let own = Identity::of_client();
-        self.files.sync_dir(&own, self.top.0).await
     }
 
     /// Runs an operation on a name in a directory. If the directory was removed, a program that has
@@ -466,8 +454,7 @@ impl Core {
     ) -> Result<(), Status> {
         let ((name, value), mode) = ((name, value), flags::xattr(flags)?);
         let set = self.files.set_xattr(identity, inode, name, value, mode);
-        set.await?;
-        self.sync_if(Synchronous::Everything).await
+        set.await
     }
 
     /// Removes an extended attribute.
@@ -487,8 +474,7 @@ impl Core {
         match self.files.remove_xattr(identity, inode, name).await {
             // A report of earlier writes has removed them meanwhile.
             Err(status) if is_by_kernel && status.code == StatusCode::NoAttribute => Ok(()),
-            Err(status) => Err(status),
-            Ok(()) => self.sync_if(Synchronous::Everything).await,
+            removed => removed,
         }
     }
 }

@@ -30,6 +30,6 @@ pub use files::Unwritten;
 pub use crate::{
     mount::Mount,
     mount_error::MountError,
-    options::{Checker, LockScope, MountOptions, OptionError, Synchronous},
+    options::{Checker, LockScope, MountOptions, OptionError},
     unmount::{unmount, unmount_lazy},
 };

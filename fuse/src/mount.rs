@@ -35,7 +35,7 @@ use crate::{
     kernel::cache::Kernel,
     mount_error::MountError,
     mount_point,
-    options::{Checker, MountOptions, Synchronous},
+    options::{Checker, MountOptions},
     unmount::{unmount, unmount_lazy},
 };
 
@@ -382,7 +382,7 @@ fn session_options(options: &MountOptions, grant: Option<&Grant>) -> fuse_sessio
         name: mount_point::NAME.to_owned(),
         is_read_only: options.is_read_only(grant),
         checks_permissions: options.checker(grant) == Checker::Mount,
-        is_synchronous: options.synchronous == Synchronous::Everything,
+        is_synchronous: options.is_synchronous,
         allows_suid: options.suid,
         allows_exec: options.exec,
         allows_others: options.allows_others(),

@@ -6,6 +6,7 @@ use types::grant::Grant;
 
 /// How to mount.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "independent options")]
 pub struct MountOptions {
     /// Nothing can be changed through this mount; by default if its key is read-only.
     pub read_only: Option<bool>,
@@ -21,8 +22,8 @@ pub struct MountOptions {
     pub locks: LockScope,
     /// What close(2) waits for.
     pub close: CloseWait,
-    /// Which changes are durable when their system call returns.
-    pub synchronous: Synchronous,
+    /// Whether writes and changes of attributes are durable when their system call returns.
+    pub is_synchronous: bool,
     /// The mount has leases, so that names and attributes are cached.
     pub cache: bool,
     /// Threads that take requests from the kernel; 0 chooses by the number of processors.
@@ -68,17 +69,6 @@ pub enum CloseWait {
     Always,
 }
 
-/// Which changes are durable without an fsync(2). Each value includes those before it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Synchronous {
-    /// None.
-    Nothing,
-    /// Changes of names.
-    Names,
-    /// Writes and changes of attributes too.
-    Everything,
-}
-
 impl Default for MountOptions {
     fn default() -> Self {
         Self {
@@ -89,7 +79,7 @@ impl Default for MountOptions {
             exec: true,
             locks: LockScope::Cluster,
             close: CloseWait::ForOthers,
-            synchronous: Synchronous::Nothing,
+            is_synchronous: false,
             cache: true,
             threads: 0,
             background_max: 128,
@@ -189,9 +179,9 @@ const OPTIONS: [(&str, Option<&str>, &str); 27] = [
     (
         "dirsync",
         None,
-        "each change of names is durable when it returns",
+        "no effect: each change of names is durable when it returns",
     ),
-    ("async", None, "neither `sync` nor `dirsync` (default)"),
+    ("async", None, "the opposite of `sync` (default)"),
     (
         "cache",
         Some("0 or 1"),
@@ -315,9 +305,9 @@ impl MountOptions {
             "noexec" => self.exec = false,
             "local_locks" => self.locks = LockScope::Mount,
             "sync_on_close" => self.close = CloseWait::Always,
-            "sync" => self.synchronous = Synchronous::Everything,
-            "dirsync" => self.synchronous = self.synchronous.max(Synchronous::Names),
-            "async" => self.synchronous = Synchronous::Nothing,
+            "sync" => self.is_synchronous = true,
+            "dirsync" => {}
+            "async" => self.is_synchronous = false,
             _ => {}
         }
     }

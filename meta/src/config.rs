@@ -209,8 +209,17 @@ mod tests {
         let parse = |text| common::config::parse::<MetaConfig>(text).unwrap();
         let always = parse("[embedded]\nsync = \"always\"");
         assert_eq!(always.embedded.sync, SyncPolicy::Always);
-        let interval = parse("embedded.sync.interval = 25");
-        assert_eq!(interval.embedded.sync, SyncPolicy::Interval(25));
+        let chains = parse("embedded.sync = \"chains\"");
+        assert_eq!(chains.embedded.sync, SyncPolicy::Chains);
+    }
+
+    #[test]
+    fn a_sync_interval_is_refused_and_the_choices_are_named() {
+        let parsed = common::config::parse::<MetaConfig>("[embedded.sync]\ninterval = 10");
+        let error = parsed.unwrap_err().to_string();
+        for word in ["interval", "always", "chains"] {
+            assert!(error.contains(word), "{error}");
+        }
     }
 
     #[test]

@@ -68,19 +68,12 @@ pub trait Operation: uses::Using {
     const RECORDED: bool;
     /// Whether the operation may create an inode.
     const MAKES_INODE: bool = false;
-    /// Whether the store is synced before the reply, also if it usually is only from time to time.
-    const DURABLE: bool = false;
     /// Whether the caller is treated like any other client: it is told of the changes, and has to give back its write leases. That is for
     /// operations whose reply cannot say all that they have changed.
     const TELLS_CALLER: bool = false;
 
     /// What the operation does if another client has the write lease of a file that it reads, although it changes nothing (protocol DU2).
     const READING: Reading = Reading::Attributes;
-
-    /// Whether the store is synced before this response is sent.
-    fn is_durable(_request: &Self::Request, _response: &Self::Response) -> bool {
-        Self::DURABLE
-    }
 
     /// Whether the result of this request is stored.
     fn is_recorded(_request: &Self::Request) -> bool {

@@ -271,14 +271,10 @@ impl Namespace {
         deadline: Instant,
         request: &SyncRequest,
     ) -> Result<Ran<Inode>, MetaError> {
-        let synced = match request.length {
-            Some(_) => self.change_once::<Sync>(caller, deadline, request).await?,
-            None => self.run_once::<Sync>(caller, deadline, request).await?,
-        };
-        if request.durable {
-            self.kv.sync().await?;
+        match request.length {
+            Some(_) => self.change_once::<Sync>(caller, deadline, request).await,
+            None => self.run_once::<Sync>(caller, deadline, request).await,
         }
-        Ok(synced)
     }
 
     /// Returns the space for statfs(2): that of the disks, divided by the number of replicas.

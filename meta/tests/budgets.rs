@@ -8,13 +8,14 @@ use std::{
     alloc::{GlobalAlloc, Layout, System},
     cell::Cell,
     ffi::{c_int, c_long, c_void},
+    path::PathBuf,
     process::Command,
     sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed},
 };
 
-use common::shutdown::Shutdown;
-use kv::embedded::SyncPolicy;
-use meta::Role as _;
+use common::{env::Env, shutdown::Shutdown};
+use kv::embedded::{EmbeddedConfig, EmbeddedKv};
+use meta::{MetaConfig, store};
 use types::rpc::meta::{
     Close, CloseRequest, Create, CreateRequest, Follow, FollowRequest, Hold, Unlink, UnlinkRequest,
 };
@@ -76,7 +77,7 @@ unsafe extern "C" fn clock_gettime(clock: c_int, time: *mut c_void) -> c_int {
 
 /// The median counts of `FILES` requests. Some requests also pay for timers, and for buffers that many share.
 async fn spent(request: impl AsyncFn(u64)) -> [u64; 2] {
-    let (env, mut spent) = (common::env::Env::real(), [Vec::new(), Vec::new()]);
+    let (env, mut spent) = (Env::real(), [Vec::new(), Vec::new()]);
     for number in 0..FILES {
         let (begun, before) = (env.now(), COUNTS.each_ref().map(|it| it.load(Relaxed)));
         request(number).await;
@@ -144,6 +145,20 @@ async fn round(outside: &Outside, server: &meta::Running) -> [[u64; 2]; 2] {
     [creates, unlinks]
 }
 
+/// Starts a server whose store works as the cache of a log does. The append to the log is left out,
+/// because there are no storage nodes here.
+async fn serve_from_cache(env: Env, config: MetaConfig, dir: PathBuf) -> meta::Running {
+    let settings = EmbeddedConfig {
+        short_lived: store::short_lived(),
+        queues: store::queues(),
+        ..EmbeddedConfig::default()
+    };
+    let shutdown = Shutdown::new();
+    let kv = EmbeddedKv::open(&env, &dir, settings, shutdown.signal()).unwrap();
+    let served = meta::serve_remote(config, env, kv, Box::pin(async {}), shutdown);
+    served.await.unwrap()
+}
+
 #[tokio::test]
 async fn a_create_and_an_unlink_stay_within_their_budgets() {
     if std::env::var_os(ALONE).is_none() {
@@ -160,7 +175,6 @@ async fn a_create_and_an_unlink_stay_within_their_budgets() {
     IS_CLIENT.set(true);
     let (outside, dir) = (Outside::new().await, tempfile::tempdir().unwrap());
     let mut config = outside.config(dir.path());
-    config.embedded.sync = SyncPolicy::Interval(1000);
     // The garbage collector has no storage nodes here.
     config.garbage_grace_ms = 3_600_000;
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -168,11 +182,9 @@ async fn a_create_and_an_unlink_stay_within_their_budgets() {
         .enable_all()
         .build()
         .unwrap();
-    let server = runtime
-        .spawn(config.serve(outside.env.clone(), Shutdown::new()))
-        .await
-        .unwrap()
-        .unwrap();
+    let cache = tempfile::tempdir().unwrap();
+    let serving = serve_from_cache(outside.env.clone(), config, cache.path().to_owned());
+    let server = runtime.spawn(serving).await.unwrap();
     outside.until_ready(&server).await;
     // The least of several rounds, because the first requests fill tables.
     let mut least = [[u64::MAX; 2]; 2];

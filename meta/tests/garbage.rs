@@ -12,7 +12,7 @@ use types::{
 
 use crate::{
     check::{check, scan},
-    support::{FaultRates, ROOT, World, create, named, rename, report, unlink, user},
+    support::{ROOT, World, create, named, rename, report, unlink, user},
     truncate::written,
 };
 
@@ -226,24 +226,6 @@ async fn one_call_collects_many_files() {
     assert_eq!(world.chunks.count(), 0);
     assert_eq!(scan(&*world.kv, b"INOD").await.len(), 1);
     check(&*world.kv).await;
-}
-
-/// Otherwise a loss of power could bring back the name of a file whose chunks are gone.
-#[tokio::test]
-async fn chunks_are_kept_until_the_removal_of_the_file_is_durable() {
-    let world = World::new().await;
-    let inode = file(&world, "a").await;
-    let store = world.restart(FaultRates {
-        fault_one_in: 0,
-        crash_one_in: 0,
-    });
-    world.unlink(ROOT, "a").await.unwrap();
-    store.set_syncs_fail(true);
-    world.collect().await;
-    assert!(!is_gone(&world, inode).await);
-    store.set_syncs_fail(false);
-    world.collect().await;
-    assert!(is_gone(&world, inode).await);
 }
 
 #[tokio::test]

@@ -168,7 +168,7 @@ pub(crate) struct MetaArgs {
     #[arg(long, value_name = "N", value_delimiter = ',', default_value = "1,16", value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub(crate) clients: Vec<u32>,
     /// Where the namespace is stored.
-    #[arg(long, value_enum, default_value_t = super::BenchStore::Interval)]
+    #[arg(long, value_enum, default_value_t = super::BenchStore::Chains)]
     pub(crate) store: super::BenchStore,
     /// The number of metadata servers; more than one need FoundationDB.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]

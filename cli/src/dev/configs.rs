@@ -21,9 +21,6 @@ use super::{
     state::{FdbLocation, Service, ServiceKind, State},
 };
 
-/// The metadata server syncs its commits within this time.
-const SYNC_INTERVAL_MS: i64 = 10;
-
 /// Writes the files that are missing.
 pub(crate) fn write_missing(paths: &Paths, state: &State) -> anyhow::Result<()> {
     let cluster = paths.cluster();
@@ -135,9 +132,7 @@ fn text(
         );
         set("fdb_prefix", fdb.prefix.clone().into());
     } else if service.kind == ServiceKind::Meta && kv == crate::args::KvBackend::Embedded {
-        // If this machine loses power, no program is left that has seen the last commits (protocol DU7).
-        let sync = Table::from_iter([("interval".to_owned(), SYNC_INTERVAL_MS.into())]);
-        let embedded = Table::from_iter([("sync".to_owned(), sync.into())]);
+        let embedded = Table::from_iter([("sync".to_owned(), "always".into())]);
         set("embedded", embedded.into());
     }
     format!(

@@ -298,15 +298,22 @@ async fn until_removed(env: &Env, paths: &Paths, service: &Service) {
     }
 }
 
-/// Stops all servers at the same time.
+/// Stops all servers. The storage nodes stop after the metadata servers, which write a last entry
+/// to their log.
 ///
 /// # Errors
 /// The first error. The other servers are stopped nevertheless.
 pub(crate) async fn end_servers(env: &Env, state: &mut State) -> anyhow::Result<()> {
-    let services = state.services.iter_mut();
-    let servers = services.filter(|service| service.kind != ServiceKind::Mount);
-    let ended = servers.map(|server| end(env, server, SERVER_LIMIT));
-    let ended: Vec<_> = futures::future::join_all(ended).await;
+    let mut ended = Vec::new();
+    for kinds in [
+        [ServiceKind::Mover, ServiceKind::Meta],
+        [ServiceKind::Storage, ServiceKind::Mgmtd],
+    ] {
+        let services = state.services.iter_mut();
+        let servers = services.filter(|service| kinds.contains(&service.kind));
+        let ends = servers.map(|server| end(env, server, SERVER_LIMIT));
+        ended.extend(futures::future::join_all(ends).await);
+    }
     ended.into_iter().collect()
 }
 

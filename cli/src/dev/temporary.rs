@@ -59,14 +59,14 @@ impl Servers {
     /// When the directory cannot be used.
     pub(crate) fn plan_store(env: &Env, dir: &Path, args: &MetaArgs) -> anyhow::Result<Self> {
         let (kv, storage) = match args.store {
-            BenchStore::Interval | BenchStore::Always => (KvBackend::Embedded, 1),
+            BenchStore::Always => (KvBackend::Embedded, 1),
             BenchStore::Chains => (KvBackend::Chains, 3),
             BenchStore::Fdb => (KvBackend::Fdb, 1),
         };
         let fdb = (kv == KvBackend::Fdb)
             .then(|| FdbLocation::new(env, &args.fdb_cluster_file))
             .transpose()?;
-        let servers = Self::plan_shape(
+        Self::plan_shape(
             env,
             dir,
             Shape {
@@ -74,19 +74,7 @@ impl Servers {
                 ..Self::shape(storage, args.servers, true)
             },
             fdb,
-        )?;
-        for server in servers
-            .of(ServiceKind::Meta)
-            .filter(|_| args.store == BenchStore::Always)
-        {
-            let mut config: toml::Table = std::fs::read_to_string(&server.config)?.parse()?;
-            config.insert(
-                "embedded".to_owned(),
-                toml::Table::from_iter([("sync".to_owned(), "always".into())]).into(),
-            );
-            std::fs::write(&server.config, config.to_string())?;
-        }
-        Ok(servers)
+        )
     }
 
     fn shape(storage: u32, meta: u32, protected: bool) -> Shape {
@@ -97,7 +85,7 @@ impl Servers {
             mgmtd: 1,
             chains: 1,
             transport: Transport::Tcp,
-            kv: KvBackend::Embedded,
+            kv: KvBackend::Chains,
             bucket: false,
             protected,
         }

@@ -23,7 +23,7 @@ use super::{
     state::{FdbLocation, Shape, State},
 };
 use crate::{
-    args::{DevUpArgs, KvBackend},
+    args::{DevUpArgs, KvBackend, Transport},
     error::Usage,
     mount_table, out,
 };
@@ -122,12 +122,8 @@ fn load_or_plan(env: &Env, args: &DevUpArgs, paths: &Paths) -> anyhow::Result<St
         meta: args.meta.unwrap_or(1),
         mgmtd: args.mgmtd.unwrap_or(1),
         chains: args.chains.unwrap_or(2 * storage),
-        transport: args.transport.unwrap_or_default(),
-        kv: args.kv.unwrap_or(if args.meta > Some(1) {
-            KvBackend::Chains
-        } else {
-            KvBackend::Embedded
-        }),
+        transport: args.transport.unwrap_or(Transport::Tcp),
+        kv: args.kv.unwrap_or(KvBackend::Chains),
         bucket: args.bucket,
         protected: !args.open,
     };

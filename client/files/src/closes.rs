@@ -255,7 +255,7 @@ impl Closes {
         if !file.buffer.lock().is_empty() {
             return Ok(());
         }
-        let exchange = self.ctx.lock_exchange(file).await?;
+        let _exchange = self.ctx.lock_exchange(file).await?;
         let draft = file.draft().filter(|draft| !draft.report.ask_chains);
         let Some(draft) = draft else {
             return Ok(());
@@ -284,11 +284,6 @@ impl Closes {
         if inode.nlink == 0 {
             // The server keeps the session.
             handle.set_writer(&mut writer, Writer::Open(session));
-        }
-        if file.state.apply(|it| it.recover_forgotten(&inode)) {
-            // The server has lost power. The length has to be reported again, which needs a session.
-            drop((exchange, writer));
-            return self.sessions.writing(handle).await.map(|_session| ());
         }
         check_attributes(&self.ctx, &draft, &inode);
         file.state.apply(|it| it.reported(&draft, &inode));

@@ -20,7 +20,7 @@ use crate::{
 /// How many times a report is sent again at most because another client has truncated the file.
 const TRUNCATES_MAX: u32 = 16;
 
-/// Whether the metadata server answers only after the change is on stable storage (fsync).
+/// Whether a program waits for the report in fsync. The metadata server then counts holes later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Durable {
     Yes,
@@ -113,7 +113,7 @@ impl Reports {
         }
     }
 
-    /// Makes an inode durable that has no unreported writes here: a file or a directory.
+    /// Returns the durable state of a file or directory that has no unreported writes here.
     pub(crate) async fn sync_inode(
         &self,
         identity: &Identity,
@@ -159,9 +159,7 @@ impl Reports {
                         // They are counted when the last session ends.
                         file.state.apply(InodeState::invalidate_attributes);
                     }
-                    if !file.state.apply(|it| it.recover_forgotten(&inode)) {
-                        return Ok(Some(inode));
-                    }
+                    return Ok(Some(inode));
                 }
                 // Another client has truncated the file. After the next report, the metadata server asks the chains for
                 // the length.

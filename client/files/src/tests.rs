@@ -300,7 +300,7 @@ async fn a_failed_truncate_is_completed_before_the_next_write() {
     );
 }
 
-/// The metadata server has lost power before the file was durable, and the program continues to write.
+/// The metadata server no longer has the file, and the program continues to write.
 #[tokio::test(start_paused = true)]
 async fn writes_to_a_file_that_the_metadata_server_has_lost_fail() {
     let fixture = fixture().await;
@@ -320,25 +320,6 @@ async fn writes_to_a_file_that_the_metadata_server_has_lost_fail() {
     assert!(stale(files.stat(&fixture.identity, FILE).await.map(|_| ())));
     assert!(stale(files.flush(handle, LockOwner(1)).await));
     fixture.close(handle).await;
-}
-
-/// The metadata server has lost power after a report that was acknowledged, but not durable.
-#[tokio::test(start_paused = true)]
-async fn sync_reports_a_length_again_that_the_metadata_server_has_forgotten() {
-    let fixture = fixture().await;
-    let handle = fixture.open(Access::ReadWrite).await;
-    fixture.write(handle, 0, b"checkpoint").await;
-    let files = &fixture.files;
-    files.flush(handle, LockOwner(1)).await.unwrap();
-    assert_eq!(fixture.world.lock().length, 10);
-    fixture.world.lock().length = 0;
-    files.sync(handle).await.unwrap();
-    assert_eq!(fixture.world.lock().length, 10);
-    // The same together with the report of a later write that ends before that length.
-    fixture.world.lock().length = 0;
-    fixture.write(handle, 0, b"check").await;
-    files.sync(handle).await.unwrap();
-    assert_eq!(fixture.world.lock().length, 10);
 }
 
 #[tokio::test(start_paused = true)]

@@ -19,11 +19,7 @@ use super::{
     access::{self, EXECUTE},
     virtual_files::read_only,
 };
-use crate::{
-    flags,
-    kernel::length::KernelLength,
-    options::{Checker, Synchronous},
-};
+use crate::{flags, kernel::length::KernelLength, options::Checker};
 
 /// The pauses between attempts to protect a file that another mount has open for writing.
 const CLOSE_PAUSES_MS: [u64; 4] = [10, 50, 200, 700];
@@ -38,7 +34,6 @@ impl Core {
     ) -> Result<(Inode, Since), Status> {
         let begun = self.files.leases().asks();
         let made = self.in_directory(identity, directory, operation).await?;
-        self.sync_if(Synchronous::Names).await?;
         let made = self.files.cache().with_validity(made.inode, begun);
         Ok((made.value, made.since))
     }
@@ -60,11 +55,7 @@ impl Core {
         let mut created = self.in_directory(identity, parent, created).await?;
         let Reply { value, since } = self.files.cache().with_validity(created.inode, begun);
         created.inode = value;
-        let ready = async {
-            access::check_flags(&created.inode, flags)?;
-            self.sync_if(Synchronous::Names).await
-        };
-        if let Err(status) = ready.await {
+        if let Err(status) = access::check_flags(&created.inode, flags) {
             self.files.close(created.handle);
             return Err(status);
         }
@@ -259,7 +250,7 @@ impl Core {
         for inode in &removed.inodes {
             self.cache.inodes.unnamed(*inode, Name::new(parent, name));
         }
-        self.sync_if(Synchronous::Names).await
+        Ok(())
     }
 
     /// See `FileSystem::rename`.
@@ -288,7 +279,7 @@ impl Core {
         for inode in &changed.inodes {
             inodes.renamed(*inode, from, to);
         }
-        self.sync_if(Synchronous::Names).await
+        Ok(())
     }
 
     /// See `FileSystem::set_attributes`.
@@ -304,7 +295,6 @@ impl Core {
         if inode == self.top.0 {
             self.top_attributes.set(changed.clone());
         }
-        self.sync_if(Synchronous::Everything).await?;
         self.cache.with_length(inode, KernelLength::disturb);
         Ok(changed)
     }

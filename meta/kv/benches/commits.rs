@@ -31,7 +31,7 @@ fn main() {
 
 async fn run(parent: Option<PathBuf>) {
     let env = Env::real();
-    for sync in [SyncPolicy::Interval(10), SyncPolicy::Always] {
+    for sync in [SyncPolicy::Chains, SyncPolicy::Always] {
         let dir = tempfile::tempdir_in(parent.clone().unwrap_or_else(std::env::temp_dir)).unwrap();
         let config = EmbeddedConfig {
             sync,

@@ -5,7 +5,7 @@
 //!    Only the owner of its lock writes. Between two batches it takes the snapshot that all new transactions share
 //!    (`View`). A snapshot taken without the lock could contain half a batch, because fjall also publishes sequence
 //!    numbers when a background flush ends.
-//! 2. One task syncs the journal, within an interval after a commit or at once when `sync` is called (`syncer`). All
+//! 2. One task syncs the journal of a cache, within an interval after a commit or at once when `sync` is called (`syncer`). All
 //!    waiting callers share one fdatasync.
 //! 3. One task seals memtables that have reached their size (`rotator`).
 //!

@@ -11,7 +11,7 @@ use std::{
     future::pending,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicU64, Ordering},
     },
 };
 
@@ -76,7 +76,6 @@ struct Plan {
     reads: AtomicU64,
     round_trips: AtomicU64,
     commits: AtomicU64,
-    syncs_fail: AtomicBool,
     has_crashed: watch::Sender<bool>,
 }
 
@@ -102,18 +101,12 @@ impl FaultyKv {
             reads: AtomicU64::new(0),
             round_trips: AtomicU64::new(0),
             commits: AtomicU64::new(0),
-            syncs_fail: AtomicBool::new(false),
             has_crashed: watch::Sender::new(false),
         };
         Arc::new(Self {
             inner,
             plan: Arc::new(plan),
         })
-    }
-
-    /// Makes syncs fail from now on, or succeed again.
-    pub fn set_syncs_fail(&self, fail: bool) {
-        self.plan.syncs_fail.store(fail, Ordering::Relaxed);
     }
 
     /// How many commits had a fault.
@@ -223,9 +216,6 @@ impl Kv for FaultyKv {
 
     async fn sync(&self) -> Result<(), KvError> {
         self.plan.answer().await;
-        if self.plan.syncs_fail.load(Ordering::Relaxed) {
-            return Err(KvError::Closed);
-        }
         self.inner.sync().await
     }
 

@@ -150,7 +150,8 @@ pub trait Kv: Send + Sync + fmt::Debug + 'static {
     /// Tells the store how many servers use it, so that they can share the capacity of a key (protocol RO1).
     fn set_server_count(&self, _count: usize) {}
 
-    /// Returns once everything committed before the call is on stable storage.
+    /// Returns once everything committed before the call is on stable storage. Only the cache of a
+    /// log needs this call: in a store that serves requests, each commit is durable (protocol DU7).
     ///
     /// # Errors
     /// Any `KvError` that does not concern a transaction.

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use common::{env::Env, shutdown::Shutdown};
 use kv::{
     Kv,
-    embedded::{EmbeddedConfig, EmbeddedKv, SyncPolicy},
+    embedded::{EmbeddedConfig, EmbeddedKv},
 };
 
 use crate::support;
@@ -24,7 +24,7 @@ async fn becomes_synced(kv: &EmbeddedKv) -> bool {
 async fn a_commit_is_synced_within_the_interval() {
     let dir = tempfile::tempdir().unwrap();
     let config = EmbeddedConfig {
-        sync: SyncPolicy::Interval(10),
+        cache_sync_delay: Duration::from_millis(10),
         ..EmbeddedConfig::default()
     };
     let kv = support::open_with(dir.path(), config).unwrap();

@@ -90,7 +90,7 @@ async fn embedded(sync: SyncPolicy) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn the_embedded_store_conforms() {
-    embedded(SyncPolicy::Interval(10)).await;
+    embedded(SyncPolicy::Chains).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]

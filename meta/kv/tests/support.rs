@@ -27,7 +27,7 @@ pub(crate) fn open_with(dir: &Path, config: EmbeddedConfig) -> Result<Arc<Embedd
 /// A configuration that syncs only on request.
 pub(crate) fn lazy() -> EmbeddedConfig {
     EmbeddedConfig {
-        sync: SyncPolicy::Interval(3_600_000),
+        cache_sync_delay: Duration::from_secs(3600),
         ..EmbeddedConfig::default()
     }
 }

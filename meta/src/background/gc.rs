@@ -211,11 +211,6 @@ impl Collector {
                 let wait = round.wait.unwrap_or(self.timing.scan);
                 return wait.clamp(Duration::from_millis(1), self.timing.scan);
             }
-            // A loss of power must not bring back the name of a file whose chunks are gone.
-            if let Err(error) = self.namespace.kv.sync().await {
-                tracing::warn!(%error, "cannot sync the store, so no garbage is collected now");
-                return self.timing.scan;
-            }
             let (began, served) = (self.namespace.env.now(), self.namespace.served());
             self.process(round.due).await;
             if self.shutdown.is_triggered() {

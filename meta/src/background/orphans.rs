@@ -125,8 +125,6 @@ impl OrphanRemover {
             tracing::warn!(%chain, files, "too many files have chunks but no inode, so nothing is removed; check whether the metadata store has lost data");
             return Ok(());
         }
-        // A loss of power must not bring back a file whose chunks are gone (protocol DU7).
-        namespace.kv.sync().await?;
         for inode in missing {
             let chunks = crate::remote::chunks::remove_on(&*namespace.chunks, chain, inode).await?;
             tracing::info!(inode = inode.0, %chain, chunks, "removed chunks that were written after their file was removed");

@@ -5,7 +5,7 @@
 //! DATA/...          then the files are moved here, VERSION last: no server starts without that file
 //! ```
 
-use std::{fs, io, os::unix::fs::DirBuilderExt as _, path::Path};
+use std::{fs, io, os::unix::fs::DirBuilderExt as _, path::Path, time::Duration};
 
 use common::{data_dir::DataDir, env::Env, shutdown::Shutdown};
 use futures::future::BoxFuture;
@@ -32,7 +32,7 @@ const VERSION: &str = "VERSION";
 /// The bytes of the backup that are restored in one transaction. The paths of files that lack chunks are added to them.
 const TRANSACTION_BYTES: usize = 128 << 10;
 /// The sync interval of the store. It can be long, because everything is synced at the end.
-const SYNC_MS: u64 = 10_000;
+const SYNC_DELAY: Duration = Duration::from_secs(10);
 
 /// The result of a restore.
 #[derive(Debug)]
@@ -152,7 +152,9 @@ async fn fill(
 ) -> Result<(), BackupError> {
     let dir = DataDir::open(path, "meta", store::server::format::FORMAT)?;
     let config = EmbeddedConfig {
-        sync: SyncPolicy::Interval(SYNC_MS),
+        // The store is filled like a cache, without a sync for each commit.
+        sync: SyncPolicy::Chains,
+        cache_sync_delay: SYNC_DELAY,
         short_lived: store::short_lived(),
         ..EmbeddedConfig::default()
     };
@@ -177,6 +179,10 @@ async fn copy(
     loop {
         let (records, rest) = env.blocking(move || next_records(reader)).await?;
         reader = rest;
+        // A cache leaves this check to its owner.
+        if kv.is_full() {
+            return Err(MetaError::from(kv::KvError::Full).into());
+        }
         if records.is_empty() {
             let mut txn = kv.begin();
             rewriter.finish(&mut *txn);

@@ -40,7 +40,6 @@ pub(super) struct Plan<'a> {
 pub(super) trait Call: Attempt + Send {
     fn plan(&self) -> Plan<'_>;
     fn missing(&self, error: &MetaError) -> Option<Fact>;
-    fn is_durable(&mut self) -> bool;
     fn seen(&mut self) -> Vec<Fact>;
     fn files(&mut self) -> Vec<&Inode>;
     fn written(&mut self) -> Option<Opened>;
@@ -96,10 +95,6 @@ impl<M: Operation> Call for Typed<'_, M> {
 
     fn missing(&self, error: &MetaError) -> Option<Fact> {
         M::missing(self.request, error)
-    }
-
-    fn is_durable(&mut self) -> bool {
-        M::is_durable(self.request, self.response())
     }
 
     fn seen(&mut self) -> Vec<Fact> {

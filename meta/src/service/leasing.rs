@@ -187,9 +187,6 @@ impl Namespace {
                 });
             }
         };
-        if call.is_durable() {
-            self.kv.sync().await.map_err(MetaError::from)?;
-        }
         let has_write_lease = match (call.written(), lease.asking) {
             (Some(opened), Some(asking)) if granted.is_cacheable => {
                 self.grant_write_lease(caller, asking, opened, makes_inode, ran.is_alone)

@@ -124,10 +124,6 @@ impl Namespace {
                     .await);
             }
         }
-        if request.owner == MANAGER && matches!(request.change, LockChange::Lock(_)) {
-            // The client relies on it for a long time, also if this server loses power.
-            self.kv.sync().await?;
-        }
         // A shared lock may have replaced an exclusive one.
         let is_exclusive =
             matches!(request.change, LockChange::Lock(lock) if lock.mode == LockMode::Exclusive);

@@ -25,7 +25,7 @@ use common::{
     env::{Instant, Mistake},
     sync::Mutex,
 };
-use kv::{Kv as _, KvError, ReadMode, Transaction, transact};
+use kv::{KvError, ReadMode, Transaction, transact};
 use tokio::sync::OwnedMutexGuard;
 use types::{id::InodeId, inode::Inode, status::StatusCode};
 
@@ -82,15 +82,14 @@ impl Truncates {
         } = &self.freezer;
         let until = env.now() + CHANGES_LIMIT;
         let _working = self.locks.lock(inode).await;
-        let mut has_cut = false;
         let found = loop {
-            match self.cut(inode, until, &mut has_cut).await? {
+            match self.cut(inode, until).await? {
                 Cut::Done(found) => break *found,
                 Cut::NeedsFreeze => Box::pin(self.freezer.freeze(&[inode], author)).await?,
             }
         };
         let pending = Pending::of(&found);
-        if pending.is_none() && entry.is_none() && !has_cut {
+        if pending.is_none() && entry.is_none() {
             return Ok(found);
         }
         let held = match pending
@@ -102,26 +101,15 @@ impl Truncates {
         };
         let (now_ns, deadline) = (env.wall().0, env.now() + TRANSACTION_TIME);
         let leased = kv.on_behalf_of(author, &Arc::default());
-        let completed = transact(env, &leased, deadline, |txn| {
+        transact(env, &leased, deadline, |txn| {
             Box::pin(complete(txn, inode, pending, held, entry, now_ns))
         })
-        .await?;
-        if has_cut {
-            // Readers get the old length for as long as the intent is stored, so the intent must not come back either.
-            kv.sync().await?;
-        }
-        Ok(completed)
+        .await
     }
 
-    async fn cut(
-        &self,
-        inode: InodeId,
-        until: Instant,
-        has_cut: &mut bool,
-    ) -> Result<Cut, MetaError> {
+    async fn cut(&self, inode: InodeId, until: Instant) -> Result<Cut, MetaError> {
         let Freezer {
             env,
-            kv,
             chunks: storage,
             ..
         } = &self.freezer;
@@ -148,9 +136,6 @@ impl Truncates {
             if Pending::of(&found) != Some(wanted) {
                 continue;
             }
-            // A loss of power must not bring back the old length of a file whose chunks are cut (protocol DU7).
-            kv.sync().await?;
-            *has_cut = true;
             match storage.cut(top, &layout, length, chunks).await {
                 Ok(()) if !more => break,
                 Ok(()) => {}

@@ -9,7 +9,6 @@ use std::{
 use common::{env::Mistake, shutdown::Shutdown, sync::Mutex};
 use kv::{
     Kv,
-    embedded::SyncPolicy,
     faulty::FaultyKv,
     logged::Cache,
     mem::MemKv,
@@ -211,10 +210,6 @@ impl Metadata {
             return self.end(gone);
         }
         let env = self.context.env.clone();
-        let policy = match env.makes_mistake(Mistake::SyncLater) {
-            true => SyncPolicy::Interval(SYNC_INTERVAL_MS),
-            false => SyncPolicy::Always,
-        };
         for _ in 0..INTERVALS_MAX {
             self.sync().await;
             env.sleep(Duration::from_millis(SYNC_INTERVAL_MS)).await;
@@ -222,7 +217,7 @@ impl Metadata {
                 break;
             }
         }
-        if policy == SyncPolicy::Always {
+        if !env.makes_mistake(Mistake::SyncLater) {
             self.sync().await;
         }
         self.end(gone);

@@ -25,7 +25,7 @@ use client::{Layers, Since};
 use common::env::Instant;
 use types::{
     id::SessionId,
-    inode::{Inode, InodeData, Modified, signed},
+    inode::{Inode, Modified, signed},
     rpc::meta::{LengthReport, Ownership},
     user::Identity,
     version::TruncateVersion,
@@ -284,7 +284,7 @@ impl InodeState {
         } else if ContentStamp::of(&known.inode) <= ContentStamp::of(inode) {
             (known.inode, known.since) = (inode.clone(), since);
         } else if is_later {
-            // The server may have lost power.
+            // The later reply contradicts the known attributes, so they are not trusted any more.
             known.since = None;
         }
         let truncate_version = inode.truncate_version();
@@ -299,7 +299,7 @@ impl InodeState {
         }
     }
 
-    /// Takes the stack of a reply also if it has a lower version, because the metadata server may have lost power. `before` was known
+    /// Takes the stack of a reply also if it has a lower version, because a file can become ordinary again. `before` was known
     /// when the request was sent. If another one has arrived since, the reply may be older.
     pub(crate) fn correct_layers(&mut self, before: Option<&Arc<Layers>>, inode: &Inode) {
         if self
@@ -409,23 +409,6 @@ impl InodeState {
     fn forget_ends(&mut self) {
         (self.end, self.sure_end) = (0, 0);
         (self.is_unsure, self.has_holes) = (false, false);
-    }
-
-    /// Returns whether the metadata server knows a shorter file than before: it lost power after a report that was not durable.
-    /// Then the length is noted as unreported.
-    pub(crate) fn recover_forgotten(&mut self, now: &Inode) -> bool {
-        let InodeData::File { length, .. } = now.data else {
-            return false;
-        };
-        let is_forgotten = !self.sessions.is_empty()
-            && now.truncate_version() == self.truncate_version
-            && length < self.length;
-        if is_forgotten {
-            self.sure_end = self.sure_end.max(self.length);
-            self.written += 1;
-            self.set_modified(Modified::Now);
-        }
-        is_forgotten
     }
 
     /// The metadata server has stored these attributes durably.

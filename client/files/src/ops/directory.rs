@@ -237,7 +237,7 @@ impl FileSystem {
         }))
     }
 
-    /// Makes the names in a directory durable (fsync(2) of a directory).
+    /// fsync(2) of a directory. Its names are durable already, so this only checks that it exists.
     ///
     /// # Errors
     /// `Stale` when the directory was removed.

@@ -71,8 +71,7 @@ impl Publisher {
 }
 
 impl FileSystem {
-    /// Creates a file with this content. It gets its name when all of the content is on the chains. As after a close, name
-    /// and length can be lost if the metadata server loses power.
+    /// Creates a file with this content. It gets its name when all of the content is on the chains.
     ///
     /// # Errors
     /// `Exists`, `IsDirectory`, `AccessDenied`, `NotPermitted`, `NameTooLong`, `NoSpace`, `QuotaExceeded`; `Stale` when the directory was
@@ -86,7 +85,7 @@ impl FileSystem {
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
             match self.publish_once(publisher, name, content, if_taken).await {
-                // The files of the stock are gone if the metadata server has lost power, or has ended their sessions.
+                // The files of the stock are gone if the metadata server has ended their sessions.
                 Err(status) if status.code == StatusCode::Stale => {
                     self.discard_stock(publisher).await;
                     self.publish_once(publisher, name, content, if_taken).await

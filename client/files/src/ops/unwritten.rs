@@ -50,7 +50,7 @@ impl FileSystem {
         })
     }
 
-    /// Makes all data and all names durable that were written through this client (syncfs(2)).
+    /// Makes all data durable that was written through this client (syncfs(2)).
     ///
     /// # Errors
     /// That of the first file that [`write_all`](Self::write_all) returns.
@@ -63,11 +63,9 @@ impl FileSystem {
                 self.ctx.errors.forget(*inode);
             }
             unwritten.extend(self.lost(failures));
-            // The metadata server syncs its whole store.
-            let synced = self.sync_dir(&Identity::of_client(), self.top()).await;
             match unwritten.into_iter().next() {
                 Some(first) => Err(first.status),
-                None => synced,
+                None => Ok(()),
             }
         })
     }

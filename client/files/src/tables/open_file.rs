@@ -222,7 +222,7 @@ impl OpenFile {
     /// Fails for every writer of a file that is lost, not only for the one whose report was refused.
     ///
     /// # Errors
-    /// `Stale` when the metadata server has lost the file: it lost power before the file was durable, or this client
+    /// `Stale` when the metadata server no longer has the file, for example because this client
     /// was cut off for longer than its session lasts.
     pub(crate) fn check_kept(&self) -> Result<(), Status> {
         if !self.state.get(InodeState::is_lost) {

@@ -89,7 +89,7 @@ async fn syncfs_waits_for_the_chains_and_keeps_what_they_do_not_take() {
     fixture.world.lock().write_takes = 3 * SECOND;
     fixture.buffer(handle, 10, b"waits").await.unwrap();
     files.sync_all().await.unwrap();
-    assert_eq!(fixture.world.lock().durable, 15);
+    assert_eq!(fixture.world.lock().length, 15);
     fixture.world.lock().write_takes = 300 * SECOND;
     fixture.buffer(handle, 15, b"more").await.unwrap();
     let is_lost = |all: Vec<crate::Unwritten>| Vec::from_iter(all.iter().map(|it| it.is_lost));

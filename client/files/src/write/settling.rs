@@ -198,7 +198,7 @@ impl Writes {
         let file = &handle.file;
         self.write_back(file).await?;
         self.ctx.errors.synced(file.inode, &handle.errors)?;
-        // The metadata server may have lost power since the session ended early, and a report needs a session.
+        // A report needs a session, and that of the handle may have ended early.
         // A file that has become immutable gets none, and all that was written before is reported.
         let is_frozen = file.check_flags(true).is_err() && !file.is_dirty();
         let _writing = match handle.can_write && !is_frozen {
@@ -206,25 +206,20 @@ impl Writes {
             false => None,
         };
         let _exchange = self.ctx.lock_exchange(file).await?;
-        let report = async || match self.reports.report(file, Durable::Yes).await {
+        let reported = match self.reports.report(file, Durable::Yes).await {
             Err(status) if concerns_others(handle, &status) => Ok(None),
             reported => reported,
         };
-        if let Some(inode) = report().await? {
+        if let Some(inode) = reported? {
             file.state.apply(|it| it.synced(&inode));
             // The report may have found that deferred attributes are lost.
             return self.ctx.errors.synced(file.inode, &handle.errors);
         }
         file.check_kept()?;
-        let mut inode = self
+        let inode = self
             .reports
             .sync_inode(&handle.identity, file.inode)
             .await?;
-        if file.state.apply(|it| it.recover_forgotten(&inode))
-            && let Some(reported) = report().await?
-        {
-            inode = reported;
-        }
         file.state.apply(|it| it.synced(&inode));
         self.ctx.errors.synced(file.inode, &handle.errors)
     }

@@ -238,8 +238,7 @@ class Client(_filesets.Filesets):
         """Opens a file, as the function `open` of Python does.
 
         Data that was written is in memory first. If the process dies before `close` has returned, it can be lost. After
-        that, all clients can read it. To make it survive a loss of power, call `flush` and then `raw.sync` of a binary
-        file.
+        that, all clients can read it. To make it durable earlier, call `flush` and then `raw.sync` of a binary file.
         """
         kind, is_text = _parse(mode)
         flags = FLAGS[kind]

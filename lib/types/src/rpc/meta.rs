@@ -87,7 +87,7 @@ methods! { Meta:
     Open = 5, "meta.open", OpenRequest => Inode, by CLIENTS;
     /// Ends a write session with the final length.
     Close = 6, "meta.close", CloseRequest => Inode, by CLIENTS;
-    /// Reports a length (periodic, durable for fsync).
+    /// Reports a length (periodically, and for fsync).
     Sync = 7, "meta.sync", SyncRequest => Inode, by CLIENTS;
     /// mkdir.
     Mkdir = 8, "meta.mkdir", MkdirRequest => NewName, by CLIENTS;
@@ -249,7 +249,7 @@ methods! { Meta:
     /// The quota or the cache that was set on this very directory.
     GetLimits = 97, "meta.get_limits", LimitId => Option<LimitedDirectory>, by ADMINS;
     /// Makes a tree with limits inside of a tree, or returns the one that has the name (protocol KU2). This and the following methods are for
-    /// root in the outer tree (protocol KU4). Their changes are durable when they return.
+    /// root in the outer tree (protocol KU4).
     ProvideTree = 98, "meta.provide_tree", ProvideTreeRequest => InnerTree, by CLIENTS;
     /// The inner tree with this name, if there is one.
     FindInnerTree = 99, "meta.find_inner_tree", NameRequest => Option<InnerTree>, by CLIENTS;

@@ -244,7 +244,7 @@ impl Committer {
     fn write(&mut self, shared: &OpenStore, judged: Judged) {
         let durability = match shared.config.sync {
             SyncPolicy::Always => Durability::StableStorage,
-            SyncPolicy::Interval(_) | SyncPolicy::Chains => Durability::OperatingSystem,
+            SyncPolicy::Chains => Durability::OperatingSystem,
         };
         let written = shared
             .engine
@@ -341,10 +341,7 @@ mod tests {
     async fn a_single_transaction_needs_no_other_thread_unless_the_disk_is_busy() {
         let (env, dir) = (Env::seeded(1), tempfile::tempdir().unwrap());
         // The thread of the committer is not started.
-        let config = EmbeddedConfig {
-            sync: SyncPolicy::Interval(10),
-            ..EmbeddedConfig::default()
-        };
+        let config = EmbeddedConfig::default();
         let (shared, mut jobs) = open::open(&env, dir.path(), config).unwrap();
         let first = shared.commit(None, request()).now_or_never();
         let version = first.expect("this thread commits it").unwrap();

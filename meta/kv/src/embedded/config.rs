@@ -1,5 +1,7 @@
 //! The settings of the embedded store.
 
+use std::time::Duration;
+
 use documented::DocumentedFields;
 use serde::{Deserialize, Serialize};
 
@@ -12,9 +14,6 @@ use crate::key::KeyRange;
 pub enum SyncPolicy {
     /// Before the commit is acknowledged.
     Always,
-    /// Within this many milliseconds after the commit. This is only safe if all clients lose their power together with the server
-    /// (protocol DU7).
-    Interval(u64),
     /// The store is the cache of a log on the chains, which has each commit before it is acknowledged (protocol NL2).
     Chains,
 }
@@ -24,7 +23,7 @@ pub enum SyncPolicy {
 #[serde(default, deny_unknown_fields)]
 pub struct EmbeddedConfig {
     /// Where commits are before they are acknowledged. "chains": in a replicated log on the chains, of which the data directory is a cache.
-    /// "always": on the disk of this server. { interval = milliseconds }: a loss of power undoes them, unless a program has synced them.
+    /// "always": on the disk of this server.
     pub sync: SyncPolicy,
     /// With "chains": the chain table for the namespace.
     pub table: u32,
@@ -44,6 +43,10 @@ pub struct EmbeddedConfig {
     /// empty. The program sets them.
     #[serde(skip)]
     pub queues: Vec<KeyRange>,
+    /// With "chains": the cache is synced within this time after a commit. Only the duration of
+    /// the next start depends on it. The program sets it.
+    #[serde(skip)]
+    pub cache_sync_delay: Duration,
 }
 
 impl Default for EmbeddedConfig {
@@ -59,6 +62,7 @@ impl Default for EmbeddedConfig {
             space_reserve_bytes: 0,
             short_lived: Vec::new(),
             queues: Vec::new(),
+            cache_sync_delay: Duration::from_secs(1),
         }
     }
 }

@@ -1,15 +1,12 @@
-//! Makes commits durable by syncing the journal: within an interval after a commit, or at once when a caller waits.
+//! Syncs the journal of a cache: within an interval after a commit, or at once when a caller waits.
 //!
 //! Three versions describe the state: `synced` <= `committed`, and a caller waits while `wanted` > `synced`. One
 //! fdatasync covers all commits before its start, for all waiting callers. The task sleeps while there is nothing to
 //! sync.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
-    },
-    time::Duration,
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
 };
 
 use common::shutdown::ShutdownSignal;
@@ -17,7 +14,6 @@ use tokio::sync::{Notify, watch};
 
 use super::{
     OpenStore,
-    config::SyncPolicy,
     engine::{Durability, write_failure},
     failure::Failure,
 };
@@ -103,12 +99,6 @@ impl SyncState {
 
 /// The background task. It ends after `close` or a failure.
 pub(super) async fn run(shared: Arc<OpenStore>, mut shutdown: ShutdownSignal) {
-    let interval = match shared.config.sync {
-        SyncPolicy::Always => Duration::ZERO,
-        // Only the time of the next start depends on it.
-        SyncPolicy::Chains => Duration::from_secs(1),
-        SyncPolicy::Interval(ms) => Duration::from_millis(ms),
-    };
     let state = &shared.sync;
     while shared.failure.check().is_ok() {
         let synced = *state.synced.borrow();
@@ -122,7 +112,7 @@ pub(super) async fn run(shared: Arc<OpenStore>, mut shutdown: ShutdownSignal) {
         let is_urgent = state.wanted.load(SeqCst) > synced || state.closing.load(SeqCst);
         if !is_urgent && !shutdown.is_triggered() {
             tokio::select! {
-                () = shared.env.sleep(interval) => {}
+                () = shared.env.sleep(shared.config.cache_sync_delay) => {}
                 () = state.urgent.notified() => {}
                 () = shutdown.wait() => {}
             }

@@ -125,7 +125,6 @@ impl Keeper {
             }))
         });
         noted.await?;
-        self.namespace.kv.sync().await?;
         Ok(is_scheduled.then(|| {
             tasks::next(
                 self.now_ns(),

@@ -229,8 +229,6 @@ impl Keeper {
             layout,
         };
         self.renew(file, &new, true).await?;
-        // A loss of power must not take the reference away, or the chunks would stay.
-        namespace.kv.sync().await?;
         let mut pace = Pace {
             keeper: self,
             file,

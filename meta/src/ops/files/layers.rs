@@ -40,8 +40,6 @@ pub const LAYERS_WANTED: usize = 8;
 impl Operation for Thaw {
     const RECORDED: bool = false;
     const MAKES_INODE: bool = true;
-    /// A loss of power must not take a top away that has data.
-    const DURABLE: bool = true;
     const READING: Reading = Reading::Content;
 
     fn seen(_request: &ThawRequest, inode: &Inode) -> Vec<Fact> {

@@ -39,10 +39,6 @@ impl Operation for Open {
         vec![Fact::attributes(inode)]
     }
 
-    fn is_durable(request: &OpenRequest, inode: &Inode) -> bool {
-        request.session.is_some() && needs_durable_session(inode)
-    }
-
     fn written(request: &OpenRequest, inode: &Inode) -> Option<Opened> {
         Some(Opened {
             inode: inode.id,
@@ -82,11 +78,6 @@ impl Operation for Open {
         }
         shown(txn, inode).await
     }
-}
-
-/// Whether a snapshot could take a file for one without writers if a loss of power took its new session away (protocol SN2).
-pub(crate) fn needs_durable_session(file: &Inode) -> bool {
-    file.has_filesets() && file.stack().top.is_some()
 }
 
 /// Opens an existing file for writing.

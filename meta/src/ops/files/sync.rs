@@ -1,5 +1,4 @@
-//! sync: applies a writer's report of the length, periodically and at fsync (protocol L3, L6). The service adds the
-//! wait for durability.
+//! sync: applies a writer's report of the length, periodically and at fsync (protocol L3, L6).
 //!
 //! A report with an old truncate version is refused. The writer then reads the inode again.
 

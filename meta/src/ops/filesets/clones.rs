@@ -46,7 +46,6 @@ pub(crate) const ABANDONED_AFTER: Duration = Duration::from_secs(600);
 #[async_trait]
 impl Operation for BeginClone {
     const RECORDED: bool = true;
-    const DURABLE: bool = true;
     const TELLS_CALLER: bool = true;
     const MAKES_INODE: bool = true;
     const READING: Reading = Reading::Content;
@@ -302,10 +301,6 @@ impl Operation for ContinueClone {
     const RECORDED: bool = true;
     const TELLS_CALLER: bool = true;
 
-    fn is_durable(_request: &At<InodeId>, progress: &CloneProgress) -> bool {
-        progress.is_done
-    }
-
     async fn run(
         txn: &mut dyn Transaction,
         ctx: &Context<'_>,
@@ -381,7 +376,6 @@ pub(crate) async fn watch(
 #[async_trait]
 impl Operation for ProvideClone {
     const RECORDED: bool = true;
-    const DURABLE: bool = true;
     const MAKES_INODE: bool = true;
 
     async fn run(

@@ -40,7 +40,6 @@ const PAUSE_FACTOR: u64 = 9;
 #[async_trait]
 impl Operation for SetConversion {
     const RECORDED: bool = true;
-    const DURABLE: bool = true;
 
     async fn run(
         txn: &mut dyn Transaction,

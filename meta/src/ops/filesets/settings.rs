@@ -58,7 +58,6 @@ pub(crate) async fn directory(
 #[async_trait]
 impl Operation for SetFileset {
     const RECORDED: bool = true;
-    const DURABLE: bool = true;
     const TELLS_CALLER: bool = true;
     const MAKES_INODE: bool = true;
 
@@ -248,7 +247,6 @@ impl Operation for ListFilesets {
 #[async_trait]
 impl Operation for RemoveFileset {
     const RECORDED: bool = true;
-    const DURABLE: bool = true;
     const TELLS_CALLER: bool = true;
 
     async fn run(
@@ -281,7 +279,6 @@ impl Operation for RemoveFileset {
 #[async_trait]
 impl Operation for CreateSnapshot {
     const RECORDED: bool = true;
-    const DURABLE: bool = true;
     const TELLS_CALLER: bool = true;
     const MAKES_INODE: bool = true;
 
@@ -299,7 +296,6 @@ impl Operation for CreateSnapshot {
 #[async_trait]
 impl Operation for RemoveSnapshot {
     const RECORDED: bool = true;
-    const DURABLE: bool = true;
     const TELLS_CALLER: bool = true;
 
     async fn run(

@@ -173,10 +173,6 @@ impl Operation for RestoreTrash {
     const RECORDED: bool = true;
     const TELLS_CALLER: bool = true;
 
-    fn is_durable(_request: &At<RestoreTrashRequest>, restored: &Restored) -> bool {
-        !restored.page.entries.is_empty()
-    }
-
     async fn run(
         txn: &mut dyn Transaction,
         ctx: &Context<'_>,

@@ -57,10 +57,6 @@ impl Operation for Create {
         })
     }
 
-    fn is_durable(request: &CreateRequest, reply: &CreateReply) -> bool {
-        request.session.is_some() && !reply.created() && open::needs_durable_session(&reply.inode)
-    }
-
     fn files(reply: &CreateReply) -> Vec<&Inode> {
         vec![&reply.inode]
     }

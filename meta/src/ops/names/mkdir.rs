@@ -33,10 +33,6 @@ impl Operation for Mkdir {
         seen
     }
 
-    fn is_durable(_request: &MkdirRequest, made: &NewName) -> bool {
-        made.inode.is_in_snapshot()
-    }
-
     async fn run(
         txn: &mut dyn Transaction,
         ctx: &Context<'_>,

@@ -38,7 +38,6 @@ impl Operation for ProvideTree {
     /// Otherwise a late copy of the request could bring a removed tree back.
     const RECORDED: bool = true;
     const MAKES_INODE: bool = true;
-    const DURABLE: bool = true;
 
     fn first_reads(request: &ProvideTreeRequest) -> Vec<Vec<u8>> {
         resolve::keys_to_change(request.parent, &request.name)
@@ -122,7 +121,6 @@ impl Operation for FindInnerTree {
 #[async_trait]
 impl Operation for RaiseLimits {
     const RECORDED: bool = false;
-    const DURABLE: bool = true;
 
     async fn run(
         txn: &mut dyn Transaction,
@@ -155,7 +153,6 @@ impl Operation for RaiseLimits {
 #[async_trait]
 impl Operation for RemoveInnerTree {
     const RECORDED: bool = true;
-    const DURABLE: bool = true;
 
     async fn run(
         txn: &mut dyn Transaction,

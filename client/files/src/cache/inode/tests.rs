@@ -5,7 +5,7 @@ use common::env::Env;
 use types::{
     acl::Acls,
     id::{ChainTableId, InodeId},
-    inode::{InodeFlags, Times, WrittenBy},
+    inode::{InodeData, InodeFlags, Times, WrittenBy},
     layout::Layout,
     lease::Fact,
     rare::Rare,

@@ -128,7 +128,7 @@ pub struct SyncRequest {
     pub session: Option<SessionId>,
     /// The writer's report; `None` when nothing was written since the last one.
     pub length: Option<LengthReport>,
-    /// Wait until everything is durable (fsync).
+    /// A program waits in fsync, so holes are counted later if that is possible.
     pub durable: bool,
 }
 
