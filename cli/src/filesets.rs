@@ -81,9 +81,12 @@ fn failed(action: &str, path: &Path) -> impl FnOnce(Status) -> anyhow::Error {
 /// A name or a path in one line. Users choose them.
 fn shown(name: impl AsRef<[u8]>) -> String {
     let text = String::from_utf8_lossy(name.as_ref());
-    let escape = |it: char| match it.is_control() {
-        true => it.escape_debug().collect(),
-        false => String::from(it),
+    let escape = |it: char| {
+        if it.is_control() {
+            it.escape_debug().collect()
+        } else {
+            String::from(it)
+        }
     };
     text.chars().map(escape).collect()
 }

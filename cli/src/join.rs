@@ -64,9 +64,10 @@ pub(crate) async fn prepare(env: &Env, role: Role, args: &ServeArgs) -> anyhow::
     }
     private::make_directory(dir, private::OWNER_ONLY)
         .with_context(|| format!("cannot use the directory {}", dir.display()))?;
-    let joining = match file.exists() {
-        true => file.clone(),
-        false => file.with_file_name(JOINING_KEY),
+    let joining = if file.exists() {
+        file.clone()
+    } else {
+        file.with_file_name(JOINING_KEY)
     };
     let key = role::read_or_make_key(&joining)?;
     let entry = join(env, &key, invitation).await?;

@@ -163,9 +163,12 @@ pub(crate) async fn umount(env: &Env, args: &UmountArgs) -> anyhow::Result<()> {
         Some(entry) => entry,
     };
     let lazy = args.lazy;
-    env.blocking(move || match lazy {
-        true => Ok(fuse::unmount_lazy(&point)?),
-        false => unmount_and_wait(&mounted),
+    env.blocking(move || {
+        if lazy {
+            Ok(fuse::unmount_lazy(&point)?)
+        } else {
+            unmount_and_wait(&mounted)
+        }
     })
     .await
 }

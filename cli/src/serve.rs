@@ -36,9 +36,10 @@ pub(crate) async fn mgmtd(env: &Env, args: &MgmtdArgs) -> anyhow::Result<()> {
     if args.recover {
         return join::manager::recover(env, args).await;
     }
-    match args.serve.join.is_some() && !args.bootstrap {
-        true => join::prepare(env, Role::Mgmtd, &args.serve).await?,
-        false => join::manager::found(args)?,
+    if args.serve.join.is_some() && !args.bootstrap {
+        join::prepare(env, Role::Mgmtd, &args.serve).await?
+    } else {
+        join::manager::found(args)?
     }
     join::options::store(Role::Mgmtd, &args.serve, None)?;
     let Some((mut config, settings)) = configure::<MgmtdConfig>(&args.serve)? else {
@@ -92,9 +93,10 @@ pub(crate) async fn storage(env: &Env, args: &StorageArgs) -> anyhow::Result<()>
 pub(crate) async fn mover(env: &Env, args: &ServeArgs) -> anyhow::Result<()> {
     join::prepare(env, Role::Mover, args).await?;
     join::options::store(Role::Mover, args, None)?;
-    match args.no_start {
-        true => Ok(()),
-        false => replace_by(&program("the mover", MOVER)?, args),
+    if args.no_start {
+        Ok(())
+    } else {
+        replace_by(&program("the mover", MOVER)?, args)
     }
 }
 

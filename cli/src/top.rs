@@ -192,9 +192,10 @@ fn draw(top: &Top, only: Option<usize>, failure: Option<&str>) -> io::Result<()>
             cursor::MoveTo(0, row),
             terminal::Clear(ClearType::CurrentLine)
         )?;
-        match is_heading {
-            true => queue!(out, PrintStyledContent(format!("{line:width$}").reverse()))?,
-            false => queue!(out, Print(line))?,
+        if is_heading {
+            queue!(out, PrintStyledContent(format!("{line:width$}").reverse()))?
+        } else {
+            queue!(out, Print(line))?
         }
     }
     queue!(out, terminal::Clear(ClearType::FromCursorDown))?;

@@ -217,10 +217,11 @@ impl Client {
 
 fn buffers(env: &Env, options: &ClientOptions, end: &ShutdownSignal) -> Result<BufPool, Status> {
     let (handover, free_bytes) = (&options.handover, options.free_buffer_bytes);
-    let buffers = match handover.is_kept() {
+    let buffers = if handover.is_kept() {
         // The next process needs them, whatever the transports need.
-        true => BufPool::shared(free_bytes),
-        false => options.transports.buffers(free_bytes),
+        BufPool::shared(free_bytes)
+    } else {
+        options.transports.buffers(free_bytes)
     };
     if handover.is_kept() && handover.set_buffers(&buffers).is_none() {
         let message = "the system refuses memory that other processes can use; is there a limit for the size of files (ulimit -f)?";

@@ -95,12 +95,12 @@ impl Granted {
 
     /// What a request shows that needs this right. `None` if a metadata server has to be asked for it.
     pub(crate) fn shown_for(&self, inode: InodeId, right: Right) -> Option<Option<Capability>> {
-        match self.needs_capabilities() {
-            true => self
-                .capability(inode)
+        if self.needs_capabilities() {
+            self.capability(inode)
                 .filter(|known| known.rights.include(right))
-                .map(Some),
-            false => Some(None),
+                .map(Some)
+        } else {
+            Some(None)
         }
     }
 

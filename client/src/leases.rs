@@ -292,13 +292,15 @@ impl MetaLeases {
                 } else {
                     state.notices[own].max(state.notices[lease])
                 };
-                let last = match self.env.makes_mistake(Mistake::KeepOtherTerm) {
-                    true => notice,
-                    false => notice.max(state.term_began),
+                let last = if self.env.makes_mistake(Mistake::KeepOtherTerm) {
+                    notice
+                } else {
+                    notice.max(state.term_began)
                 };
-                match since.is_cacheable && last <= since.notices {
-                    true => until.saturating_duration_since(now),
-                    false => Duration::ZERO,
+                if since.is_cacheable && last <= since.notices {
+                    until.saturating_duration_since(now)
+                } else {
+                    Duration::ZERO
                 }
             }
         }

@@ -161,19 +161,16 @@ impl MetaClient {
                 inode: file,
                 writes,
             };
-            let asked = match file == inode {
-                true => {
-                    self.call_until::<GetCapability>(&own, &request, deadline)
-                        .await
-                }
-                false => {
-                    let request = LayerCapabilityRequest {
-                        file: request,
-                        layer: inode,
-                    };
-                    self.call_until::<GetLayerCapability>(&own, &request, deadline)
-                        .await
-                }
+            let asked = if file == inode {
+                self.call_until::<GetCapability>(&own, &request, deadline)
+                    .await
+            } else {
+                let request = LayerCapabilityRequest {
+                    file: request,
+                    layer: inode,
+                };
+                self.call_until::<GetLayerCapability>(&own, &request, deadline)
+                    .await
             };
             let Some(issued) = asked? else {
                 self.granted().set_needs_capabilities(false);

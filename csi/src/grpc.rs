@@ -92,9 +92,10 @@ pub(crate) async fn serve<I: Generated>(
         };
         let (mut identity, mut other) = (identity.clone(), other.clone());
         let route = service_fn(move |request: Request<Body>| {
-            match request.uri().path().split('/').nth(1) == Some(I::NAME) {
-                true => identity.call(request),
-                false => other.call(request),
+            if request.uri().path().split('/').nth(1) == Some(I::NAME) {
+                identity.call(request)
+            } else {
+                other.call(request)
             }
         });
         drop(env.spawn("grpc", async move {

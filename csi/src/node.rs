@@ -189,13 +189,14 @@ impl node_server::Node for Node {
             capability.flags |= rustix::mount::MountAttrFlags::MOUNT_ATTR_RDONLY;
         }
         // The author of a pod chooses the attributes of an inline volume, so none of them selects files.
-        let source = match request
+        let source = if request
             .volume_context
             .get(&format!("{KUBERNETES}ephemeral"))
             .is_some_and(|it| it == "true")
         {
-            true => Source::rings(source::is_safe_for_rings() || self.args.rings_on_old_kernels)?,
-            false => Source::Volume(volume),
+            Source::rings(source::is_safe_for_rings() || self.args.rings_on_old_kernels)?
+        } else {
+            Source::Volume(volume)
         };
         let published = self
             .env

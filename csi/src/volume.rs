@@ -103,9 +103,10 @@ pub(crate) fn id_of(name: &str) -> String {
     let is_plain = name
         .bytes()
         .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
-    match is_plain && !name.starts_with('.') && name.len() <= ID_BYTES_MAX {
-        true => name.to_owned(),
-        false => format!("+{}", blake3::hash(name.as_bytes()).to_hex()),
+    if is_plain && !name.starts_with('.') && name.len() <= ID_BYTES_MAX {
+        name.to_owned()
+    } else {
+        format!("+{}", blake3::hash(name.as_bytes()).to_hex())
     }
 }
 
@@ -176,11 +177,12 @@ impl Parameters {
                 }
             }
         }
-        match parsed.is_cache && parsed.table.is_some() {
-            true => Err(Status::invalid_argument(
+        if parsed.is_cache && parsed.table.is_some() {
+            Err(Status::invalid_argument(
                 "the files of a cache are not converted; remove the parameter table",
-            )),
-            false => Ok(parsed),
+            ))
+        } else {
+            Ok(parsed)
         }
     }
 

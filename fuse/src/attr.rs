@@ -142,9 +142,12 @@ pub(crate) fn file_type(kind: FileKind) -> u32 {
 pub(crate) fn change(asked: &abi::fuse_setattr_in) -> AttrChange {
     let has = |flag| asked.valid & flag != 0;
     let set_time = |flag, now, seconds: u64, nanoseconds: u32| {
-        has(flag).then(|| match has(now) {
-            true => SetTime::Now,
-            false => SetTime::At(joined(seconds, nanoseconds)),
+        has(flag).then(|| {
+            if has(now) {
+                SetTime::Now
+            } else {
+                SetTime::At(joined(seconds, nanoseconds))
+            }
         })
     };
     AttrChange {

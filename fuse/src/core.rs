@@ -92,9 +92,10 @@ impl Core {
         if options.close == CloseWait::Always || options.is_synchronous {
             files.sync_on_close();
         }
-        let users = match options.allows_others() {
-            true => Users::All,
-            false => Users::Owner,
+        let users = if options.allows_others() {
+            Users::All
+        } else {
+            Users::Owner
         };
         let rings = RingServer::start(
             &files,
@@ -167,12 +168,13 @@ impl Core {
         }
         let (inodes, begun) = (&self.cache.inodes, self.files.leases().asks());
         let asked_for = async { Ok(self.files.stat(identity, inode).await?.value) };
-        let found = match inode == self.top.0 {
-            true => match self.top_attributes.or_last(self.env(), asked_for).await? {
+        let found = if inode == self.top.0 {
+            match self.top_attributes.or_last(self.env(), asked_for).await? {
                 Known::Now(found) => Ok(found),
                 Known::Earlier(found) => return Ok((found, Duration::ZERO)),
-            },
-            false => asked_for.await,
+            }
+        } else {
+            asked_for.await
         };
         let found = match found {
             Err(status) if status.code == StatusCode::Stale => {
@@ -197,9 +199,10 @@ impl Core {
     /// How long the kernel may use attributes that it is about to be sent. Those of a file that is written here change without a
     /// notification, also after it was closed.
     pub(crate) fn validity(&self, inode: InodeId, since: Since) -> Duration {
-        match since.has_write_lease || self.files.is_written(inode) {
-            true => Duration::ZERO,
-            false => self.files.cache().validity(inode, since),
+        if since.has_write_lease || self.files.is_written(inode) {
+            Duration::ZERO
+        } else {
+            self.files.cache().validity(inode, since)
         }
     }
 
@@ -225,9 +228,10 @@ impl Core {
     ) -> Duration {
         // The kernel would let all users use the name. It cannot be told of changes while a program changes the same directory, so it asks
         // for the names of files each time.
-        match inode.kind() == FileKind::Directory && self.checker != Checker::Mount {
-            true => self.cache.names.allow(Name::new(directory, name), inode.id),
-            false => Duration::ZERO,
+        if inode.kind() == FileKind::Directory && self.checker != Checker::Mount {
+            self.cache.names.allow(Name::new(directory, name), inode.id)
+        } else {
+            Duration::ZERO
         }
     }
 
@@ -322,9 +326,10 @@ impl Core {
             self.files.settle(handle).await?;
         }
         // A program can set O_DIRECT after it has opened the file.
-        match flags & libc::O_DIRECT != 0 || self.cache.is_direct(handle) {
-            true => self.files.read(handle, offset, length).await,
-            false => self.files.read_for_cache(handle, offset, length).await,
+        if flags & libc::O_DIRECT != 0 || self.cache.is_direct(handle) {
+            self.files.read(handle, offset, length).await
+        } else {
+            self.files.read_for_cache(handle, offset, length).await
         }
     }
 
@@ -365,12 +370,13 @@ impl Core {
             }
             Err(status) if status.code == StatusCode::Stale => {
                 let opened = self.cache.opened_at(handle);
-                match opened.is_some_and(|opened| inodes.was_reached(inode, opened)) {
-                    true => Ok(Listing {
+                if opened.is_some_and(|opened| inodes.was_reached(inode, opened)) {
+                    Ok(Listing {
                         entries: Vec::new(),
                         since: self.files.leases().asks(),
-                    }),
-                    false => Err(status),
+                    })
+                } else {
+                    Err(status)
                 }
             }
             Err(status) => Err(status),
@@ -404,10 +410,13 @@ impl Core {
         name: &[u8],
     ) -> Result<Vec<u8>, Status> {
         let is_acl = Acls::is_one(name);
-        let is_missing = self.files.cache().valid(inode, |known, _| match is_acl {
-            true => known.acls.is_empty(),
-            // The file layer supports no others in the namespace `system`.
-            false => !name.starts_with(b"system.") && !known.has_extras(),
+        let is_missing = self.files.cache().valid(inode, |known, _| {
+            if is_acl {
+                known.acls.is_empty()
+            } else {
+                // The file layer supports no others in the namespace `system`.
+                !name.starts_with(b"system.") && !known.has_extras()
+            }
         });
         let none = || {
             let message = format!("inode {inode} does not have this attribute");
@@ -421,9 +430,10 @@ impl Core {
             // The kernel asks before it lets a program list a removed directory that the program still uses.
             Err(status) if is_acl && status.code == StatusCode::Stale => {
                 let directory = self.cache.inodes.removed_directory(inode);
-                match directory.is_some_and(|known| known.acls.is_empty()) {
-                    true => Err(none()),
-                    false => value,
+                if directory.is_some_and(|known| known.acls.is_empty()) {
+                    Err(none())
+                } else {
+                    value
                 }
             }
             _ => value,

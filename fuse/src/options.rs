@@ -261,9 +261,10 @@ impl MountOptions {
     /// What checks permissions with this grant. The kernel would refuse what a replaced user may do.
     pub(crate) fn checker(&self, grant: Option<&Grant>) -> Checker {
         self.checker
-            .unwrap_or(match grant.is_some_and(Grant::replaces_users) {
-                true => Checker::Mount,
-                false => Checker::Kernel,
+            .unwrap_or(if grant.is_some_and(Grant::replaces_users) {
+                Checker::Mount
+            } else {
+                Checker::Kernel
             })
     }
 

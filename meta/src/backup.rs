@@ -175,9 +175,10 @@ impl Progress {
     fn add(&self, records: usize, bytes: usize) -> Result<(), BackupError> {
         self.0.records.fetch_add(records as u64, Ordering::Relaxed);
         self.0.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
-        match self.0.stop.load(Ordering::Relaxed) {
-            true => Err(BackupError::Interrupted),
-            false => Ok(()),
+        if self.0.stop.load(Ordering::Relaxed) {
+            Err(BackupError::Interrupted)
+        } else {
+            Ok(())
         }
     }
 }

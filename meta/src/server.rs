@@ -233,9 +233,10 @@ async fn open_data(config: &MetaConfig, env: &Env) -> Result<(DataDir, Directory
         store::server::format::FORMAT,
     );
     let data = opened.await?;
-    let directory = match config.kv == KvKind::Fdb || config.embedded.sync == SyncPolicy::Chains {
-        true => Directory::without_data(data.lock_id()),
-        false => Directory::with_data(data.path(), data.lock_id())?,
+    let directory = if config.kv == KvKind::Fdb || config.embedded.sync == SyncPolicy::Chains {
+        Directory::without_data(data.lock_id())
+    } else {
+        Directory::with_data(data.path(), data.lock_id())?
     };
     Ok((data, directory))
 }

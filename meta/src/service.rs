@@ -433,9 +433,10 @@ impl Namespace {
             Some(top) => self.chunks.last_chunk(top, layout).await?,
             None => None,
         };
-        let held = match count {
-            true => Some(crate::remote::chunks::held_by(&*self.chunks, stack, layout).await?),
-            false => None,
+        let held = if count {
+            Some(crate::remote::chunks::held_by(&*self.chunks, stack, layout).await?)
+        } else {
+            None
         };
         Ok((last.map_or(0, |last| last.file_length(layout)), held))
     }

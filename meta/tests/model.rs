@@ -164,9 +164,10 @@ impl Run {
             0 => None,
             _ => Some(kind),
         });
-        match all.is_empty() {
-            true => self.root,
-            false => all[self.draw(all.len())],
+        if all.is_empty() {
+            self.root
+        } else {
+            all[self.draw(all.len())]
         }
     }
 

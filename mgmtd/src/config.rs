@@ -179,11 +179,12 @@ impl MgmtdConfig {
                 value.as_millis(),
                 others.iter().sum::<Duration>().as_millis(),
             );
-            match value > least {
-                true => Ok(()),
-                false => Err(format!(
+            if value > least {
+                Ok(())
+            } else {
+                Err(format!(
                     "`{name}` is {value}; it must be above {least}, {why}"
-                )),
+                ))
             }
         };
         longer("margin_ms", margin, &[], "because clocks differ")?;

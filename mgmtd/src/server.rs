@@ -191,9 +191,10 @@ fn first_list(
     if let Some(address) = members.get_mut(&NodeId(config.node_id)) {
         *address = protection.address(address);
     }
-    match keys.has_made_key()? {
-        true => Ok(Principals::new()),
-        false => config.first_principals(members, key),
+    if keys.has_made_key()? {
+        Ok(Principals::new())
+    } else {
+        config.first_principals(members, key)
     }
 }
 

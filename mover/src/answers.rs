@@ -49,13 +49,14 @@ pub(crate) fn parse(text: &str) -> Result<Listed, String> {
     let read = read.map_err(|error| format!("its listing cannot be read: {error}"))?;
     let is_encoded = read.encoding_type.as_deref() == Some("url");
     let objects = read.contents.into_iter().map(|object| {
-        let key = match is_encoded {
+        let key = if is_encoded {
             // Spaces become `+`, as in forms.
-            true => percent_decode_str(&object.key.replace('+', " "))
+            percent_decode_str(&object.key.replace('+', " "))
                 .decode_utf8()
                 .map_err(|_| format!("it has a key that is not UTF-8: {}", object.key))?
-                .into_owned(),
-            false => object.key,
+                .into_owned()
+        } else {
+            object.key
         };
         let modified = object.last_modified.as_deref();
         let modified = modified.and_then(|time| chrono::DateTime::parse_from_rfc3339(time).ok());
@@ -189,9 +190,10 @@ pub(crate) fn error_of(text: &str) -> String {
     };
     let parts = [read.code, read.message].into_iter().flatten();
     let parts: Vec<String> = parts.collect();
-    match parts.is_empty() {
-        true => String::new(),
-        false => format!(" ({})", parts.join(": ")),
+    if parts.is_empty() {
+        String::new()
+    } else {
+        format!(" ({})", parts.join(": "))
     }
 }
 

@@ -176,9 +176,10 @@ impl Bucket {
         mut take: impl FnMut(&[u8]) + Send,
     ) -> Result<(), Failure> {
         let wanted = part.range.end - part.range.start;
-        let _permit = match part.is_ahead {
-            true => self.pace.begin_behind(wanted).await,
-            false => self.pace.begin(wanted).await,
+        let _permit = if part.is_ahead {
+            self.pace.begin_behind(wanted).await
+        } else {
+            self.pace.begin(wanted).await
         };
         self.uses.count(part.set, |uses| uses.gets += 1);
         let version = part.version.map(|id| ("versionId", id));
@@ -236,12 +237,13 @@ impl Bucket {
                 part.range == (0..part.length) && text(CONTENT_LENGTH) == Some(&*length)
             }
         };
-        match is_right && text(ETAG).is_some() {
-            true => Ok(()),
-            false => Err(Failure::Again(format!(
+        if is_right && text(ETAG).is_some() {
+            Ok(())
+        } else {
+            Err(Failure::Again(format!(
                 "{}: the answer has no entity tag, or not the range that was asked for",
                 self.url
-            ))),
+            )))
         }
     }
 

@@ -126,14 +126,15 @@ impl Evictor {
             join_all(nodes.map(|node| async move { (node.id, storage.disk_use(node).await) }));
         let resyncs = async {
             let mut targets = map.chains.values().flat_map(|chain| &chain.targets);
-            match targets.any(|target| target.state == PublicState::Syncing) {
-                true => client
+            if targets.any(|target| target.state == PublicState::Syncing) {
+                client
                     .mgmtd
                     .call::<GetSpace>(&(), deadline)
                     .await
                     .map(|it| it.resyncs)
-                    .unwrap_or_default(),
-                false => Vec::new(),
+                    .unwrap_or_default()
+            } else {
+                Vec::new()
             }
         };
         let (disks, resyncs) = tokio::join!(disks, resyncs);

@@ -323,26 +323,27 @@ impl LocalBucket {
             return error(StatusCode::INTERNAL_SERVER_ERROR, "InternalError");
         }
         let objects = self.objects.lock();
-        let all = match files.is_empty() {
-            true => &*objects,
-            false => {
-                files.extend(objects.clone());
-                &files
-            }
+        let all = if files.is_empty() {
+            &*objects
+        } else {
+            files.extend(objects.clone());
+            &files
         };
-        let from = match last.is_empty() || is_unsorted {
-            true => Bound::Included(&prefix),
-            false => Bound::Excluded(&last),
+        let from = if last.is_empty() || is_unsorted {
+            Bound::Included(&prefix)
+        } else {
+            Bound::Excluded(&last)
         };
         let listed = all
             .range::<String, _>((from, Bound::Unbounded))
             .take_while(|(key, _)| key.starts_with(&prefix));
-        let mut page: Vec<_> = match is_unsorted {
-            true => Vec::from_iter(listed.take_while(|(key, _)| last.is_empty() || **key < last))
+        let mut page: Vec<_> = if is_unsorted {
+            Vec::from_iter(listed.take_while(|(key, _)| last.is_empty() || **key < last))
                 .into_iter()
                 .rev()
-                .collect(),
-            false => listed.take(PAGE + 1).collect(),
+                .collect()
+        } else {
+            listed.take(PAGE + 1).collect()
         };
         let (more, mut text) = (page.len() > PAGE, String::new());
         page.truncate(PAGE);

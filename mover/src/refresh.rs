@@ -85,12 +85,13 @@ impl Pages<'_> {
         );
         let (end, mut backoff) = (env.now() + PATIENCE, Backoff::new(PAUSE_MIN, PAUSE_MAX));
         let mut objects = loop {
-            let found = match self.part.is_empty() || self.part.ends_with('/') {
-                true => bucket.list(id, &key, token.as_deref()).await.map(|listed| {
+            let found = if self.part.is_empty() || self.part.ends_with('/') {
+                bucket.list(id, &key, token.as_deref()).await.map(|listed| {
                     self.next = listed.more.then_some(listed.token);
                     listed.objects
-                }),
-                false => bucket.head(id, &key).await.map(Vec::from_iter),
+                })
+            } else {
+                bucket.head(id, &key).await.map(Vec::from_iter)
             };
             match found {
                 Err(Failure::Again(_)) if env.now() < end => backoff.wait(env).await,

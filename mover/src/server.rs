@@ -85,12 +85,11 @@ impl Role for MoverConfig {
     ) -> BoxFuture<'static, Result<Running, ServeError>> {
         Box::pin(async move {
             self.check()?;
-            let data = match self.data.as_os_str().is_empty() {
-                true => None,
-                false => {
-                    let opened = role::open_data_dir(&env, &self.data, Self::NAME, DATA_FORMAT);
-                    Some(opened.await.map_err(StartError::from)?)
-                }
+            let data = if self.data.as_os_str().is_empty() {
+                None
+            } else {
+                let opened = role::open_data_dir(&env, &self.data, Self::NAME, DATA_FORMAT);
+                Some(opened.await.map_err(StartError::from)?)
             };
             let client = connect(&self, &env, &shutdown).await?;
             let directory = Directory::without_data(data.as_ref().and_then(DataDir::lock_id));

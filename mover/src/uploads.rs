@@ -349,9 +349,10 @@ impl Uploads {
             {
                 self.abort(target, &key, &file).await?;
                 file.partial = None;
-                match stays(&key) && file.has_object() {
-                    true => request.files.push((key, file)),
-                    false => request.removed.push(key),
+                if stays(&key) && file.has_object() {
+                    request.files.push((key, file))
+                } else {
+                    request.removed.push(key)
                 }
             }
             self.duty.ask::<NoteUpload>(&request).await?;

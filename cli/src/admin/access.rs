@@ -281,9 +281,10 @@ async fn invite(cluster: &Cluster, args: &AccessInviteArgs, json: bool) -> anyho
         invited: true,
         grant: grant::of(cluster, args.role, &args.grant, None).await?,
     };
-    let entry = match args.many {
-        true => cluster.ask::<AddStandingInvitation>(&request).await?,
-        false => cluster.ask::<AddPrincipal>(&request).await?,
+    let entry = if args.many {
+        cluster.ask::<AddStandingInvitation>(&request).await?
+    } else {
+        cluster.ask::<AddPrincipal>(&request).await?
     };
     let managers = addresses(cluster).await?;
     let token = Invitation { key, managers }.to_string();
@@ -311,9 +312,10 @@ fn explain_invitation(entry: &Principal, token: &str, grant: Option<&Grant>) {
         }
         _ => format!("{role} --data {SERVERS_DIR}/{role}"),
     };
-    let machines = match entry.is_standing_invitation() {
-        true => "each new machine",
-        false => "the new machine, within an hour",
+    let machines = if entry.is_standing_invitation() {
+        "each new machine"
+    } else {
+        "the new machine, within an hour"
     };
     out::say(&format!(
         "run this on {machines}:\n\n  PENSTOCK_JOIN='{token}' penstock {command}\n"
@@ -441,9 +443,10 @@ async fn remove(cluster: &Cluster, name: &String, json: bool) -> anyhow::Result<
     let removed = cluster
         .change::<RemovePrincipal>(name, CONFIRM_LIMIT)
         .await?;
-    let done = match is_open {
-        true => format!("`{name}` was removed, but {}", policy::OPEN),
-        false => format!("`{name}` was removed; no server accepts its key any more"),
+    let done = if is_open {
+        format!("`{name}` was removed, but {}", policy::OPEN)
+    } else {
+        format!("`{name}` was removed; no server accepts its key any more")
     };
     report(
         removed,

@@ -172,9 +172,10 @@ pub(super) async fn run(
                 "at its next start, the metadata server of {} replaces the namespace on the chains, unless another one runs until then",
                 data.display()
             );
-            match json {
-                true => out::say(&serde_json::json!({ "data": data }).to_string()),
-                false => out::say(&said),
+            if json {
+                out::say(&serde_json::json!({ "data": data }).to_string())
+            } else {
+                out::say(&said)
             }
             Ok(())
         }
@@ -239,9 +240,10 @@ async fn restore_backup(
         }
     }
     let to = args.to.display();
-    let start = match args.data_only {
-        true => format!("start the metadata server with `data = \"{to}\"`"),
-        false => format!("run `penstock meta --data {to}`"),
+    let start = if args.data_only {
+        format!("start the metadata server with `data = \"{to}\"`")
+    } else {
+        format!("run `penstock meta --data {to}`")
     };
     out::say(&match map.stored {
         Some(_) => format!("now run `penstock admin backup continue {to}`, and then {start}"),

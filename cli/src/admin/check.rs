@@ -180,13 +180,15 @@ pub(super) async fn run(cluster: &Cluster, args: &CheckArgs, json: bool) -> anyh
         Ok(report)
     });
     let report = checked.await?;
-    match json {
-        true => out::json(&report)?,
-        false => print(&report),
+    if json {
+        out::json(&report)?
+    } else {
+        print(&report)
     }
-    match report.problems.is_empty() && report.unchecked_chains.is_empty() {
-        true => Ok(()),
-        false => Err(SaidElsewhere(FAILED).into()),
+    if report.problems.is_empty() && report.unchecked_chains.is_empty() {
+        Ok(())
+    } else {
+        Err(SaidElsewhere(FAILED).into())
     }
 }
 

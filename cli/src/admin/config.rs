@@ -105,9 +105,10 @@ impl SettingLine {
             let nodes: Vec<String> = nodes.iter().map(NodeId::to_string).collect();
             format!("{words}: node {}", nodes.join(", "))
         });
-        match self.effects.is_empty() {
-            true => "no running server gets it".to_owned(),
-            false => groups.collect::<Vec<_>>().join("; "),
+        if self.effects.is_empty() {
+            "no running server gets it".to_owned()
+        } else {
+            groups.collect::<Vec<_>>().join("; ")
         }
     }
 }
@@ -288,13 +289,12 @@ async fn unset(cluster: &Cluster, key: SettingKey, json: bool) -> anyhow::Result
     let scope = key
         .node
         .map_or_else(|| "all nodes".to_owned(), |node| format!("node {node}"));
-    out::say(&match was_set {
-        true => format!(
+    out::say(&if was_set {
+        format!(
             "the value of {key} for {scope} is removed; `penstock admin config list` shows which servers need a restart for that"
-        ),
-        false => {
-            format!("{key} had no value for {scope}; `penstock admin config list` shows all values")
-        }
+        )
+    } else {
+        format!("{key} had no value for {scope}; `penstock admin config list` shows all values")
     });
     Ok(())
 }

@@ -62,12 +62,13 @@ pub(super) async fn start(cluster: &Cluster, file: &Path, json: bool) -> anyhow:
             .with_context(|| format!("cannot write {name}"))
     };
     let is_repeated = file.exists();
-    let mut config = match is_repeated {
-        true => ClusterConfig::load(file)?,
-        false => ClusterConfig {
+    let mut config = if is_repeated {
+        ClusterConfig::load(file)?
+    } else {
+        ClusterConfig {
             mgmtd: Vec::new(),
             key: Some(SecretKey::generate()?).into(),
-        },
+        }
     };
     let Some(key) = &config.key.0 else {
         bail!("{name} exists already; choose another file");

@@ -187,9 +187,10 @@ pub(crate) async fn run(env: &Env, args: &StatusArgs) -> anyhow::Result<()> {
         print(&report);
         print_rest(&report, &sets, &jobs, backup.is_ok());
     }
-    match report.healthy {
-        true => Ok(()),
-        false => Err(SaidElsewhere(FAILED).into()),
+    if report.healthy {
+        Ok(())
+    } else {
+        Err(SaidElsewhere(FAILED).into())
     }
 }
 

@@ -116,9 +116,10 @@ fn read_all(logs: &[PathBuf], beside: Option<PathBuf>) -> anyhow::Result<Vec<Lin
         (logs, _) => {
             let mut files = Vec::new();
             for path in logs {
-                match path.is_dir() {
-                    true => files.extend(log_files(path)?),
-                    false => files.push(path.clone()),
+                if path.is_dir() {
+                    files.extend(log_files(path)?)
+                } else {
+                    files.push(path.clone())
                 }
             }
             files
@@ -196,13 +197,12 @@ fn parse(log: &str, text: &str) -> Option<Line> {
     if !text.contains(MARK) {
         return None;
     }
-    let (time, text) = match text.starts_with('{') {
-        true => from_json(text)?,
-        false => {
-            let (time, rest) = text.split_once(' ')?;
-            let start = rest.find(MARK)?;
-            (time.to_owned(), rest[start..].to_owned())
-        }
+    let (time, text) = if text.starts_with('{') {
+        from_json(text)?
+    } else {
+        let (time, rest) = text.split_once(' ')?;
+        let start = rest.find(MARK)?;
+        (time.to_owned(), rest[start..].to_owned())
     };
     Some(Line {
         trace: field(&text, "trace")?.parse().ok()?,

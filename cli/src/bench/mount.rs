@@ -265,9 +265,12 @@ async fn small_files(
             for (_, _, step) in steps {
                 drop_caches(env).await;
                 let (clock, dir, ends) = (env.clone(), dir.clone(), is_interrupted.clone());
-                let step = move |path: &Path| match ends.load(Ordering::Relaxed) {
-                    true => Err(io::ErrorKind::Interrupted.into()),
-                    false => step(path),
+                let step = move |path: &Path| {
+                    if ends.load(Ordering::Relaxed) {
+                        Err(io::ErrorKind::Interrupted.into())
+                    } else {
+                        step(path)
+                    }
                 };
                 let rate = env.blocking(move || rate(&clock, &dir, threads, &step));
                 of_dir.push(rate.await?);

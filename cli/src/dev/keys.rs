@@ -37,9 +37,10 @@ impl Keys {
         if !state.shape.protected {
             return Ok(keys);
         }
-        let admin = match cluster.exists() {
-            true => ClusterConfig::load(cluster)?.key.0,
-            false => None,
+        let admin = if cluster.exists() {
+            ClusterConfig::load(cluster)?.key.0
+        } else {
+            None
         };
         let admin = admin.map_or_else(SecretKey::generate, Ok)?;
         keys.allow(&admin, "admin", "admin", None)?;

@@ -99,9 +99,10 @@ pub(crate) fn found(args: &MgmtdArgs) -> anyhow::Result<()> {
 
 /// Writes the cluster file of the first operator. If an earlier attempt has written it, its key stays.
 fn make_operator(operator: &Path, address: &str) -> anyhow::Result<SecretKey> {
-    let admin = match operator.exists() {
-        true => ClusterConfig::load(operator)?.key.0,
-        false => None,
+    let admin = if operator.exists() {
+        ClusterConfig::load(operator)?.key.0
+    } else {
+        None
     };
     let admin = admin.map_or_else(SecretKey::generate, Ok)?;
     let cluster = ClusterConfig {

@@ -241,9 +241,10 @@ impl<'a> MountHolder<'a> {
             }
             tracing::error!(why, "the serving process has died");
             self.end_trial(&why);
-            match has_worked {
-                true => backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX),
-                false => tokio::select! {
+            if has_worked {
+                backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX)
+            } else {
+                tokio::select! {
                     () = backoff.wait(&self.env) => {}
                     _ = &mut self.asked => {
                         if !self.has_followers().await {
@@ -251,7 +252,7 @@ impl<'a> MountHolder<'a> {
                         }
                         return Ok(Outcome::Ended);
                     }
-                },
+                }
             }
             tracing::warn!("starting another process for the mount; programs wait for it");
         }
@@ -298,9 +299,10 @@ impl<'a> MountHolder<'a> {
             "the mount ends without a serving process; programs that use it get errors"
         );
         self.kept.clear();
-        match self.is_released() {
-            true => Ok(()),
-            false => fuse::unmount_lazy(&self.point).context("unmount"),
+        if self.is_released() {
+            Ok(())
+        } else {
+            fuse::unmount_lazy(&self.point).context("unmount")
         }
     }
 

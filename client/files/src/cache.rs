@@ -211,9 +211,10 @@ impl Cache {
     /// How long a cache above this one may use attributes that are known since then.
     pub fn validity(&self, inode: InodeId, since: Since) -> Duration {
         // After a change, the kernel drops the attributes, and then it could get this answer and keep it.
-        match self.changes.lock().contains_key(&inode) {
-            true => Duration::ZERO,
-            false => self.leases.left(&Fact::Inode(inode), since),
+        if self.changes.lock().contains_key(&inode) {
+            Duration::ZERO
+        } else {
+            self.leases.left(&Fact::Inode(inode), since)
         }
     }
 

@@ -226,9 +226,10 @@ impl Context {
 
     /// Fails with `BadSession` after `disconnect`.
     pub(crate) fn check_connected(&self) -> Result<(), Status> {
-        match self.disconnected.is_triggered() {
-            true => Err(disconnected()),
-            false => Ok(()),
+        if self.disconnected.is_triggered() {
+            Err(disconnected())
+        } else {
+            Ok(())
         }
     }
 
@@ -363,9 +364,10 @@ impl Context {
             numbers: AtomicU32::new(1),
             writer: RwLock::new(writer.unwrap_or(Writer::Closed)),
         });
-        match self.handles.add_file(handle.clone()) {
-            true => Ok(handle),
-            false => Err(handle),
+        if self.handles.add_file(handle.clone()) {
+            Ok(handle)
+        } else {
+            Err(handle)
         }
     }
 
@@ -390,9 +392,10 @@ impl Context {
     pub(crate) fn writable(&self, handle: HandleId) -> Result<Arc<FileHandle>, Status> {
         let open = self.handles.file(handle)?;
         let losses = || self.losses();
-        match self.lock_table.has_lost(open.file.inode, losses) {
-            true => Err(lock_has_ended(&open.file)),
-            false => Ok(open),
+        if self.lock_table.has_lost(open.file.inode, losses) {
+            Err(lock_has_ended(&open.file))
+        } else {
+            Ok(open)
         }
     }
 

@@ -231,9 +231,10 @@ impl Locks {
     pub(crate) async fn see_changes(&self, handle: &FileHandle) -> Result<Inode, Status> {
         let (file, identity) = (&handle.file, &handle.identity);
         self.writes.write_back(file).await?;
-        let inode = match handle.can_write {
-            true => self.reports.reported(identity, file).await?,
-            false => self.reports.reported_if_allowed(identity, file).await?,
+        let inode = if handle.can_write {
+            self.reports.reported(identity, file).await?
+        } else {
+            self.reports.reported_if_allowed(identity, file).await?
         };
         let invalidated = self.ctx.invalidate_pages(identity.uid, file.inode);
         operation::wait(self.ctx.env(), invalidated).await?;

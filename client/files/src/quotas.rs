@@ -66,9 +66,10 @@ impl Extent {
     /// The bytes that are data afterwards.
     fn filled(self, file: &OpenFile) -> Range<u64> {
         let appended = file.buffer.lock().appended_end().unwrap_or_default();
-        let offset = match self.appends {
-            true => file.length().max(appended).max(self.offset),
-            false => self.offset,
+        let offset = if self.appends {
+            file.length().max(appended).max(self.offset)
+        } else {
+            self.offset
         };
         let chunk_size = u64::from(file.layout.chunk_size.max(1));
         offset - offset % chunk_size..offset.saturating_add(self.length)

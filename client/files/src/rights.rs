@@ -131,9 +131,10 @@ impl Rights {
             if *file.used.lock() + IDLE_LIMIT > now || file.is_dirty() {
                 continue;
             }
-            let sessions = match self.may_be_only_mapped(&file) {
-                true => Vec::new(),
-                false => file.state.get(|it| it.leased_sessions().to_vec()),
+            let sessions = if self.may_be_only_mapped(&file) {
+                Vec::new()
+            } else {
+                file.state.get(|it| it.leased_sessions().to_vec())
             };
             let has_right = self.ctx.lock_table.is_unused(file.inode);
             count += usize::from(has_right || !sessions.is_empty());

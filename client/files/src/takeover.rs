@@ -524,9 +524,10 @@ impl Takeover {
                     // A report needs a session that the metadata server knows.
                     drop(self.sessions.writing(any).await?);
                 }
-                match file.state.get(InodeState::is_unsure) {
-                    true => self.reports.reported(&any.identity, file).await,
-                    false => self.ctx.fetch(&any.identity, file).await,
+                if file.state.get(InodeState::is_unsure) {
+                    self.reports.reported(&any.identity, file).await
+                } else {
+                    self.ctx.fetch(&any.identity, file).await
                 }
             };
             match known.await {

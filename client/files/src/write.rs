@@ -94,9 +94,10 @@ impl WriteBehind {
 
     /// The memory of one file has changed.
     fn count(&self, before: usize, now: usize) {
-        match now >= before {
-            true => self.memory.fetch_add(now - before, Ordering::Relaxed),
-            false => self.memory.fetch_sub(before - now, Ordering::Relaxed),
+        if now >= before {
+            self.memory.fetch_add(now - before, Ordering::Relaxed)
+        } else {
+            self.memory.fetch_sub(before - now, Ordering::Relaxed)
         };
         metrics::buffered_bytes(self.memory.load(Ordering::Relaxed));
     }
@@ -176,16 +177,18 @@ impl Writes {
             return Err(source);
         }
         let version = file.truncate_version();
-        let changes_holes = match appends {
-            true => file.append_changes_holes(),
-            false => file.changes_holes(offset),
+        let changes_holes = if appends {
+            file.append_changes_holes()
+        } else {
+            file.changes_holes(offset)
         };
         let locks = &self.ctx.lock_table;
         let is_locked = locks.has(file.inode) || is_mapped && locks.manages_any(file.inode);
         let has_lease = file.has_write_lease(self.ctx.leases());
-        let now = match is_mapped {
-            true => self.mapped_at(file),
-            false => self.ctx.env().now(),
+        let now = if is_mapped {
+            self.mapped_at(file)
+        } else {
+            self.ctx.env().now()
         };
         let (was_empty, has_ready) = {
             let mut buffer = file.buffer.lock();

@@ -136,9 +136,10 @@ impl Batches {
                 publisher: Publisher::new(connection.user.clone(), directory.id, mode),
                 directory,
                 connection,
-                if_taken: match overwrites {
-                    true => IfTaken::Replace,
-                    false => IfTaken::Fail,
+                if_taken: if overwrites {
+                    IfTaken::Replace
+                } else {
+                    IfTaken::Fail
                 },
                 units: Semaphore::new(UNITS_MAX),
                 event,

@@ -256,9 +256,10 @@ async fn open_once(
 ) -> Result<Opened, Status> {
     let Connection { files, user, .. } = connection;
     let is_exclusive = flags.contains(OFlags::CREATE | OFlags::EXCL);
-    let last = match is_exclusive {
-        true => LastName::NotLookedUp,
-        false => LastName::Followed,
+    let last = if is_exclusive {
+        LastName::NotLookedUp
+    } else {
+        LastName::Followed
     };
     let found = connection.locate(path, last).await?;
     if flags.contains(OFlags::CREATE) {

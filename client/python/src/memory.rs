@@ -87,9 +87,10 @@ impl MemoryMut {
 /// As `MemoryMut::of`.
 pub(crate) fn writable(object: &Bound<'_, PyAny>) -> PyResult<PyUntypedBuffer> {
     let buffer = contiguous(object)?;
-    match buffer.readonly() {
-        true => Err(PyBufferError::new_err("the buffer is read-only")),
-        false => Ok(buffer),
+    if buffer.readonly() {
+        Err(PyBufferError::new_err("the buffer is read-only"))
+    } else {
+        Ok(buffer)
     }
 }
 
@@ -97,9 +98,10 @@ pub(crate) fn writable(object: &Bound<'_, PyAny>) -> PyResult<PyUntypedBuffer> {
 /// As `Memory::of`.
 pub(crate) fn contiguous(object: &Bound<'_, PyAny>) -> PyResult<PyUntypedBuffer> {
     let buffer = PyUntypedBuffer::get(object).or_else(|_| through_view(object))?;
-    match buffer.is_c_contiguous() {
-        true => Ok(buffer),
-        false => Err(PyBufferError::new_err("the buffer is not contiguous")),
+    if buffer.is_c_contiguous() {
+        Ok(buffer)
+    } else {
+        Err(PyBufferError::new_err("the buffer is not contiguous"))
     }
 }
 
@@ -157,9 +159,10 @@ impl NewBytes {
     /// The object with its first `length` bytes.
     pub(crate) fn finish(self, py: Python<'_>, length: usize) -> Py<PyBytes> {
         let bytes = self.0.as_bytes(py);
-        match length < bytes.len() {
-            true => PyBytes::new(py, &bytes[..length]).unbind(),
-            false => self.0,
+        if length < bytes.len() {
+            PyBytes::new(py, &bytes[..length]).unbind()
+        } else {
+            self.0
         }
     }
 }

@@ -74,9 +74,10 @@ impl Namespace {
 
     /// The attributes of what a path leads to, or of the symlink at its end.
     fn stat(&self, py: Python<'_>, path: &[u8], follow_symlinks: bool) -> PyResult<Attributes> {
-        let last = match follow_symlinks {
-            true => LastName::Followed,
-            false => LastName::NotFollowed,
+        let last = if follow_symlinks {
+            LastName::Followed
+        } else {
+            LastName::NotFollowed
         };
         let inode = self.on_path(py, path, |it| async move { find(&it, path, last).await })?;
         Ok(Attributes::of(&inode))
@@ -84,9 +85,10 @@ impl Namespace {
 
     /// The entries of a directory, without `.` and `..`.
     fn list(&self, py: Python<'_>, path: &[u8], with_attributes: bool) -> PyResult<Vec<Entry>> {
-        let content = match with_attributes {
-            true => ListContent::Attributes,
-            false => ListContent::Names,
+        let content = if with_attributes {
+            ListContent::Attributes
+        } else {
+            ListContent::Names
         };
         self.on_path(py, path, |it| async move { list(&it, path, content).await })
     }

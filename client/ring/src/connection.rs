@@ -119,9 +119,10 @@ impl Connection {
 
     /// Sends a command that has no reply.
     pub(crate) fn tell(&self, command: &Command) -> Result<(), Errno> {
-        match self.is_ours() {
-            true => self.send(command, 0),
-            false => Err(Errno::NOTCONN),
+        if self.is_ours() {
+            self.send(command, 0)
+        } else {
+            Err(Errno::NOTCONN)
         }
     }
 }

@@ -244,9 +244,10 @@ impl Ring {
             self.collect(done, full);
             if had_ended {
                 self.fail_pending(done, full);
-                return match done.len() > before {
-                    true => Ok(()),
-                    false => Err(Errno::NOTCONN),
+                return if done.len() > before {
+                    Ok(())
+                } else {
+                    Err(Errno::NOTCONN)
                 };
             }
             let found = done.len() - before;

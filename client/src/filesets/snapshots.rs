@@ -176,9 +176,10 @@ impl Filesets {
         let source = top.join(joined(
             &[&[SNAPSHOTS.to_vec(), snapshot.to_vec()], &names[..]].concat(),
         ));
-        let (parent, name) = match self.existing(path).await?.1.is_empty() {
-            true => (path, Vec::new()),
-            false => split(path)?,
+        let (parent, name) = if self.existing(path).await?.1.is_empty() {
+            (path, Vec::new())
+        } else {
+            split(path)?
         };
         let now =
             humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_nanos(self.env.wall().0));

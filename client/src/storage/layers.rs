@@ -336,13 +336,12 @@ impl StorageClient {
     /// # Errors
     /// As `read`.
     pub async fn read_chunk(&self, layer: &Layer, index: u32) -> Result<Option<SharedBuf>, Status> {
-        let length = match layer.layout.is_coded() {
-            true => Some(layer.bytes_of(index)),
-            false => {
-                let found = self.chunks_from(layer.id, &layer.layout, index).await?;
-                let own = found.first().filter(|it| it.index == index);
-                own.map(|it| it.length.min(layer.bytes_of(index)))
-            }
+        let length = if layer.layout.is_coded() {
+            Some(layer.bytes_of(index))
+        } else {
+            let found = self.chunks_from(layer.id, &layer.layout, index).await?;
+            let own = found.first().filter(|it| it.index == index);
+            own.map(|it| it.length.min(layer.bytes_of(index)))
         };
         // Only a read says whether the chunk is missing because the layer was removed.
         let buf = self

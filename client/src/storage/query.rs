@@ -154,9 +154,10 @@ impl StorageClient {
                 return Ok(());
             };
             let cuts = found.into_iter().map(|chunk| {
-                let update = match chunk.index == first && kept > 0 {
-                    true => Update::Truncate { length: kept },
-                    false => Update::Remove,
+                let update = if chunk.index == first && kept > 0 {
+                    Update::Truncate { length: kept }
+                } else {
+                    Update::Remove
                 };
                 let id = ChunkId {
                     inode,

@@ -475,10 +475,11 @@ impl Shared {
         // Only now, so that the next process counts the bytes of an append once.
         drop(kept);
         // Last, because the next process could not repeat an update whose channel was used again.
-        match is_known {
-            true => channel.finish(),
+        if is_known {
+            channel.finish()
+        } else {
             // The channel rests: it is dropped without `finish`.
-            false => drop(channel),
+            drop(channel)
         }
         result
     }

@@ -52,9 +52,10 @@ pub(super) fn detach(directory: &OwnedFd, flags: MountAttrFlags) -> io::Result<O
         | OpenTreeFlags::OPEN_TREE_CLOEXEC
         | OpenTreeFlags::AT_EMPTY_PATH;
     let mount = open_tree(directory, "", how)?;
-    let cleared = match flags.contains(MountAttrFlags::MOUNT_ATTR_NOATIME) {
-        true => MountAttrFlags::MOUNT_ATTR__ATIME,
-        false => MountAttrFlags::empty(),
+    let cleared = if flags.contains(MountAttrFlags::MOUNT_ATTR_NOATIME) {
+        MountAttrFlags::MOUNT_ATTR__ATIME
+    } else {
+        MountAttrFlags::empty()
     };
     // `struct mount_attr` of mount_setattr(2). Private, so that what is mounted in one pod appears in no other.
     let attributes: [u64; 4] = [

@@ -57,11 +57,10 @@ impl Holding {
 
     /// Explains why the mount does not answer.
     pub(super) fn silence(&self) -> Status {
-        Status::unavailable(match self.kept.is_served() {
-            true => "the mount does not answer in time, and programs wait; see `penstock status`",
-            false => {
-                "no process serves the mount of this node, and programs wait; see the pod of the mount"
-            }
+        Status::unavailable(if self.kept.is_served() {
+            "the mount does not answer in time, and programs wait; see `penstock status`"
+        } else {
+            "no process serves the mount of this node, and programs wait; see the pod of the mount"
         })
     }
 

@@ -135,9 +135,10 @@ fn mount_with_helper(point: &Path, options: &MountOptions) -> io::Result<Device>
     child.wait()?;
     device?.map(Device::from).ok_or_else(|| {
         let said = said.trim();
-        io::Error::other(match said.is_empty() {
-            true => "fusermount3 has failed without a message",
-            false => said,
+        io::Error::other(if said.is_empty() {
+            "fusermount3 has failed without a message"
+        } else {
+            said
         })
     })
 }
@@ -166,9 +167,10 @@ fn receive_descriptor(socket: &UnixStream) -> io::Result<Option<OwnedFd>> {
 /// # Errors
 /// `ResourceBusy` when files are open in it; and when the system refuses.
 pub fn unmount(point: &Path, is_lazy: bool) -> io::Result<()> {
-    let flags = match is_lazy {
-        true => UnmountFlags::NOFOLLOW | UnmountFlags::DETACH,
-        false => UnmountFlags::NOFOLLOW,
+    let flags = if is_lazy {
+        UnmountFlags::NOFOLLOW | UnmountFlags::DETACH
+    } else {
+        UnmountFlags::NOFOLLOW
     };
     match rustix::mount::unmount(point, flags) {
         Err(Errno::PERM) => unmount_with_helper(point, is_lazy),
@@ -185,9 +187,10 @@ fn unmount_with_helper(point: &Path, is_lazy: bool) -> io::Result<()> {
         return Ok(());
     }
     let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-    Err(match said.contains("busy") {
-        true => io::Error::new(io::ErrorKind::ResourceBusy, said),
-        false => io::Error::other(said),
+    Err(if said.contains("busy") {
+        io::Error::new(io::ErrorKind::ResourceBusy, said)
+    } else {
+        io::Error::other(said)
     })
 }
 

@@ -52,16 +52,13 @@ impl Adapter {
             let bytes = usize::try_from(size).unwrap_or(usize::MAX);
             // If this fails, the time limit of the operation has passed, and the read returns the error.
             let memory = core.files.reserve_read(user, bytes).await;
-            let read = match fills_pages {
-                true => {
-                    let read = core.read_pages(file, offset, size, flags, header.thread);
-                    read.await
-                }
-                false => {
-                    let read = core.read(file, offset, size, flags).await;
-                    let read = read.map_err(|status| errno::of("read", &status));
-                    read.map(|buf| (buf, None))
-                }
+            let read = if fills_pages {
+                let read = core.read_pages(file, offset, size, flags, header.thread);
+                read.await
+            } else {
+                let read = core.read(file, offset, size, flags).await;
+                let read = read.map_err(|status| errno::of("read", &status));
+                read.map(|buf| (buf, None))
             };
             let (buf, shortening) = match read {
                 Ok(read) => read,
@@ -123,12 +120,11 @@ impl Adapter {
         let data = files.buffers().copy_from(data);
         let work = move |core: Arc<Core>| async move {
             let files = &core.files;
-            let written = match is_buffered {
-                true => {
-                    let written = files.write_behind(handle, offset, data, options.appends);
-                    written.await
-                }
-                false => files.write(handle, offset, data.freeze(), options).await,
+            let written = if is_buffered {
+                let written = files.write_behind(handle, offset, data, options.appends);
+                written.await
+            } else {
+                files.write(handle, offset, data.freeze(), options).await
             };
             drop(pending);
             match written {
@@ -176,9 +172,10 @@ impl Adapter {
 
     pub(super) fn fsync(&self, header: Header, handle: HandleId, only_data: bool, reply: Reply) {
         let work = move |core: Arc<Core>| async move {
-            match only_data {
-                true => core.files.sync_data(handle).await,
-                false => core.files.sync(handle).await,
+            if only_data {
+                core.files.sync_data(handle).await
+            } else {
+                core.files.sync(handle).await
             }
         };
         self.run_empty(header, Needs::Storage, "fsync", reply, work);
@@ -262,9 +259,10 @@ impl Adapter {
                     .fileset_request(&identity, directory, request)
                     .await,
             );
-            match answer.len() <= size as usize {
-                true => reply.ioctl(0, &answer),
-                false => reply.error(libc::EOVERFLOW),
+            if answer.len() <= size as usize {
+                reply.ioctl(0, &answer)
+            } else {
+                reply.error(libc::EOVERFLOW)
             }
         };
         self.run(header, Needs::Metadata, "ioctl", work);

@@ -218,9 +218,10 @@ impl Adapter {
                     return reply.error(core.failed_use(header.thread, "create", &status));
                 }
             };
-            let answers = match created.is_new {
-                true => Answers::Creation,
-                false => Answers::Change,
+            let answers = if created.is_new {
+                Answers::Creation
+            } else {
+                Answers::Change
             };
             let place = Name::new(parent, &name);
             let (owner, handle) = (core.clone(), created.handle);

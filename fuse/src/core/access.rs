@@ -69,9 +69,10 @@ impl Core {
         }
         // This also applies to the superuser.
         let is_no_program = wanted & EXECUTE != 0 && is_file && inode.mode & 0o111 == 0;
-        match !is_no_program && self.files.acting(identity).may(&inode, wanted) {
-            true => Ok(()),
-            false => Err(denied(&inode)),
+        if !is_no_program && self.files.acting(identity).may(&inode, wanted) {
+            Ok(())
+        } else {
+            Err(denied(&inode))
         }
     }
 

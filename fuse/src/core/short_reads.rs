@@ -72,9 +72,10 @@ impl Core {
                 read.blocked_writes =
                     threads::blocked_writes(self.env(), thread, suspects, file.inode).await;
             }
-            let verdict = match read.end < range.end {
-                true => self.judge(file.inode, &read),
-                false => Verdict::Answer,
+            let verdict = if read.end < range.end {
+                self.judge(file.inode, &read)
+            } else {
+                Verdict::Answer
             };
             match verdict {
                 Verdict::Answer | Verdict::Shorten => {

@@ -129,13 +129,16 @@ impl InodeTable {
     /// Counts a lookup by the kernel, which is sent these attributes.
     pub(crate) fn remember(&self, inode: &Inode, since: Since) {
         let (mut table, is_resumed) = (self.inodes.lock(), self.is_resumed.load(Ordering::Relaxed));
-        let remembered = table.entry(inode.id).or_insert_with(|| match is_resumed {
-            true => Remembered::resumed(),
-            // The kernel has no pages of an inode that it does not know.
-            false => Remembered {
-                pages: Some(ContentStamp::of(inode)),
-                ..Remembered::default()
-            },
+        let remembered = table.entry(inode.id).or_insert_with(|| {
+            if is_resumed {
+                Remembered::resumed()
+            } else {
+                // The kernel has no pages of an inode that it does not know.
+                Remembered {
+                    pages: Some(ContentStamp::of(inode)),
+                    ..Remembered::default()
+                }
+            }
         });
         let now = self.cache.leases().now();
         remembered.lookups += 1;
@@ -317,9 +320,10 @@ impl InodeTable {
     /// The kernel has dropped the attributes of an inode. It may have kept attributes that it got at the same time.
     pub(crate) fn dropped_attributes(&self, inode: InodeId, answers: u64) {
         if let Some(remembered) = self.inodes.lock().get_mut(&inode) {
-            remembered.sent = match remembered.answers == answers {
-                true => Sent::Nothing,
-                false => Sent::Several,
+            remembered.sent = if remembered.answers == answers {
+                Sent::Nothing
+            } else {
+                Sent::Several
             };
         }
     }

@@ -154,9 +154,10 @@ impl Processing {
 
     /// The length that a thread may still find. The one that has got the answer reads only after it has processed it.
     fn length_for(self, thread: u32, now: Instant) -> u64 {
-        match self.thread != thread && is_recent(Some(self.sent), now) {
-            true => self.longer,
-            false => 0,
+        if self.thread != thread && is_recent(Some(self.sent), now) {
+            self.longer
+        } else {
+            0
         }
     }
 }
@@ -205,9 +206,10 @@ impl KernelLength {
     /// Notes what the previous process knew. Its last answers may still be on their way, and it has answered short reads.
     pub(crate) fn resume(&mut self, summary: Summary, now: Instant) {
         (self.longest, self.disturbed) = (summary.longest, Some(now));
-        self.bound.set(match summary.may_be_longer {
-            true => u64::MAX,
-            false => summary.longest,
+        self.bound.set(if summary.may_be_longer {
+            u64::MAX
+        } else {
+            summary.longest
         });
         self.shortest = Some(if summary.may_be_shorter {
             0

@@ -106,9 +106,10 @@ fn present_write(thread: u32, file: InodeId) -> Option<Range<u64>> {
         return None;
     }
     let start = offset.or_else(|| field("pos:\t"))?;
-    let bytes = match is_vector {
-        true => vector_bytes(thread, argument(1)?, argument(2)?)?,
-        false => argument(2)?,
+    let bytes = if is_vector {
+        vector_bytes(thread, argument(1)?, argument(2)?)?
+    } else {
+        argument(2)?
     };
     Some(start..start.saturating_add(bytes))
 }

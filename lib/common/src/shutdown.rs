@@ -73,9 +73,10 @@ pub enum Termination {
 /// When the handlers cannot be installed.
 pub fn termination_signal() -> impl Future<Output = std::io::Result<Termination>> {
     use tokio::signal::unix::{SignalKind, signal};
-    let hangup = match is_ignored(SignalKind::hangup().as_raw_value()) {
-        true => SignalKind::interrupt(),
-        false => SignalKind::hangup(),
+    let hangup = if is_ignored(SignalKind::hangup().as_raw_value()) {
+        SignalKind::interrupt()
+    } else {
+        SignalKind::hangup()
     };
     let [interrupt, hangup, terminate] =
         [SignalKind::interrupt(), hangup, SignalKind::terminate()].map(signal);

@@ -119,12 +119,13 @@ impl Fio {
     /// # Errors
     /// When fio fails.
     pub async fn run(&self, job: Job, files: &FioFiles) -> Result<Raw, Failure> {
-        let time = match job.is_cached {
-            true => vec!["--end_fsync=1".to_owned()],
-            false => vec![
+        let time = if job.is_cached {
+            vec!["--end_fsync=1".to_owned()]
+        } else {
+            vec![
                 "--time_based".to_owned(),
                 format!("--runtime={}", self.seconds),
-            ],
+            ]
         };
         let report = match files {
             FioFiles::Prepared => self.start(job, &[&self.file], &time).await?,
@@ -160,9 +161,10 @@ impl Fio {
             .arg(format!("--rw={}", job.kind))
             .arg(format!("--bs={}", job.block_bytes))
             .arg(format!("--iodepth={}", job.depth))
-            .args(match job.is_cached {
-                true => ["--ioengine=psync", "--direct=0"],
-                false => ["--ioengine=io_uring", "--direct=1"],
+            .args(if job.is_cached {
+                ["--ioengine=psync", "--direct=0"]
+            } else {
+                ["--ioengine=io_uring", "--direct=1"]
             })
             .arg("--output-format=json")
             // fio uses threads of one process, so that killing the process ends all of them.

@@ -398,9 +398,10 @@ impl Endpoint {
         let peer = self.0.pool.peer(address);
         let _step = trace::step(outgoing.name, Subject::Peer(peer.name.clone()));
         // The connection for small calls reads ahead, which would be a copy.
-        let longest = match outgoing.program.is_empty() {
-            true => outgoing.bulk.longest(),
-            false => usize::MAX,
+        let longest = if outgoing.program.is_empty() {
+            outgoing.bulk.longest()
+        } else {
+            usize::MAX
         };
         let connection = self.0.pool.get(&peer, longest, outgoing.deadline).await;
         let reply = match connection {
@@ -447,9 +448,10 @@ impl Endpoint {
         };
         let (bulk, pool) = (&mut outgoing.bulk, &self.0.buffers);
         for OfProgram { buf, is_source, .. } in outgoing.program.drain(..) {
-            match is_source {
-                true => bulk.sources.push(buf.copy(pool).ok_or_else(refused)?),
-                false => bulk.destinations.push(pool.allocate(buf.len())),
+            if is_source {
+                bulk.sources.push(buf.copy(pool).ok_or_else(refused)?)
+            } else {
+                bulk.destinations.push(pool.allocate(buf.len()))
             }
         }
         Ok(())

@@ -554,9 +554,10 @@ impl ServerCertVerifier for ExpectedServer {
         _ocsp: &[u8],
         _now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        match public_key(key) == Some(self.0) {
-            true => Ok(ServerCertVerified::assertion()),
-            false => Err(denied()),
+        if public_key(key) == Some(self.0) {
+            Ok(ServerCertVerified::assertion())
+        } else {
+            Err(denied())
         }
     }
 

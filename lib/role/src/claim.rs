@@ -57,9 +57,10 @@ impl Directory {
     /// `Duplicate` if that has happened.
     pub fn with_data(path: &Path, lock: Option<DirectoryLockId>) -> Result<Self, StartError> {
         let (mark, path) = (path.join(MARK), Some(path.to_owned()));
-        match mark.exists() {
-            true => Err(StartError::Duplicate { mark }),
-            false => Ok(Self { lock, path }),
+        if mark.exists() {
+            Err(StartError::Duplicate { mark })
+        } else {
+            Ok(Self { lock, path })
         }
     }
 }

@@ -86,9 +86,10 @@ impl KeyStore {
 
     /// The file with the key. It may not exist.
     pub fn file(&self) -> PathBuf {
-        match self.has_setting() {
-            true => self.setting.clone(),
-            false => self.data.join(KEY_FILE),
+        if self.has_setting() {
+            self.setting.clone()
+        } else {
+            self.data.join(KEY_FILE)
         }
     }
 
@@ -134,9 +135,10 @@ impl KeyStore {
         if self.has_setting() {
             return read_or_make_key(&self.setting).map(Some);
         }
-        match self.has_made_key()? {
-            true => read_key(&self.file()),
-            false => Ok(None),
+        if self.has_made_key()? {
+            read_key(&self.file())
+        } else {
+            Ok(None)
         }
     }
 

@@ -190,13 +190,14 @@ impl Starting {
     /// Sets the reports that the server sends if it runs as a process.
     pub fn report(&mut self, mut reports: Reports) {
         reports.details.name.clone_from(&self.name);
-        reports.details.admin_address = match self.admin_address.ip().is_unspecified() {
-            true => format!(
+        reports.details.admin_address = if self.admin_address.ip().is_unspecified() {
+            format!(
                 "{}:{}",
                 host_of(self.advertised()),
                 self.admin_address.port()
-            ),
-            false => self.admin_address.to_string(),
+            )
+        } else {
+            self.admin_address.to_string()
         };
         self.reports = Some(reports);
     }

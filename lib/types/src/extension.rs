@@ -125,9 +125,10 @@ impl Extensions {
     fn of(entries: Entries) -> Result<Self, TooLarge> {
         let size =
             postcard::serialize_with_flavor(&entries, postcard::ser_flavors::Size::default());
-        match size.is_ok_and(|size| size <= BYTES_MAX) {
-            true => Ok(Self((!entries.is_empty()).then(|| Arc::new(entries)))),
-            false => Err(TooLarge),
+        if size.is_ok_and(|size| size <= BYTES_MAX) {
+            Ok(Self((!entries.is_empty()).then(|| Arc::new(entries))))
+        } else {
+            Err(TooLarge)
         }
     }
 

@@ -224,9 +224,10 @@ mod tests {
     #[test]
     fn the_book_has_the_present_checks() {
         let row = |kind: &Kind| {
-            let by = match Kind::of_managers().any(|it| it == *kind) {
-                true => "managers",
-                false => "only `penstock status`",
+            let by = if Kind::of_managers().any(|it| it == *kind) {
+                "managers"
+            } else {
+                "only `penstock status`"
             };
             format!(
                 "| `{}` | {} | {by} | {} |\n",

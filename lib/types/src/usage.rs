@@ -147,9 +147,10 @@ impl ListedClient {
 
     /// Where it is, for people.
     pub fn name(&self) -> String {
-        match self.mount_point.is_empty() {
-            true => format!("{} ({})", self.host, self.description),
-            false => format!("{}:{}", self.host, self.mount_point),
+        if self.mount_point.is_empty() {
+            format!("{} ({})", self.host, self.description)
+        } else {
+            format!("{}:{}", self.host, self.mount_point)
         }
     }
 }

@@ -342,9 +342,10 @@ impl Commits {
     pub async fn next(&mut self) -> Batch {
         let mut batch = Batch::default();
         while batch.writes.bytes() < BATCH_BYTES_MAX {
-            let job = match batch.is_awaited() {
-                true => self.jobs.try_recv().ok(),
-                false => self.jobs.recv().await,
+            let job = if batch.is_awaited() {
+                self.jobs.try_recv().ok()
+            } else {
+                self.jobs.recv().await
             };
             let Some((mut request, reply)) = job else {
                 break;

@@ -176,9 +176,10 @@ impl MemSnapshot {
 
     /// This store is as strict as FoundationDB, so that tests notice transactions which take too long.
     fn check_age(&self) -> Result<(), KvError> {
-        match self.shared.env.now().duration_since(self.taken) > limits::TRANSACTION_AGE_MAX {
-            true => Err(KvError::TooOld),
-            false => Ok(()),
+        if self.shared.env.now().duration_since(self.taken) > limits::TRANSACTION_AGE_MAX {
+            Err(KvError::TooOld)
+        } else {
+            Ok(())
         }
     }
 }

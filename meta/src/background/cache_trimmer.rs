@@ -76,9 +76,10 @@ impl CacheTrimmer {
     /// When the store fails.
     pub async fn trim(&mut self) -> Result<(), MetaError> {
         let namespace = self.namespace.clone();
-        let caches = match namespace.is_in_charge(duty::CACHES) {
-            true => self.list().await?,
-            false => Vec::new(),
+        let caches = if namespace.is_in_charge(duty::CACHES) {
+            self.list().await?
+        } else {
+            Vec::new()
         };
         let limiters = caches
             .iter()
@@ -102,9 +103,10 @@ impl CacheTrimmer {
                 Err(error) => result = result.and(Err(error)),
             }
         }
-        match self.caches.is_empty() {
-            true => result,
-            false => result.and(self.expire_emptied().await),
+        if self.caches.is_empty() {
+            result
+        } else {
+            result.and(self.expire_emptied().await)
         }
     }
 
@@ -199,9 +201,10 @@ impl Worker for CacheTrimmer {
         if let Err(error) = self.trim().await {
             tracing::warn!(%error, "cannot remove old files from a cache directory now, will retry");
         }
-        Next::Wait(match self.caches.is_empty() {
-            true => EVERY_IDLE,
-            false => EVERY,
+        Next::Wait(if self.caches.is_empty() {
+            EVERY_IDLE
+        } else {
+            EVERY
         })
     }
 

@@ -170,9 +170,10 @@ impl Worker for OrphanRemover {
             Ok(false) => Next::Wait(self.every),
             Err(error) => {
                 tracing::info!(%error, "cannot search for orphaned chunks now, will retry");
-                Next::Wait(match self.chains.is_empty() {
-                    true => self.every,
-                    false => PAUSE,
+                Next::Wait(if self.chains.is_empty() {
+                    self.every
+                } else {
+                    PAUSE
                 })
             }
         }

@@ -85,9 +85,10 @@ impl SessionPruner {
     /// # Errors
     /// When the store or the manager fails. What could not be removed is retried in the next round.
     pub async fn prune(&mut self) -> Result<(), MetaError> {
-        let held = match self.namespace.is_in_charge(duty::SESSIONS) {
-            true => self.held().await?,
-            false => Vec::new(),
+        let held = if self.namespace.is_in_charge(duty::SESSIONS) {
+            self.held().await?
+        } else {
+            Vec::new()
         };
         if held.is_empty() {
             self.missing.clear();

@@ -149,9 +149,10 @@ impl Known {
             is_in_data_set: inode.data_set.is_some(),
             is_truncating,
             has_layers: inode.has_layers(),
-            member: match inode.is_counted() {
-                true => MemberRecord::Expected,
-                false => MemberRecord::NotExpected,
+            member: if inode.is_counted() {
+                MemberRecord::Expected
+            } else {
+                MemberRecord::NotExpected
             },
             chunk_size: inode.layout().map_or(1, |layout| layout.chunk_size),
             truncate_version: inode.truncate_version(),

@@ -104,9 +104,10 @@ impl<'a> HeldFiles<'a> {
 
 /// Adds up two parts of one file.
 fn add_up(one: HeldOfFile, other: HeldOfFile) -> HeldOfFile {
-    let last = match one.last.index >= other.last.index {
-        true => one.last,
-        false => other.last,
+    let last = if one.last.index >= other.last.index {
+        one.last
+    } else {
+        other.last
     };
     HeldOfFile {
         inode: one.inode,

@@ -144,8 +144,9 @@ fn judge(known: &Known, holes: Option<&Holes>, found: Option<&HeldOfFile>) -> Op
     }
     let was_dense = holes.is_some() && sparse.is_none();
     let was_cut = was_dense && found.bytes == end && end % chunk_size != 0 && !is_longer;
-    Some(match was_cut {
-        true => changed,
-        false => Change::Lacks { held },
+    Some(if was_cut {
+        changed
+    } else {
+        Change::Lacks { held }
     })
 }

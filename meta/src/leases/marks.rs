@@ -77,9 +77,10 @@ impl Marks {
     /// Notes the mark of a new directory. It is committed together with the directory, so no request can find the directory without it.
     /// That is not certain if the attempt `is_repeated` and the mark of the first one has become old: its clear may be the last to commit.
     pub(super) fn add_new(&mut self, unit: Unit, is_repeated: bool, now: Instant) {
-        let state = match is_repeated {
-            true => State::Unsure,
-            false => State::Stored(Ticket::FIRST),
+        let state = if is_repeated {
+            State::Unsure
+        } else {
+            State::Stored(Ticket::FIRST)
         };
         self.marks.entry(unit).or_insert(Mark { state, used: now });
     }

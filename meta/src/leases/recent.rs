@@ -98,12 +98,11 @@ impl Recent {
     /// Whether the reply to `client` may lack a change of this fact by others. `ticket` is from before it was read.
     pub(super) fn may_lack(&mut self, client: ClientId, ticket: Ticket, fact: &Fact) -> bool {
         let lease = fact.lease();
-        match *fact == lease {
-            true => self.slot(Part::Any, &lease).may_lack(client, ticket),
-            false => {
-                let mut places = [(Part::Itself, fact), (Part::Itself, &lease)].into_iter();
-                places.any(|(part, fact)| self.slot(part, fact).may_lack(client, ticket))
-            }
+        if *fact == lease {
+            self.slot(Part::Any, &lease).may_lack(client, ticket)
+        } else {
+            let mut places = [(Part::Itself, fact), (Part::Itself, &lease)].into_iter();
+            places.any(|(part, fact)| self.slot(part, fact).may_lack(client, ticket))
         }
     }
 }
@@ -122,9 +121,10 @@ impl Slot {
 
     fn may_lack(&self, client: ClientId, ticket: Ticket) -> bool {
         let client = Some(client);
-        let last = match self.last.1 == client {
-            true => self.other,
-            false => self.last.0,
+        let last = if self.last.1 == client {
+            self.other
+        } else {
+            self.last.0
         };
         last > ticket.0 || self.under_way.iter().any(|author| *author != client)
     }

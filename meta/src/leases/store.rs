@@ -266,9 +266,10 @@ impl LeasedTransaction {
         let facts = self
             .changes
             .take_facts(author.map_or(InodeId(0), |it| it.fresh), open);
-        let tells = match self.elsewhere.is_some() && self.changes.writes {
-            true => Box::pin(self.prepare(&facts)).await?,
-            false => Vec::new(),
+        let tells = if self.elsewhere.is_some() && self.changes.writes {
+            Box::pin(self.prepare(&facts)).await?
+        } else {
+            Vec::new()
         };
         if facts.is_empty() {
             return self.inner.commit().await;
@@ -276,18 +277,17 @@ impl LeasedTransaction {
         let announcing = scope
             .leases
             .announce(author.map(Author::changer), facts, false);
-        let (mut announced, mut told) = match tells.is_empty() {
-            true => (announcing.await, Vec::new()),
-            false => {
-                let began = scope.leases.env.now();
-                let (mut announced, told) = Box::pin(futures::future::join(
-                    announcing,
-                    elsewhere::tell(&scope, tells),
-                ))
-                .await;
-                announced.waited_since = Some(began);
-                (announced, told?)
-            }
+        let (mut announced, mut told) = if tells.is_empty() {
+            (announcing.await, Vec::new())
+        } else {
+            let began = scope.leases.env.now();
+            let (mut announced, told) = Box::pin(futures::future::join(
+                announcing,
+                elsewhere::tell(&scope, tells),
+            ))
+            .await;
+            announced.waited_since = Some(began);
+            (announced, told?)
         };
         if open.is_some_and(OpenElsewhere::take_answers) {
             // The operation runs again, and keeps the content.

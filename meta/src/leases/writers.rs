@@ -232,9 +232,10 @@ impl Writers {
     /// Whether another client may have had the lease of a file since `ended` returned this number.
     pub(super) fn has_ended_since(&self, inode: InodeId, client: ClientId, number: u64) -> bool {
         let ended = &self.last_ended[slot(inode)];
-        let last = match ended.last.1 == client {
-            true => ended.other,
-            false => ended.last.0,
+        let last = if ended.last.1 == client {
+            ended.other
+        } else {
+            ended.last.0
         };
         last.max(self.ended_earlier) > number
     }

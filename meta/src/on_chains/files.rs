@@ -83,12 +83,13 @@ impl Files {
                 self.env.now() + MANAGER_LIMIT,
             )
             .await;
-        match map.version >= version {
-            true => Ok(map),
-            false => Err(Status::new(
+        if map.version >= version {
+            Ok(map)
+        } else {
+            Err(Status::new(
                 StatusCode::DeadlineExceeded,
                 "the managers have not sent their newest map",
-            )),
+            ))
         }
     }
 
@@ -172,13 +173,13 @@ impl Files {
                 data: data.slice(done..data.len()),
             };
             has_created |= range.offset.is_multiple_of(size.into());
-            done += match self.env.makes_mistake(Mistake::AppendAnywhere) {
-                true => self
-                    .storage
+            done += if self.env.makes_mistake(Mistake::AppendAnywhere) {
+                self.storage
                     .write(log.id, &log.layout, range.offset, range.data)
                     .await
-                    .map(|()| data.len())?,
-                false => self.storage.append_at_end(range).await?,
+                    .map(|()| data.len())?
+            } else {
+                self.storage.append_at_end(range).await?
             };
         }
         Ok((end, has_created))

@@ -80,9 +80,10 @@ async fn admit(
     new: &LimitMember,
 ) -> Result<(), MetaError> {
     let id = new.tops.get(kind);
-    let needed = match old.tops.get(kind) == id {
-        true => new.amount(kind).minus(old.amount(kind)),
-        false => new.amount(kind),
+    let needed = if old.tops.get(kind) == id {
+        new.amount(kind).minus(old.amount(kind))
+    } else {
+        new.amount(kind)
     };
     let directory = new.names.first().map(|(directory, _)| *directory);
     grow_by(txn, ctx, id, needed, directory).await
@@ -144,9 +145,10 @@ async fn count_cached(
     let Some(id) = member.tops.get(LimitKind::Cache) else {
         return Ok(());
     };
-    let most = match member.data > member.cached {
-        true => limit::load(txn, id).await?.and_then(|limits| limits.bytes),
-        false => None,
+    let most = if member.data > member.cached {
+        limit::load(txn, id).await?.and_then(|limits| limits.bytes)
+    } else {
+        None
     };
     let fits = most.is_none_or(|most| member.data <= most);
     member.cached = if fits { member.data } else { 0 };
@@ -200,9 +202,10 @@ pub(super) async fn save(
         inode.set_counted(new.is_counted());
         store::inode::store(txn, inode);
     }
-    match old.tops == new.tops {
-        true => Ok(()),
-        false => limit::clear_unused(txn, old.tops).await,
+    if old.tops == new.tops {
+        Ok(())
+    } else {
+        limit::clear_unused(txn, old.tops).await
     }
 }
 

@@ -223,9 +223,10 @@ impl MemChunks {
     }
 
     fn check_unsealed(&self, layer: InodeId, is_refused: fn(Marker) -> bool) -> Result<(), Status> {
-        match self.marker(layer).is_some_and(is_refused) {
-            true => Err(Status::new(StatusCode::Sealed, "the layer is sealed")),
-            false => Ok(()),
+        if self.marker(layer).is_some_and(is_refused) {
+            Err(Status::new(StatusCode::Sealed, "the layer is sealed"))
+        } else {
+            Ok(())
         }
     }
 

@@ -79,9 +79,10 @@ pub fn choose(layers: &[Measured], most: usize, percent: u64) -> Option<Range<us
         (0..layers.len()).flat_map(|start| (start + 1..=layers.len()).map(move |end| start..end));
     let gains = all.filter_map(|range| {
         let run = &layers[range.clone()];
-        let (kept, written) = match is_hidden_by_first(run) {
-            true => (1, 0),
-            false => (0, shown_bytes(run) * percent),
+        let (kept, written) = if is_hidden_by_first(run) {
+            (1, 0)
+        } else {
+            (0, shown_bytes(run) * percent)
         };
         let freed = run
             .iter()

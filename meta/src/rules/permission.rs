@@ -82,9 +82,12 @@ pub fn check_mutable(inode: &Inode) -> Result<(), MetaError> {
 /// # Errors
 /// OfDataSet, NeedsCopy.
 pub fn check_copied(inode: &Inode) -> Result<(), MetaError> {
-    check_mutable(inode).map_err(|refusal| match inode.is_replaceable() {
-        true => MetaError::NeedsCopy { inode: inode.id },
-        false => refusal,
+    check_mutable(inode).map_err(|refusal| {
+        if inode.is_replaceable() {
+            MetaError::NeedsCopy { inode: inode.id }
+        } else {
+            refusal
+        }
     })
 }
 
@@ -109,9 +112,10 @@ const PROTECTED: MetaError = MetaError::NotPermitted {
 /// # Errors
 /// NotPermitted.
 pub fn check_unprotected(inode: &Inode) -> Result<(), MetaError> {
-    match inode.is_protected() {
-        true => Err(PROTECTED),
-        false => Ok(()),
+    if inode.is_protected() {
+        Err(PROTECTED)
+    } else {
+        Ok(())
     }
 }
 
@@ -306,9 +310,12 @@ pub fn check_xattr(
         });
     }
     let writes = access == Access::WRITE;
-    let refused = |reason| match writes {
-        true => Err(MetaError::NotPermitted { reason }),
-        false => Err(MetaError::NoAttribute { inode: inode.id }),
+    let refused = |reason| {
+        if writes {
+            Err(MetaError::NotPermitted { reason })
+        } else {
+            Err(MetaError::NoAttribute { inode: inode.id })
+        }
     };
     match name.iter().position(|byte| *byte == b'.') {
         Some(dot) if dot + 1 == name.len() || name.contains(&0) => {

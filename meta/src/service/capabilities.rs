@@ -47,16 +47,17 @@ pub(super) fn attach(
 
 /// The rights to a layer of a file that follow from those to the file (protocol LY10). `is_known` says that the server knows of the writer.
 fn to_layer(rights: Rights, file: &Inode, layer: InodeId, is_known: bool) -> Rights {
-    match file.stack().top == Some(layer) {
-        true => Rights {
+    if file.stack().top == Some(layer) {
+        Rights {
             write: rights.write && (is_known || !file.has_filesets()),
             ..rights
-        },
+        }
+    } else {
         // A writer copies chunks from it.
-        false => Rights {
+        Rights {
             read: rights.read || rights.write,
             write: false,
-        },
+        }
     }
 }
 

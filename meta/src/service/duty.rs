@@ -51,9 +51,10 @@ mod tests {
     fn map(alive: &[u32]) -> RoutingInfo {
         let mut map = RoutingInfo::default();
         for id in (1..=4).map(NodeId) {
-            let status = match alive.contains(&id.0) {
-                true => NodeStatus::Alive,
-                false => NodeStatus::Failed,
+            let status = if alive.contains(&id.0) {
+                NodeStatus::Alive
+            } else {
+                NodeStatus::Failed
             };
             let node = Node {
                 id,

@@ -181,9 +181,10 @@ impl Namespace {
                     self.make_final_as(caller, deadline, recorded_as, error)
                         .await,
                 );
-                return Err(match granted.is_cacheable && status.code == code {
-                    true => status.with_detail(Detail::Cacheable),
-                    false => status,
+                return Err(if granted.is_cacheable && status.code == code {
+                    status.with_detail(Detail::Cacheable)
+                } else {
+                    status
                 });
             }
         };

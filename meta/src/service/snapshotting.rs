@@ -278,9 +278,10 @@ async fn busy_after(
     })
     .await;
     for (file, _) in &entries {
-        match is_busy(txn, *file).await? {
-            true => busy.push(*file),
-            false => work::clear(txn, id, Work::Freeze, *file),
+        if is_busy(txn, *file).await? {
+            busy.push(*file)
+        } else {
+            work::clear(txn, id, Work::Freeze, *file)
         }
     }
     Ok((

@@ -211,9 +211,10 @@ pub(crate) struct Permit {
 impl Permit {
     /// Waits until this process has its node id (protocol M13). Only a server with the right store may ask for it.
     pub(crate) async fn claim(&self) -> Result<(), String> {
-        match self.claim.acquire().await {
-            true => Ok(()),
-            false => Err("it is shutting down".to_owned()),
+        if self.claim.acquire().await {
+            Ok(())
+        } else {
+            Err("it is shutting down".to_owned())
         }
     }
 }
@@ -326,9 +327,10 @@ impl<W: Worker> Worker for Later<W> {
 
     async fn step(&mut self) -> Next {
         let may_work = self.settled.0.wait_for(self.may_work).await.is_ok();
-        match may_work {
-            true => self.worker.step().await,
-            false => Next::Done,
+        if may_work {
+            self.worker.step().await
+        } else {
+            Next::Done
         }
     }
 

@@ -147,9 +147,10 @@ impl Worker for StoreCheck {
             Some(failure) => self.readiness.not_ready("kv", failure.clone()),
             None => self.readiness.ready("kv"),
         }
-        match failure.is_none() && !stands_by {
-            true => self.read_quotas(kv).await,
-            false => self.quotas.lock().found.clear(),
+        if failure.is_none() && !stands_by {
+            self.read_quotas(kv).await
+        } else {
+            self.quotas.lock().found.clear()
         }
         let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
         let throttled = checked.ok().filter(|_| peers.is_some()).unwrap_or_default();

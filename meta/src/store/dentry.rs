@@ -83,9 +83,10 @@ pub async fn set(
     name: &[u8],
     dentry: Option<&Dentry>,
 ) -> Result<(), MetaError> {
-    let stamp = match directory.has_filesets() {
-        true => Box::pin(save(txn, directory, name)).await?,
-        false => 0,
+    let stamp = if directory.has_filesets() {
+        Box::pin(save(txn, directory, name)).await?
+    } else {
+        0
     };
     match dentry {
         Some(dentry) if stamp > 0 => txn.set(

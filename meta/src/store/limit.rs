@@ -313,9 +313,10 @@ pub async fn load_member(
 
 /// The record of an inode. Reads nothing for an inode that is not counted.
 pub async fn member(txn: &mut dyn Transaction, inode: &Inode) -> Result<LimitMember, MetaError> {
-    match inode.is_counted() {
-        true => load_member(txn, inode.id).await,
-        false => Ok(LimitMember::default()),
+    if inode.is_counted() {
+        load_member(txn, inode.id).await
+    } else {
+        Ok(LimitMember::default())
     }
 }
 
@@ -348,9 +349,10 @@ pub fn replace(txn: &mut dyn Transaction, inode: InodeId, old: &LimitMember, new
     if let Some(key) = after {
         txn.set(&key, b"");
     }
-    match new.is_counted() {
-        true => txn.set(&inode_key(MEMBER, inode), &codec::encode(new)),
-        false => txn.clear(&inode_key(MEMBER, inode)),
+    if new.is_counted() {
+        txn.set(&inode_key(MEMBER, inode), &codec::encode(new))
+    } else {
+        txn.clear(&inode_key(MEMBER, inode))
     }
 }
 

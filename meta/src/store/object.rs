@@ -71,9 +71,10 @@ pub struct Which<'a> {
 /// The records of the keys that belong to a part of a set (`is_below`) and follow `after`.
 pub(super) fn range_below(prefix: [u8; 4], set: InodeId, below: &str, after: &str) -> KeyRange {
     let begin = keyed(prefix, set, below);
-    let mut range = match below.is_empty() || below.ends_with('/') {
-        true => KeyRange::prefix(&begin),
-        false => KeyRange::new(begin.clone(), successor(&begin)),
+    let mut range = if below.is_empty() || below.ends_with('/') {
+        KeyRange::prefix(&begin)
+    } else {
+        KeyRange::new(begin.clone(), successor(&begin))
     };
     if !after.is_empty() {
         range.begin = range.begin.max(successor(&keyed(prefix, set, after)));

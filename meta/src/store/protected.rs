@@ -12,9 +12,10 @@ pub(super) const PREFIX: [u8; 4] = *b"PROT";
 /// Sets or removes the mark.
 pub fn mark(txn: &mut dyn Transaction, inode: InodeId, is_protected: bool) {
     let key = inode_key(PREFIX, inode);
-    match is_protected {
-        true => txn.set(&key, b""),
-        false => txn.clear(&key),
+    if is_protected {
+        txn.set(&key, b"")
+    } else {
+        txn.clear(&key)
     }
 }
 

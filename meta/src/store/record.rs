@@ -86,14 +86,17 @@ pub fn read(key: &[u8], value: &[u8]) -> Result<Record, MetaError> {
     };
     let split = || split_inode_key(*prefix, key).ok_or_else(|| bad_key(key));
     let inode = || split().map(|(inode, _)| inode);
-    let belongs = |id: InodeId| match inode()? == id {
-        true => Ok(()),
-        false => Err(MetaError::Corrupt {
-            key: printable(key),
-            source: DecodeError::Body {
-                reason: format!("it holds the data of inode {id}"),
-            },
-        }),
+    let belongs = |id: InodeId| {
+        if inode()? == id {
+            Ok(())
+        } else {
+            Err(MetaError::Corrupt {
+                key: printable(key),
+                source: DecodeError::Body {
+                    reason: format!("it holds the data of inode {id}"),
+                },
+            })
+        }
     };
     Ok(match *prefix {
         inode::PREFIX => {

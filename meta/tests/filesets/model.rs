@@ -116,9 +116,10 @@ impl Run {
         let (new, is_directory) = (self.free()?, self.below(3) == 0);
         eprintln!("create {new}, directory: {is_directory}");
         let (parent, name) = self.real.split(&new).await;
-        match is_directory {
-            true => drop(self.real.world.mkdir(parent, name).await),
-            false => drop(self.real.world.file(parent, name).await),
+        if is_directory {
+            self.real.world.mkdir(parent, name).await;
+        } else {
+            drop(self.real.world.file(parent, name).await)
         }
         let mode = if is_directory { 0o755 } else { 0o644 };
         self.plain.add(
@@ -275,14 +276,14 @@ impl Run {
     async fn remove_path(&mut self, removed: &str) {
         eprintln!("remove {removed}");
         let (parent, name) = self.real.split(removed).await;
-        match self.plain.at(removed).is_directory {
-            true => self
-                .real
+        if self.plain.at(removed).is_directory {
+            self.real
                 .world
                 .run::<RemoveTree>(named(parent, name))
                 .await
-                .unwrap(),
-            false => self.real.world.unlink(parent, name).await.unwrap(),
+                .unwrap()
+        } else {
+            self.real.world.unlink(parent, name).await.unwrap()
         }
     }
 

@@ -78,15 +78,16 @@ async fn a_directory_moves_only_after_the_walk() {
     for is_exchange in [false, true] {
         let (real, lab) = lab_with_trash().await;
         let (top, mut steps) = (tree(&real, ROOT, "new").await, 0);
-        let (request, path) = match is_exchange {
-            false => (
-                rename((ROOT, "new"), (lab, "new"), RenameMode::Replace),
-                "/lab/new",
-            ),
-            true => (
+        let (request, path) = if is_exchange {
+            (
                 rename((lab, "file"), (ROOT, "new"), RenameMode::Exchange),
                 "/lab/file",
-            ),
+            )
+        } else {
+            (
+                rename((ROOT, "new"), (lab, "new"), RenameMode::Replace),
+                "/lab/new",
+            )
         };
         while !step::<Rename>(&real, request.clone()).await {
             assert_eq!(real.find("/new").await.unwrap().id, top);

@@ -227,9 +227,10 @@ impl Plain {
             let bad = from.0 != to.0
                 && plain.kind(moved) == FileKind::Directory
                 && plain.is_below(into, moved);
-            match bad {
-                true => Err(StatusCode::InvalidArgument),
-                false => Ok(()),
+            if bad {
+                Err(StatusCode::InvalidArgument)
+            } else {
+                Ok(())
             }
         };
         match (mode, new) {

@@ -88,9 +88,10 @@ impl Events {
             .filter(|it| it.kind != JOB && it.kind != "leader")
         {
             let key = (event.kind.clone(), event.subject.clone());
-            match event.is_end {
-                true => self.open.remove(&key),
-                false => self.open.insert(key, now),
+            if event.is_end {
+                self.open.remove(&key)
+            } else {
+                self.open.insert(key, now)
             };
         }
         let text = format!("manager {leader} leads");

@@ -303,9 +303,10 @@ impl Judge<'_> {
             } else {
                 "node"
             };
-            let remedy = match node.kind == NodeKind::Meta && self.lacks_metadata_server() {
-                true => "start it".to_owned(),
-                false => format!("start it, or if it is gone: penstock admin {noun} remove {id}"),
+            let remedy = if node.kind == NodeKind::Meta && self.lacks_metadata_server() {
+                "start it".to_owned()
+            } else {
+                format!("start it, or if it is gone: penstock admin {noun} remove {id}")
             };
             self.add(Kind::NodeAway, format!("node {id}"), text, remedy);
         }
@@ -493,9 +494,10 @@ impl Judge<'_> {
         }
         for scope in &jobs.drained {
             let noun = scope.noun();
-            let text = match self.is_emptied(*scope) {
-                true => format!("{noun} {scope} is drained, and may be switched off"),
-                false => format!("{noun} {scope} is being drained"),
+            let text = if self.is_emptied(*scope) {
+                format!("{noun} {scope} is drained, and may be switched off")
+            } else {
+                format!("{noun} {scope} is being drained")
             };
             let remedy = format!("to use it again: penstock admin {noun} undrain {scope}");
             self.add(Kind::Drained, format!("{noun} {scope}"), text, remedy);

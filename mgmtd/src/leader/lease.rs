@@ -154,9 +154,10 @@ impl Round {
     /// Looks at all chains, without the table.
     pub(crate) fn plan_chains(&mut self, cluster: &Cluster) {
         if let Some(heard) = self.heard.take() {
-            let mut plan = match self.has_settled {
-                true => self.timers.lock().plan(self.now, &heard, cluster),
-                false => ChainPlan::default(),
+            let mut plan = if self.has_settled {
+                self.timers.lock().plan(self.now, &heard, cluster)
+            } else {
+                ChainPlan::default()
             };
             plan.opened = heard.newly_opened(&cluster.routing);
             self.chains = Some((cluster.routing.version, plan));
@@ -235,9 +236,10 @@ impl LeaseTable {
                     (node.lapsed, node.back_at, node.since, news) = (false, None, now, true);
                 }
             }
-            match node.cut_off.is_empty() {
-                true => self.complaining.remove(&id),
-                false => self.complaining.insert(id),
+            if node.cut_off.is_empty() {
+                self.complaining.remove(&id)
+            } else {
+                self.complaining.insert(id)
             };
         }
         self.counts.heartbeats += 1;
@@ -361,9 +363,10 @@ impl LeaseTable {
             None if self.has_settled => *self.unheard.entry(node.id).or_insert(now),
             None => *self.unheard.entry(node.id).or_insert(self.heard.began),
         };
-        Some(match self.claimed.contains(&node.id) {
-            true => last_heard + self.heard.times.timeout(),
-            false => self.patience.deadline(now, node.id, last_heard),
+        Some(if self.claimed.contains(&node.id) {
+            last_heard + self.heard.times.timeout()
+        } else {
+            self.patience.deadline(now, node.id, last_heard)
         })
     }
 

@@ -193,9 +193,10 @@ pub(crate) fn patience(cluster: &Cluster, facts: &Facts, id: TargetId) -> Option
     let (target, age) = (cluster.routing.targets.get(&id)?, facts.troubled.get(&id)?);
     let chain = cluster.routing.chains.get(&target.chain)?;
     let settings = facts.settings;
-    let usual = match facts.away.contains_key(&target.node) {
-        true => settings.node_away_ms,
-        false => settings.disk_failed_ms,
+    let usual = if facts.away.contains_key(&target.node) {
+        settings.node_away_ms
+    } else {
+        settings.disk_failed_ms
     };
     let limit = match cluster.spare(chain)? {
         0 => usual.min(settings.last_replica_ms),
@@ -475,19 +476,21 @@ impl<'a> Planner<'a> {
         if self.cluster.spare(chain).is_none() {
             return Err(unavailable(chain));
         }
-        match self.taken.contains(&chain.id) {
-            true => Err(wait(format!("chain {} has another move", chain.id), None)),
-            false => Ok(()),
+        if self.taken.contains(&chain.id) {
+            Err(wait(format!("chain {} has another move", chain.id), None))
+        } else {
+            Ok(())
         }
     }
 
     fn check_running(&self, job: &Job) -> Result<(), Wait> {
-        match self.cluster.jobs.may_run(job) {
-            true => Ok(()),
-            false => Err(wait(
+        if self.cluster.jobs.may_run(job) {
+            Ok(())
+        } else {
+            Err(wait(
                 "it is paused".to_owned(),
                 Some("penstock admin job resume"),
-            )),
+            ))
         }
     }
 

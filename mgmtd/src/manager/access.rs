@@ -336,9 +336,10 @@ fn may_accept(memory: &Memory, cluster: &Cluster, node: NodeId, version: Routing
 
 /// The version of the list that a server has confirmed. A version that does not exist yet comes from another list, and confirms nothing.
 fn believable(cluster: &Cluster, version: RoutingVersion) -> RoutingVersion {
-    match version <= cluster.routing.version {
-        true => version,
-        false => RoutingVersion(0),
+    if version <= cluster.routing.version {
+        version
+    } else {
+        RoutingVersion(0)
     }
 }
 
@@ -399,9 +400,12 @@ fn secret_for(
     // Its connection is closed only a moment after its removal.
     check_not_removed(cluster, server)?;
     let generation = cluster.access.removed;
-    let period = |secret: &Secret| match secret.generation == generation {
-        true => SECRET_PERIOD,
-        false => WITHDRAWN_SECRET_PERIOD,
+    let period = |secret: &Secret| {
+        if secret.generation == generation {
+            SECRET_PERIOD
+        } else {
+            WITHDRAWN_SECRET_PERIOD
+        }
     };
     match &*newest {
         Some((secret, made)) if now < *made + period(secret) => Ok(secret.clone()),
@@ -417,9 +421,10 @@ fn secret_for(
 /// Refuses the key of a server that was removed.
 pub(super) fn check_not_removed(cluster: &Cluster, key: PublicKey) -> Result<(), Status> {
     let message = "the key of this server was removed; it needs a new invitation";
-    match cluster.access.was_removed(key) {
-        true => Err(Status::new(StatusCode::Unauthorized, message)),
-        false => Ok(()),
+    if cluster.access.was_removed(key) {
+        Err(Status::new(StatusCode::Unauthorized, message))
+    } else {
+        Ok(())
     }
 }
 

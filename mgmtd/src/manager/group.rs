@@ -99,9 +99,10 @@ impl Manager {
         let is_client = caller.is_some_and(|caller| caller.principal.role != Role::Mgmtd);
         // A leader that has removed itself may know no other leader that could tell it.
         let has_left = self.is_removed() || self.check_manager(self.member.id()).is_err();
-        match is_client && has_left {
-            true => Err(not_leader(None)),
-            false => Ok(self.managers()),
+        if is_client && has_left {
+            Err(not_leader(None))
+        } else {
+            Ok(self.managers())
         }
     }
 
@@ -271,9 +272,10 @@ impl Manager {
         let (id, address) = (request.id, request.address.clone());
         let until = deadline.min(self.env.now() + ALIVE_TIME);
         let theirs = self.peers.managers(&Peer { id, address }, until).await;
-        match theirs.is_ok_and(|theirs| theirs.cluster.is_none()) {
-            true => Err(belongs_already(id)),
-            false => Ok(()),
+        if theirs.is_ok_and(|theirs| theirs.cluster.is_none()) {
+            Err(belongs_already(id))
+        } else {
+            Ok(())
         }
     }
 

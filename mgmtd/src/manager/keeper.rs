@@ -48,16 +48,17 @@ pub(crate) async fn keep(
         let (pause, wake) = match plan(&env, &manager).await {
             // A stream of news must not keep a processor busy.
             Ok(plan) if plan.observation.is_empty() => (env.now() - began, plan.next),
-            Ok(plan) => match decide(&env, &manager, plan.observation).await {
-                true => {
+            Ok(plan) => {
+                if decide(&env, &manager, plan.observation).await {
                     let nodes = manager.cluster().routing.nodes.len();
                     (
                         PAUSE_PER_NODE * u32::try_from(nodes).unwrap_or(0),
                         Some(began),
                     )
+                } else {
+                    (RETRY_AFTER, Some(began))
                 }
-                false => (RETRY_AFTER, Some(began)),
-            },
+            }
             Err(_may_not_decide) => (Duration::ZERO, None),
         };
         let (now, latest) = (env.now(), env.now() + ROUND_INTERVAL);

@@ -161,9 +161,10 @@ fn disks_of(view: &View, node: NodeId) -> impl Iterator<Item = &DiskSpace> {
 /// The name of a machine without its domain. An address stays as it is.
 fn short(host: &str) -> &str {
     let first = host.split('.').next().unwrap_or(host);
-    match first.starts_with(|it: char| it.is_ascii_alphabetic()) {
-        true => first,
-        false => host,
+    if first.starts_with(|it: char| it.is_ascii_alphabetic()) {
+        first
+    } else {
+        host
     }
 }
 

@@ -95,12 +95,13 @@ fn why_no_vote(manager: &Manager, members: &Members, own: NodeId) -> Option<Stri
     if let Some(reason) = manager.bootstrap_obstacle().lock().clone() {
         return Some(reason);
     }
-    Some(match manager.is_enlisted() {
-        true => "waiting for the log of the other managers. If the manager that was started with `--bootstrap` has ended, start it again with `--bootstrap`".to_owned(),
-        false => format!(
+    Some(if manager.is_enlisted() {
+        "waiting for the log of the other managers. If the manager that was started with `--bootstrap` has ended, start it again with `--bootstrap`".to_owned()
+    } else {
+        format!(
             "the data directory is empty, so this manager waits to be added. Is its disk mounted? If the directory is lost, run `penstock admin \
              manager remove {own}` and then `penstock admin manager add {own} {address}`. Only for a new cluster, start one manager with \
              `--bootstrap`"
-        ),
+        )
     })
 }

@@ -104,9 +104,10 @@ pub async fn recover(
             some_of(rebuilt.missing.iter().map(NodeId::to_string))
         )));
     }
-    let address = match cluster.access.principals.is_empty() {
-        true => request.address.to_owned(),
-        false => format!("{}#{}", request.address, request.keys[0]),
+    let address = if cluster.access.principals.is_empty() {
+        request.address.to_owned()
+    } else {
+        format!("{}#{}", request.address, request.keys[0])
     };
     let data = role::open_data_dir(env, request.data, MgmtdConfig::NAME, DATA_FORMAT).await?;
     offline::write(env, data.path(), rebuilt.manager, &address, cluster).await?;

@@ -437,9 +437,10 @@ impl Placement {
             );
             let message = format!(
                 "the code {code} needs {width} alive storage nodes with a working disk that is not drained, there are {nodes}; {}",
-                match fitting.is_empty() {
-                    true => "the smallest code is 2+1".to_owned(),
-                    false => format!("these codes fit: {}", fitting.join(", ")),
+                if fitting.is_empty() {
+                    "the smallest code is 2+1".to_owned()
+                } else {
+                    format!("these codes fit: {}", fitting.join(", "))
                 }
             );
             return Err(Status::new(StatusCode::Conflict, message));
@@ -499,9 +500,10 @@ impl Placement {
             return Ok(());
         }
         let nodes: Vec<String> = self.nodes.keys().map(NodeId::to_string).collect();
-        let named = match nodes.is_empty() {
-            true => "none".to_owned(),
-            false => format!("node {}", nodes.join(", ")),
+        let named = if nodes.is_empty() {
+            "none".to_owned()
+        } else {
+            format!("node {}", nodes.join(", "))
         };
         let message = format!(
             "{replicas} replicas need {replicas} alive storage nodes with a working disk that is not drained, there are {} ({named}); \

@@ -109,9 +109,10 @@ impl Pace {
                     state.next = now + self.cost(bytes);
                     return Permit(self);
                 }
-                match is_free {
-                    true => state.next.saturating_duration_since(now),
-                    false => LOOK_EVERY,
+                if is_free {
+                    state.next.saturating_duration_since(now)
+                } else {
+                    LOOK_EVERY
                 }
             };
             let _looked = self.env.timeout(wait, self.ended.notified()).await;

@@ -65,26 +65,26 @@ impl Bucket {
             let gzip = HeaderValue::from_static("gzip");
             request.headers_mut().insert(ACCEPT_ENCODING, gzip);
         }
-        let sent = match [Method::GET, Method::HEAD].contains(&method) {
-            true => self.http.request(method, url),
-            false => {
-                // Some services refuse such requests without this header, and HTTP libraries leave it out if it is 0.
-                let length = HeaderValue::from(body.len());
-                request.headers_mut().insert(CONTENT_LENGTH, length);
-                let limit = WRITE_LIMIT + Duration::from_micros(10 * body.len() as u64);
-                self.uploader.request(method, url).timeout(limit)
-            }
+        let sent = if [Method::GET, Method::HEAD].contains(&method) {
+            self.http.request(method, url)
+        } else {
+            // Some services refuse such requests without this header, and HTTP libraries leave it out if it is 0.
+            let length = HeaderValue::from(body.len());
+            request.headers_mut().insert(CONTENT_LENGTH, length);
+            let limit = WRITE_LIMIT + Duration::from_micros(10 * body.len() as u64);
+            self.uploader.request(method, url).timeout(limit)
         };
         let sent = sent.headers(request.headers().clone()).body(body);
         let response = sent.send().await.map_err(|error| {
             self.pace.slow_down();
             self.odd(&format!("it does not answer: {}", with_causes(&error)))
         })?;
-        match response.status().is_success() {
-            true => Ok(response),
-            false => Err(self
+        if response.status().is_success() {
+            Ok(response)
+        } else {
+            Err(self
                 .failure(response, path.starts_with('?'), &region, keys.as_deref())
-                .await),
+                .await)
         }
     }
 

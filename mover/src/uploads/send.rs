@@ -146,15 +146,12 @@ impl Uploads {
                 Decision::Unknown(etag) => return self.learn(target, file, etag).await,
                 Decision::Foreign => return self.foreign(target, file, is_marked).await,
             };
-            let sent = match is_long {
-                true => {
-                    self.send_parts(target, &object, version, layers, file, &replaces)
-                        .await?
-                }
-                false => {
-                    self.send_whole(target, &object, version, layers, file, &replaces)
-                        .await?
-                }
+            let sent = if is_long {
+                self.send_parts(target, &object, version, layers, file, &replaces)
+                    .await?
+            } else {
+                self.send_whole(target, &object, version, layers, file, &replaces)
+                    .await?
             };
             match sent {
                 Ok(Ok(etag)) => return Ok(Sent::done(version, etag)),

@@ -229,9 +229,10 @@ impl SlotPool {
         let allocation = self.0.allocation.lock();
         let used_bytes = allocation.allocator.used_bytes();
         Space {
-            capacity_bytes: match allocation.is_exhausted {
-                true => used_bytes,
-                false => allocation.capacity_bytes,
+            capacity_bytes: if allocation.is_exhausted {
+                used_bytes
+            } else {
+                allocation.capacity_bytes
             },
             used_bytes,
             is_refusing: allocation.refused.is_some(),

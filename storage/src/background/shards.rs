@@ -226,9 +226,10 @@ impl<'a> GroupMember<'a> {
                 "only {count} other members of group {} serve stripe {stripe}",
                 group.first
             );
-            return match missing >= code.parity {
-                true => Ok(None),
-                false => Err(failure.unwrap_or_else(|| Status::new(StatusCode::WrongRole, why))),
+            return if missing >= code.parity {
+                Ok(None)
+            } else {
+                Err(failure.unwrap_or_else(|| Status::new(StatusCode::WrongRole, why)))
             };
         }
         let (mut bytes, own) = (

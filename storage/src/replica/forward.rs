@@ -261,9 +261,10 @@ mod tests {
                     },
                 };
                 assert_eq!(next(ChainPosition::Before(syncing)), expected);
-                let tail = match is_pending_here {
-                    true => Forwarded::Tail,
-                    false => Forwarded::Later,
+                let tail = if is_pending_here {
+                    Forwarded::Tail
+                } else {
+                    Forwarded::Later
                 };
                 assert_eq!(next(ChainPosition::Tail), Next::End(tail));
                 let outside = next(ChainPosition::Outside);

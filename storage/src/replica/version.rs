@@ -168,9 +168,10 @@ impl Steps {
             let message = format!("{why}: {}", error.status.message);
             return Step::Leave(Status::new(error.status.code, message));
         }
-        let status = match error.wants_whole {
-            true => Status::new(StatusCode::MissingUpdate, error.status.message).refused(),
-            false => error.status,
+        let status = if error.wants_whole {
+            Status::new(StatusCode::MissingUpdate, error.status.message).refused()
+        } else {
+            error.status
         };
         match self.before {
             Before::Nothing => Step::Fail(status),

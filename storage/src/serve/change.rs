@@ -32,9 +32,10 @@ pub(crate) async fn make(
     had_pending: bool,
     deadline: Instant,
 ) -> Result<UpdateDone, Status> {
-    let before = match had_pending {
-        true => Before::Replaced,
-        false => Before::Nothing,
+    let before = if had_pending {
+        Before::Replaced
+    } else {
+        Before::Nothing
     };
     let done = run(node, target, new, Steps::new(before), deadline).await?;
     if new.change.is_whole() {

@@ -93,9 +93,10 @@ fn check_layer(
 }
 
 fn check_capability(node: &Node, item: &ReadItem, incoming: &Incoming) -> Result<(), Status> {
-    match node.env.makes_mistake(Mistake::SkipCapability) {
-        true => Ok(()),
-        false => incoming.check_capability(item.capability.as_ref(), item.chunk.inode, Right::Read),
+    if node.env.makes_mistake(Mistake::SkipCapability) {
+        Ok(())
+    } else {
+        incoming.check_capability(item.capability.as_ref(), item.chunk.inode, Right::Read)
     }
 }
 
@@ -171,9 +172,10 @@ fn choose_version(target: &Target, mode: ReadMode, chunk: ChunkId) -> Result<Cho
 }
 
 fn confirmed(target: &Target, chunk: ChunkId) -> Confirmed {
-    match target.unconfirmed.contains(chunk) && target.is_follower() {
-        true => Confirmed::Perhaps,
-        false => Confirmed::Yes,
+    if target.unconfirmed.contains(chunk) && target.is_follower() {
+        Confirmed::Perhaps
+    } else {
+        Confirmed::Yes
     }
 }
 

@@ -120,13 +120,12 @@ async fn a_target_that_was_away_or_syncing_gets_the_seal() {
             cluster.wait_chain(3).await;
         }
         assert_eq!(seal(&cluster, 1, Marker::Sealed).await, Ok(Some(4)));
-        match is_syncing {
-            true => {
-                cluster
-                    .wait_local(3, types::target::LocalState::UpToDate)
-                    .await
-            }
-            false => come_back(&cluster).await,
+        if is_syncing {
+            cluster
+                .wait_local(3, types::target::LocalState::UpToDate)
+                .await
+        } else {
+            come_back(&cluster).await
         }
         expect_sealed(&cluster, 3).await;
     }

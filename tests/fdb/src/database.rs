@@ -44,9 +44,10 @@ impl Database {
             return;
         }
         let work = move || done(store::with(|store| request.run(store)));
-        match ASKED.fetch_add(1, Relaxed).is_multiple_of(ON_THREAD_ONE_IN) {
-            true => network::run(work),
-            false => work(),
+        if ASKED.fetch_add(1, Relaxed).is_multiple_of(ON_THREAD_ONE_IN) {
+            network::run(work)
+        } else {
+            work()
         }
     }
 }

@@ -47,9 +47,10 @@ const API_VERSION: c_int = 730;
 #[unsafe(no_mangle)]
 extern "C" fn fdb_select_api_version_impl(runtime: c_int, header: c_int) -> Code {
     const API_VERSION_NOT_SUPPORTED: Code = 2203;
-    match runtime == API_VERSION && header == API_VERSION {
-        true => 0,
-        false => API_VERSION_NOT_SUPPORTED,
+    if runtime == API_VERSION && header == API_VERSION {
+        0
+    } else {
+        API_VERSION_NOT_SUPPORTED
     }
 }
 

@@ -146,9 +146,10 @@ impl Store {
 
     /// Checks that a version can still be read.
     pub(crate) fn check(&mut self, version: u64) -> Result<&Self, Code> {
-        match version + VERSIONS_KEPT < self.version() {
-            true => Err(TRANSACTION_TOO_OLD),
-            false => Ok(self),
+        if version + VERSIONS_KEPT < self.version() {
+            Err(TRANSACTION_TOO_OLD)
+        } else {
+            Ok(self)
         }
     }
 
@@ -164,9 +165,10 @@ impl Store {
             value_at(versions, version).map(|value| (key.clone(), value))
         };
         let keys = self.keys.range(range);
-        match limits.reverse {
-            true => fill(keys.rev().filter_map(present), &limits),
-            false => fill(keys.filter_map(present), &limits),
+        if limits.reverse {
+            fill(keys.rev().filter_map(present), &limits)
+        } else {
+            fill(keys.filter_map(present), &limits)
         }
     }
 

@@ -386,9 +386,12 @@ impl Faults {
         let way = world.context.env.random_below(4);
         let refused = world.context.env.random_below(2) == 0;
         let network = &world.context.network;
-        let cut = |from: &str, to: &str| match refused {
-            true => network.refuse(from, to),
-            false => network.cut(from, to),
+        let cut = |from: &str, to: &str| {
+            if refused {
+                network.refuse(from, to)
+            } else {
+                network.cut(from, to)
+            }
         };
         for other in &names {
             let chosen = world.context.env.random_below(names.len() as u64) == 0;

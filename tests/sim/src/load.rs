@@ -185,9 +185,10 @@ impl SimClient {
                 }
                 let chunk = self.below(self.placement.chunks);
                 // Some files are cut often.
-                let action = match self.mount.is_some() && chunk % 3 == 1 && self.below(4) == 0 {
-                    true => self.cut(),
-                    false => self.draw(),
+                let action = if self.mount.is_some() && chunk % 3 == 1 && self.below(4) == 0 {
+                    self.cut()
+                } else {
+                    self.draw()
                 };
                 // The result is recorded in the history.
                 let _written_down = self.run(chunk, action).await;

@@ -149,9 +149,10 @@ impl Metadata {
             mark_ms: self.mark_ms,
             cleanup_delay_s: 2,
             coded_bytes_min: 1,
-            kv: match self.database.is_some() {
-                true => KvKind::Fdb,
-                false => KvKind::Embedded,
+            kv: if self.database.is_some() {
+                KvKind::Fdb
+            } else {
+                KvKind::Embedded
             },
             // Each log is soon longer than the image.
             embedded: kv::embedded::EmbeddedConfig {

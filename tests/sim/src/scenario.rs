@@ -287,16 +287,17 @@ impl Scenario {
 
     /// The settings of the managers.
     pub(crate) fn job_settings(&self) -> JobSettings {
-        match self.has_operator() {
-            true => JobSettings {
+        if self.has_operator() {
+            JobSettings {
                 node_away_ms: 3000,
                 disk_failed_ms: 2000,
                 last_replica_ms: 1000,
                 rebalance_after_ms: 3000,
                 delete_after_ms: 1000,
                 moves_max: 2,
-            },
-            false => JobSettings::default(),
+            }
+        } else {
+            JobSettings::default()
         }
     }
 

@@ -50,9 +50,12 @@ fn names(directory: &Path) -> Vec<String> {
 }
 
 fn until_gone(path: &Path) {
-    wait::until("the cache removes a name", LIMIT, || match path.exists() {
-        true => Err(format!("{} exists", path.display())),
-        false => Ok(()),
+    wait::until("the cache removes a name", LIMIT, || {
+        if path.exists() {
+            Err(format!("{} exists", path.display()))
+        } else {
+            Ok(())
+        }
     });
 }
 

@@ -72,9 +72,12 @@ fn a_directory_gives_its_layout_to_new_files_and_goes_in_one_step() {
         .expect("the file can be opened");
     admin(&cluster, &["remove-tree", "/data"]);
     let limit = Duration::from_secs(30);
-    wait::until("the tree to go", limit, || match data.exists() {
-        false => Ok(()),
-        true => Err("it is still there".to_owned()),
+    wait::until("the tree to go", limit, || {
+        if data.exists() {
+            Err("it is still there".to_owned())
+        } else {
+            Ok(())
+        }
     });
     // The file is kept while it is open. Its content would go within a second or two otherwise.
     for _ in 0..5 {

@@ -166,9 +166,10 @@ fn a_lost_or_damaged_directory_of_the_only_server_is_a_pause() {
     wait::until("no unknown file", PAUSE_MAX, || {
         let orphans = cluster.command(&["admin", "file", "orphans", "--json"]);
         let said = orphans.expect_ok("orphans").stdout;
-        match serde_json::from_str::<Value>(&said).expect("JSON")["unknown"] == 0 {
-            true => Ok(()),
-            false => Err(said),
+        if serde_json::from_str::<Value>(&said).expect("JSON")["unknown"] == 0 {
+            Ok(())
+        } else {
+            Err(said)
         }
     });
 }

@@ -57,9 +57,10 @@ pub(super) async fn run(env: &Env, args: &AccessRecoverArgs, json: bool) -> anyh
 
 /// Connects with the key of the manager, to the managers of its configuration.
 fn connect_as_manager(env: &Env, args: &AccessRecoverArgs) -> anyhow::Result<Cluster> {
-    let path = match args.dir.is_file() {
-        true => args.dir.clone(),
-        false => args.dir.join(join::CONFIG),
+    let path = if args.dir.is_file() {
+        args.dir.clone()
+    } else {
+        args.dir.join(join::CONFIG)
     };
     let manager = config::load::<MgmtdConfig>(&path).with_context(|| {
         format!(
@@ -68,9 +69,10 @@ fn connect_as_manager(env: &Env, args: &AccessRecoverArgs) -> anyhow::Result<Clu
         )
     })?;
     let keys = role::KeyStore::new(&manager.key, &manager.data);
-    let key = match keys.has_made_key()? {
-        true => keys.load()?,
-        false => role::read_key(&manager.key)?,
+    let key = if keys.has_made_key()? {
+        keys.load()?
+    } else {
+        role::read_key(&manager.key)?
     };
     let Some(key) = key else {
         bail!("this manager has no key: its cluster is open, and operators need no key either");

@@ -93,11 +93,11 @@ impl Scan {
             inodes.read(key, value);
             match record::read(key, value) {
                 Ok(Record::Inode(inode)) => {
-                    match inode.has_layers() {
-                        true => scan.note_layers(&inode, ReferenceHolder::present(inode.id), true),
-                        false => scan
-                            .files
-                            .extend(File::of(&inode).map(|file| (inode.id, file))),
+                    if inode.has_layers() {
+                        scan.note_layers(&inode, ReferenceHolder::present(inode.id), true)
+                    } else {
+                        scan.files
+                            .extend(File::of(&inode).map(|file| (inode.id, file)))
                     }
                     if inode.nlink == 0 && inode.layout().is_some() {
                         scan.kept.insert(inode.id, (inode.used(), Vec::new()));

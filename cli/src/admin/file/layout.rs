@@ -159,13 +159,14 @@ pub(super) async fn set(client: &Client, args: &SetLayoutArgs, json: bool) -> an
     }
     let request = SetLayoutRequest {
         inode: directory.id,
-        layout: match args.reset {
-            true => None,
-            false => Some(LayoutWish {
+        layout: if args.reset {
+            None
+        } else {
+            Some(LayoutWish {
                 table: args.table.map(ChainTableId),
                 chunk_size: args.chunk_size,
                 stripe_size: args.stripe,
-            }),
+            })
         },
     };
     let set = ask::<SetLayout>(client, &request);

@@ -102,9 +102,10 @@ pub(crate) struct SetCacheArgs {
 pub(crate) struct Limit(pub(crate) Option<u64>);
 
 fn parse(text: &str, number: Option<u64>, example: &str) -> Result<Limit, String> {
-    match number.is_some() || text == "none" {
-        true => Ok(Limit(number)),
-        false => Err(format!("write {example}, or none")),
+    if number.is_some() || text == "none" {
+        Ok(Limit(number))
+    } else {
+        Err(format!("write {example}, or none"))
     }
 }
 

@@ -113,9 +113,10 @@ async fn file_state(client: &Client, chain: ChainId, inode: InodeId) -> Result<F
                 return Ok(FileState::Named);
             }
             // The chunks of a removed file are deleted shortly after its inode.
-            match client.storage.has_chunks_on(chain, inode).await? {
-                true => Ok(FileState::Unknown),
-                false => Ok(FileState::Removed),
+            if client.storage.has_chunks_on(chain, inode).await? {
+                Ok(FileState::Unknown)
+            } else {
+                Ok(FileState::Removed)
             }
         }
         Err(status) => Err(status),

@@ -315,9 +315,10 @@ impl InodeState {
     /// The chains have acknowledged a write up to `end`. It began when the file had the truncate version `began`.
     pub(crate) fn wrote(&mut self, end: u64, began: TruncateVersion) {
         self.end = self.end.max(end);
-        match began == self.truncate_version {
-            true => self.sure_end = self.sure_end.max(end),
-            false => self.is_unsure = true,
+        if began == self.truncate_version {
+            self.sure_end = self.sure_end.max(end)
+        } else {
+            self.is_unsure = true
         }
         self.written += 1;
     }
@@ -355,9 +356,10 @@ impl InodeState {
         // The clock of the server may be ahead. The number is even, as in the record for the next process.
         let now_ns = (now_ns.max(times.ctime_ns) | 1).saturating_add(1) & !1;
         // If a program has set a time in the future, the server says what the time is now.
-        self.set_modified(match times.mtime_ns <= signed(now_ns) {
-            true => Modified::At(now_ns),
-            false => Modified::Now,
+        self.set_modified(if times.mtime_ns <= signed(now_ns) {
+            Modified::At(now_ns)
+        } else {
+            Modified::Now
         });
     }
 

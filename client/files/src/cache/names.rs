@@ -170,9 +170,10 @@ impl NameCache {
         let Some(known) = names.directories.get_mut(&directory) else {
             return false;
         };
-        known.in_order = match *known.last < *name {
-            true => known.in_order.saturating_add(1),
-            false => 0,
+        known.in_order = if *known.last < *name {
+            known.in_order.saturating_add(1)
+        } else {
+            0
         };
         known.last = name.into();
         let begins = known.in_order >= IN_ORDER && !known.is_ahead;

@@ -150,13 +150,12 @@ impl SharedState {
         };
         let new = LengthRecord::new(locked.state.attributes().inode.id, now);
         // Ends belong to a truncate version. After a change, the record of the old version is replaced.
-        match before.is_some_and(|it| it.truncate_version == now.truncate_version) {
-            true => new.encode(&locked.record),
-            false => {
-                locked.record = self
-                    .handover
-                    .keep_instead(Kind::Length, &new, &locked.record)
-            }
+        if before.is_some_and(|it| it.truncate_version == now.truncate_version) {
+            new.encode(&locked.record)
+        } else {
+            locked.record = self
+                .handover
+                .keep_instead(Kind::Length, &new, &locked.record)
         }
     }
 }

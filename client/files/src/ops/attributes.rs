@@ -42,13 +42,13 @@ impl FileSystem {
         };
         let map = self.ctx.client.routing.current();
         let range = 0..file.length();
-        let chains = match file.has_layers() {
-            true => file
-                .stack()
+        let chains = if file.has_layers() {
+            file.stack()
                 .all(layout)
                 .flat_map(|(_, layout)| self.ctx.chains_of(layout, &range))
-                .collect(),
-            false => self.ctx.chains_of(layout, &range),
+                .collect()
+        } else {
+            self.ctx.chains_of(layout, &range)
         };
         let mut chains = chains.iter().filter_map(|id| map.chains.get(id));
         let lowest = file.stack().frozen.pop();

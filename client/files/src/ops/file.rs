@@ -213,9 +213,10 @@ impl FileSystem {
                 self.until_removals_end(inode).await?;
                 is_outdated = ctx.removals.changed.includes(inode, before.removals);
             }
-            match is_outdated || ctx.recently_closed.includes(inode, before.closes) {
-                true => self.ctx.fetch(identity, &open.file).await.map(Some),
-                false => Ok(None),
+            if is_outdated || ctx.recently_closed.includes(inode, before.closes) {
+                self.ctx.fetch(identity, &open.file).await.map(Some)
+            } else {
+                Ok(None)
             }
         };
         newer.await.inspect_err(|_| self.close(handle))
@@ -515,13 +516,12 @@ impl FileSystem {
             } else {
                 Ok(())
             };
-            let released = match reported.is_err() && file.is_dirty() {
+            let released = if reported.is_err() && file.is_dirty() {
                 // Only when the data is on the chains. Otherwise it could overwrite what the next owner writes.
-                true => {
-                    self.parts.locks.release_locks_when_written(holder);
-                    Ok(())
-                }
-                false => self.parts.locks.release_locks_of(holder).await,
+                self.parts.locks.release_locks_when_written(holder);
+                Ok(())
+            } else {
+                self.parts.locks.release_locks_of(holder).await
             };
             let written = self.ctx.errors.closed(file.inode, &handle.errors);
             *file.flushed.lock() = Some((id.0, self.env().now()));
@@ -548,9 +548,10 @@ impl FileSystem {
             .release_locks_later(self.ctx.lock_table.end_handle(handle));
         if let Some(handle) = self.ctx.handles.remove(handle) {
             let file = &handle.file;
-            match handle.can_write && file.has_write_lease(self.leases()) && !file.has_new_holes() {
-                true => self.parts.closes.close_soon(handle),
-                false => self.parts.closes.close_later(handle),
+            if handle.can_write && file.has_write_lease(self.leases()) && !file.has_new_holes() {
+                self.parts.closes.close_soon(handle)
+            } else {
+                self.parts.closes.close_later(handle)
             }
         }
     }

@@ -234,9 +234,10 @@ impl FileSystem {
 
 /// Without bytes that programs cannot lock.
 pub(crate) fn lockable(lock: FileLock) -> FileLock {
-    let last = match lock.first > LAST_BYTE {
-        true => lock.last,
-        false => lock.last.min(LAST_BYTE),
+    let last = if lock.first > LAST_BYTE {
+        lock.last
+    } else {
+        lock.last.min(LAST_BYTE)
     };
     FileLock { last, ..lock }
 }

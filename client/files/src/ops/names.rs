@@ -177,12 +177,13 @@ impl FileSystem {
     ) -> Result<Vec<Option<Inode>>, Status> {
         let request = NamesRequest { parent, names };
         let found = self.ctx.ask::<LookupAll>(identity, &request).await?;
-        match found.len() == request.names.len() {
-            true => Ok(found),
-            false => Err(Status::new(
+        if found.len() == request.names.len() {
+            Ok(found)
+        } else {
+            Err(Status::new(
                 StatusCode::Malformed,
                 "the reply does not have a result for each name",
-            )),
+            ))
         }
     }
 
@@ -387,9 +388,10 @@ impl FileSystem {
                 .reports
                 .report_deferred_of(identity, new_parent, new_name)
                 .await?;
-            let removing = match mode.replaces() {
-                true => Some(self.removing(identity, new_parent, new_name).await),
-                false => None,
+            let removing = if mode.replaces() {
+                Some(self.removing(identity, new_parent, new_name).await)
+            } else {
+                None
             };
             let request = RenameRequest {
                 parent,
@@ -503,12 +505,11 @@ impl FileSystem {
         parent: InodeId,
         name: &[u8],
     ) -> Removing {
-        let (expected, scope) = match self.leases().are_granted() {
-            true => {
-                let expected = self.ctx.cache.names.find(parent, name).flatten();
-                (expected, Scope::Expected(expected))
-            }
-            false => (None, Scope::Any),
+        let (expected, scope) = if self.leases().are_granted() {
+            let expected = self.ctx.cache.names.find(parent, name).flatten();
+            (expected, Scope::Expected(expected))
+        } else {
+            (None, Scope::Any)
         };
         let under_way = self.ctx.removals.begin(scope);
         let inodes = match self.ctx.files.ids(OPEN_FILES_MAX) {
@@ -577,10 +578,11 @@ impl FileSystem {
             drop(removing);
             result
         };
-        match can_hold {
+        if can_hold {
             // If the caller stopped this halfway, the hold would last as long as this client.
-            true => self.ctx.run_to_end("remove-name", work).await,
-            false => work.await,
+            self.ctx.run_to_end("remove-name", work).await
+        } else {
+            work.await
         }
     }
 

@@ -136,9 +136,10 @@ impl FileSystem {
             .matching(OpenFile::is_dirty)
             .into_iter()
             .map(|file| {
-                let message = match file.buffer.lock().is_empty() {
-                    true => "no metadata server has accepted its length before this client ended",
-                    false => "its storage nodes have not taken the data before this client ended",
+                let message = if file.buffer.lock().is_empty() {
+                    "no metadata server has accepted its length before this client ended"
+                } else {
+                    "its storage nodes have not taken the data before this client ended"
                 };
                 Unwritten {
                     file: self.ctx.describe(file.inode),

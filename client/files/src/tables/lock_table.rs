@@ -316,9 +316,10 @@ impl LockTable {
             if !held.handles.remove(&handle) {
                 continue;
             }
-            match held.handles.is_empty() {
-                true => left.push(*holder),
-                false => held.keep(&table.handover, *holder),
+            if held.handles.is_empty() {
+                left.push(*holder)
+            } else {
+                held.keep(&table.handover, *holder)
             }
         }
         left.retain(|holder| table.end(*holder));
@@ -363,9 +364,10 @@ impl LockTable {
     /// none, or if their release has begun.
     pub(crate) fn take_ending(&self, holder: OwnerOnFile) -> Option<HandoverRecord> {
         let table = &mut *self.table.lock();
-        match table.releasing.contains(&holder) {
-            true => None,
-            false => table.ending.remove(&holder),
+        if table.releasing.contains(&holder) {
+            None
+        } else {
+            table.ending.remove(&holder)
         }
     }
 

@@ -191,9 +191,10 @@ impl Table {
         let wanted = observed.pattern.read(range, file_end);
         let mut fetches = Vec::new();
         for range in wanted {
-            let memory = match may_fetch {
-                true => self.reserve(&mut files, inode, &range, now),
-                false => None,
+            let memory = if may_fetch {
+                self.reserve(&mut files, inode, &range, now)
+            } else {
+                None
             };
             files.last_fetch += 1;
             let number = files.last_fetch;

@@ -250,9 +250,10 @@ impl Run {
                 .kept
                 .set(RunRecord::EXTENT, RunExtent::new(length, memory.request));
         }
-        let wanted = match length > SMALL_BYTES {
-            true => max.max(length),
-            false => length,
+        let wanted = if length > SMALL_BYTES {
+            max.max(length)
+        } else {
+            length
         };
         let mut buf = memory.pool.allocate(capacity(wanted));
         buf[..self.length].copy_from_slice(&self.buf[..self.length]);

@@ -211,9 +211,10 @@ async fn data_that_has_waited_for_an_hour_is_sent_again_only_if_no_other_client_
         env.sleep(SEND_LIMIT / 2 + OPERATION_LIMIT).await;
         fixture.world.lock().write_takes = Duration::ZERO;
         let synced = fixture.files.sync(handle).await.map_err(|it| it.code);
-        let expected = match is_changed {
-            true => (Err(StatusCode::DataLost), false),
-            false => (Ok(()), true),
+        let expected = if is_changed {
+            (Err(StatusCode::DataLost), false)
+        } else {
+            (Ok(()), true)
         };
         assert_eq!((synced, fixture.asked().contains(&Asked::Write)), expected);
     }

@@ -222,9 +222,10 @@ fn files(world: &SharedWorld) -> Router<SharedWorld> {
         .on::<GetAttr, _>(|world, _: InodeRequest, _| {
             let mut world = world.lock();
             world.asked.push(Asked::GetAttr);
-            let answer = match world.is_lost {
-                true => Err(Status::new(StatusCode::Stale, "no such inode")),
-                false => Ok(world.inode()),
+            let answer = if world.is_lost {
+                Err(Status::new(StatusCode::Stale, "no such inode"))
+            } else {
+                Ok(world.inode())
             };
             let hangs = world.hangs;
             async move {
@@ -266,14 +267,13 @@ fn files(world: &SharedWorld) -> Router<SharedWorld> {
             if let Some(code) = world.refusal.filter(|_| request.length.is_some()) {
                 return ready(Err(Status::new(code, "refused")));
             }
-            ready(match world.report(request.length) {
-                true => {
-                    if request.durable {
-                        world.durable = world.length;
-                    }
-                    Ok(world.inode())
+            ready(if world.report(request.length) {
+                if request.durable {
+                    world.durable = world.length;
                 }
-                false => Err(truncated()),
+                Ok(world.inode())
+            } else {
+                Err(truncated())
             })
         })
 }
@@ -321,13 +321,14 @@ fn publishing(world: &SharedWorld) -> Router<SharedWorld> {
         .on::<Publish, _>(|world, request: PublishRequest, _| {
             let mut world = world.lock();
             world.asked.push(Asked::Publish(request.length.end));
-            ready(match world.is_lost {
-                true => Err(Status::new(StatusCode::Stale, "no such inode")),
-                false => Ok(ChangedNames {
+            ready(if world.is_lost {
+                Err(Status::new(StatusCode::Stale, "no such inode"))
+            } else {
+                Ok(ChangedNames {
                     directories: vec![directory()],
                     inodes: Vec::new(),
                     held: None,
-                }),
+                })
             })
         })
 }
@@ -360,9 +361,10 @@ fn closes(world: &SharedWorld) -> Router<SharedWorld> {
             if hangs {
                 pending::<()>().await;
             }
-            match is_current || !request.keeps_removed {
-                true => Ok(inode),
-                false => Err(truncated()),
+            if is_current || !request.keeps_removed {
+                Ok(inode)
+            } else {
+                Err(truncated())
             }
         }
     })

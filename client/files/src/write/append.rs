@@ -225,12 +225,13 @@ impl Writes {
             });
         }
         // If the truncate has left the bytes before this part, the rest of a record stays with its beginning.
-        Ok(match self.ctx.held_end(file).await? == tried.offset {
-            true => End {
+        Ok(if self.ctx.held_end(file).await? == tried.offset {
+            End {
                 offset: tried.offset,
                 ..known
-            },
-            false => known,
+            }
+        } else {
+            known
         })
     }
 }

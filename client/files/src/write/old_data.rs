@@ -77,9 +77,10 @@ impl Writes {
             match step.await {
                 Ok(sent) => return sent,
                 Err(answer @ MaySend::IfUnchanged { since_ns, .. }) => {
-                    let since_ns = match is_leased {
-                        true => since_ns.saturating_add(BEFORE_LEASE.as_secs() * 1_000_000_000),
-                        false => since_ns,
+                    let since_ns = if is_leased {
+                        since_ns.saturating_add(BEFORE_LEASE.as_secs() * 1_000_000_000)
+                    } else {
+                        since_ns
                     };
                     let unchanged = Box::pin(self.check_unchanged(file, since_ns)).await?;
                     checked = Some((answer, unchanged));

@@ -114,9 +114,10 @@ impl Writes {
                 drop(counted);
             };
             // Sending begins with the checksum of the bytes.
-            match bytes <= SMALL_BYTES {
-                true => self.ctx.env().spawn_detached("write-behind", task),
-                false => drop(self.ctx.env().spawn("write-behind", task)),
+            if bytes <= SMALL_BYTES {
+                self.ctx.env().spawn_detached("write-behind", task)
+            } else {
+                drop(self.ctx.env().spawn("write-behind", task))
             }
         }
     }
@@ -211,13 +212,12 @@ impl Writes {
                 .now()
                 .saturating_duration_since(batch.written);
             // This is a new update. The earlier one may have run, and another client may have written the same bytes after it.
-            let _unchanged = match age >= SEND_LIMIT {
-                true => {
-                    let age_ns = u64::try_from(age.as_nanos()).unwrap_or(u64::MAX);
-                    let since_ns = self.ctx.env().wall().0.saturating_sub(age_ns);
-                    Some(Box::pin(self.check_unchanged(file, since_ns)).await?)
-                }
-                false => None,
+            let _unchanged = if age >= SEND_LIMIT {
+                let age_ns = u64::try_from(age.as_nanos()).unwrap_or(u64::MAX);
+                let since_ns = self.ctx.env().wall().0.saturating_sub(age_ns);
+                Some(Box::pin(self.check_unchanged(file, since_ns)).await?)
+            } else {
+                None
             };
             let deadline = self.ctx.env().now() + SEND_LIMIT;
             let storage = self.ctx.client.storage.until(deadline);

@@ -201,9 +201,10 @@ impl Writes {
         // A report needs a session, and that of the handle may have ended early.
         // A file that has become immutable gets none, and all that was written before is reported.
         let is_frozen = file.check_flags(true).is_err() && !file.is_dirty();
-        let _writing = match handle.can_write && !is_frozen {
-            true => Some(self.sessions.writing(handle).await?),
-            false => None,
+        let _writing = if handle.can_write && !is_frozen {
+            Some(self.sessions.writing(handle).await?)
+        } else {
+            None
         };
         let _exchange = self.ctx.lock_exchange(file).await?;
         let reported = match self.reports.report(file, Durable::Yes).await {

@@ -56,9 +56,10 @@ impl Ioring {
     fn ring(&self) -> PyResult<Local<Arc<Ring>>> {
         let ring = self.ring.lock().clone();
         let ring = ring.ok_or_else(|| PyValueError::new_err("the ring was destroyed"))?;
-        match ring.is_here() {
-            true => Ok(ring),
-            false => Err(os_error(Errno::NOTCONN)),
+        if ring.is_here() {
+            Ok(ring)
+        } else {
+            Err(os_error(Errno::NOTCONN))
         }
     }
 
@@ -248,8 +249,9 @@ impl Ioring {
 }
 
 fn direction(is_read: bool) -> Direction {
-    match is_read {
-        true => Direction::Read,
-        false => Direction::Write,
+    if is_read {
+        Direction::Read
+    } else {
+        Direction::Write
     }
 }

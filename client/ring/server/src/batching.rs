@@ -37,9 +37,10 @@ impl Batching {
 
     /// How many of the requests that wait start now. `is_late` tells that one of them has reached the timeout.
     pub(crate) fn start(&self, waiting: u32, is_late: bool) -> u32 {
-        match is_late {
-            true => waiting,
-            false => waiting - waiting % self.size,
+        if is_late {
+            waiting
+        } else {
+            waiting - waiting % self.size
         }
     }
 }

@@ -73,9 +73,10 @@ fn temporary(owner: u32) -> PathBuf {
 /// Which users may connect to a socket that may not be able to refuse descriptors. A program can send one whose closing
 /// never ends, and so stop the mount. Only programs that can end the mount anyway may have this chance.
 fn trusted(users: Users, refuses_descriptors: bool) -> Users {
-    match refuses_descriptors {
-        true => users,
-        false => Users::Owner,
+    if refuses_descriptors {
+        users
+    } else {
+        Users::Owner
     }
 }
 

@@ -146,9 +146,10 @@ impl Queue {
     fn count_waiting(&self, submitted: u32) -> Result<u32, TooManyRequests> {
         let waiting = submitted.wrapping_sub(self.taken);
         let under_way = self.taken.wrapping_sub(self.completed);
-        match waiting <= self.entries - under_way {
-            true => Ok(waiting),
-            false => Err(TooManyRequests),
+        if waiting <= self.entries - under_way {
+            Ok(waiting)
+        } else {
+            Err(TooManyRequests)
         }
     }
 
@@ -200,12 +201,11 @@ impl Queue {
     pub(crate) fn look(&self, seen: u32) -> Result<u32, TooManyRequests> {
         let expected = self.taken.wrapping_add(seen);
         self.count_waiting(self.access(|memory| {
-            match memory.submitted() == expected && memory.daemon_sleeps(expected) {
-                true => expected,
-                false => {
-                    memory.daemon_is_awake();
-                    memory.submitted()
-                }
+            if memory.submitted() == expected && memory.daemon_sleeps(expected) {
+                expected
+            } else {
+                memory.daemon_is_awake();
+                memory.submitted()
             }
         }))
     }

@@ -181,9 +181,10 @@ impl RingTask {
     async fn finish(mut self, mut running: Ios) {
         let finished = poll_fn(|context| {
             ready!(self.poll_results(&mut running, context));
-            match running.is_empty() {
-                true => Poll::Ready(()),
-                false => Poll::Pending,
+            if running.is_empty() {
+                Poll::Ready(())
+            } else {
+                Poll::Pending
             }
         });
         finished.await;

@@ -216,10 +216,11 @@ mod tests {
             assert_eq!(receive_command(&there), Err(Errno::PROTO));
         }
         let sent = send_message(&here, &message, &[here.as_fd()], Waiting::Forbidden);
-        match refuses {
-            true => assert_eq!(sent, Err(Errno::PERM)),
+        if refuses {
+            assert_eq!(sent, Err(Errno::PERM))
+        } else {
             // The kernel is older than 6.16.
-            false => assert_eq!(receive_command(&there), Ok(Some(message))),
+            assert_eq!(receive_command(&there), Ok(Some(message)))
         }
         drop(here);
         assert_eq!(receive_command(&there), Ok(None));

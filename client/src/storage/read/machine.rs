@@ -300,9 +300,10 @@ impl<M: Memory> Machine<M> {
 
     fn ask_or_queue(&mut self, world: &World<'_>, id: PartId) {
         let call = &mut self.calls[self.parts[id.0].call.0];
-        match call.load < LOAD_MAX {
-            true => self.ask(world, id),
-            false => call.queued.push_back(id),
+        if call.load < LOAD_MAX {
+            self.ask(world, id)
+        } else {
+            call.queued.push_back(id)
         }
     }
 

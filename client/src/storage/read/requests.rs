@@ -258,34 +258,31 @@ impl Request<'_> {
             Err(status) => return (Some(status), (0..).zip(destinations).collect()),
         };
         let hand_on = |reply, bufs| self.hand_on(reply, bufs);
-        let called = match program.is_empty() {
-            false => {
-                let reply = shared
-                    .endpoint
-                    .call_into::<ReadChunks>(address, &caller, &request, program, until)
-                    .await;
-                let bufs = (0..).zip(reply.destinations).collect();
-                match reply.result {
-                    Ok(results) => {
-                        hand_on(results, bufs);
-                        Ok(())
-                    }
-                    Err(status) => Err((status, bufs)),
+        let called = if program.is_empty() {
+            let parts = Parts {
+                request: &request,
+                count,
+                bulk: Bulk {
+                    sources: Vec::new(),
+                    destinations,
+                },
+            };
+            shared
+                .endpoint
+                .call_in_parts::<ReadChunks>(address, &caller, parts, until, hand_on)
+                .await
+        } else {
+            let reply = shared
+                .endpoint
+                .call_into::<ReadChunks>(address, &caller, &request, program, until)
+                .await;
+            let bufs = (0..).zip(reply.destinations).collect();
+            match reply.result {
+                Ok(results) => {
+                    hand_on(results, bufs);
+                    Ok(())
                 }
-            }
-            true => {
-                let parts = Parts {
-                    request: &request,
-                    count,
-                    bulk: Bulk {
-                        sources: Vec::new(),
-                        destinations,
-                    },
-                };
-                shared
-                    .endpoint
-                    .call_in_parts::<ReadChunks>(address, &caller, parts, until, hand_on)
-                    .await
+                Err(status) => Err((status, bufs)),
             }
         };
         called

@@ -106,9 +106,10 @@ impl KernelLength {
             it.thread != read.thread && read.end < it.longer && now < it.sent + STALL_MAX
         });
         if let Some(truncated) = truncated {
-            return match is_recent(Some(truncated.sent), now) {
-                true => Verdict::Wait,
-                false => Verdict::WaitFor(truncated.thread),
+            return if is_recent(Some(truncated.sent), now) {
+                Verdict::Wait
+            } else {
+                Verdict::WaitFor(truncated.thread)
             };
         }
         if self.may_be_cut(read) {
@@ -116,9 +117,10 @@ impl KernelLength {
         }
         // Pages that are wholly behind the end would be wrong as soon as the file grows.
         let is_behind = read.range.end - read.end >= page();
-        match is_behind && read.is_ahead() && self.take_failure(read).is_none() {
-            true => Verdict::Fail,
-            false => Verdict::Answer,
+        if is_behind && read.is_ahead() && self.take_failure(read).is_none() {
+            Verdict::Fail
+        } else {
+            Verdict::Answer
         }
     }
 
@@ -152,9 +154,10 @@ impl KernelLength {
         let length = self.bound.length;
         let crosses = |write: &BlockedWrite| write.range.start < length && length < write.range.end;
         let is_ignored = is_growing || read.blocked_writes.iter().any(crosses);
-        match is_new && !is_ignored && (failed.is_some() || !may_be_old) {
-            true => Verdict::Shorten,
-            false => Verdict::Fail,
+        if is_new && !is_ignored && (failed.is_some() || !may_be_old) {
+            Verdict::Shorten
+        } else {
+            Verdict::Fail
         }
     }
 

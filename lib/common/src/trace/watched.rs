@@ -253,9 +253,10 @@ impl fmt::Display for Steps<'_> {
             if step.running > 0 {
                 f.write_str(" so far")?;
             }
-            let subject = match running > step.longest {
-                true => &step.subject,
-                false => &step.longest_subject,
+            let subject = if running > step.longest {
+                &step.subject
+            } else {
+                &step.longest_subject
             };
             if !matches!(subject, Subject::None) {
                 write!(f, " ({subject})")?;

@@ -385,14 +385,13 @@ fn check_caller(
     if allowed.allow(&client.principal) {
         return Ok(());
     }
-    let message = match client.principal.invited {
-        true => format!(
-            "the key is that of an invitation for `{name}`, with which a process can only join"
-        ),
-        false => format!(
+    let message = if client.principal.invited {
+        format!("the key is that of an invitation for `{name}`, with which a process can only join")
+    } else {
+        format!(
             "`{name}` has the role {}, which may not call {method}",
             role.word()
-        ),
+        )
     };
     Err(Status::new(StatusCode::Unauthorized, message).refused())
 }

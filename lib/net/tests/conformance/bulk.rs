@@ -333,9 +333,10 @@ async fn several_destinations_land(
         Vec::from_iter(reply.destinations.iter().map(|it| it.to_vec())),
     );
     memory.read(0, &mut bytes).expect("it is inside");
-    match lands {
-        true => assert_eq!((bytes, buffers), ([0, 6, 6, 0, 5, 5, 5, 0], vec![])),
-        false => assert_eq!((bytes, buffers), ([0; 8], vec![vec![5; 3], vec![6; 2]])),
+    if lands {
+        assert_eq!((bytes, buffers), ([0, 6, 6, 0, 5, 5, 5, 0], vec![]))
+    } else {
+        assert_eq!((bytes, buffers), ([0; 8], vec![vec![5; 3], vec![6; 2]]))
     }
 }
 

@@ -60,7 +60,11 @@ pub(crate) async fn a_request_carries_caller_and_deadline(subject: Subject) {
     assert_eq!(who, caller);
     assert!((290..=300).contains(&seconds_left), "{seconds_left}");
     let tag = Tag::required(900, Release([9, 0, 0]));
-    caller.fields.extensions.set(&tag, &()).expect("the value is small");
+    caller
+        .fields
+        .extensions
+        .set(&tag, &())
+        .expect("the value is small");
     let answer = client.ask::<WhoAndWhen>(&address, &caller, &(), deadline);
     let refusal = answer.await.expect_err("refused");
     assert_eq!(refusal.code, StatusCode::Unsupported);

@@ -162,9 +162,10 @@ pub fn directory_of(key: &str) -> &str {
 /// Whether a key belongs to a part of a data set or an upload: all keys if `part` is empty, the keys in a directory if it ends with `/`, else
 /// exactly this one.
 pub fn is_below(key: &str, part: &str) -> bool {
-    match part.is_empty() || part.ends_with('/') {
-        true => key.starts_with(part),
-        false => key == part,
+    if part.is_empty() || part.ends_with('/') {
+        key.starts_with(part)
+    } else {
+        key == part
     }
 }
 

@@ -153,9 +153,10 @@ impl WrittenBy {
 
     /// Whether another client may have changed the content since this time.
     pub fn others_since(&self, client: ClientId, since_ns: u64) -> bool {
-        let others = match self.last.0 == short(client) {
-            true => self.others,
-            false => self.last.1,
+        let others = if self.last.0 == short(client) {
+            self.others
+        } else {
+            self.last.1
         };
         others > 0 && others >= seconds(since_ns)
     }

@@ -38,9 +38,10 @@ impl Trees {
     }
 
     pub(super) fn of(&self, key: &[u8]) -> &Keyspace {
-        match self.is_short_lived(key) {
-            true => &self.short_lived,
-            false => &self.long_lived,
+        if self.is_short_lived(key) {
+            &self.short_lived
+        } else {
+            &self.long_lived
         }
     }
 

@@ -48,9 +48,10 @@ impl Keeper {
     async fn limits(&self) -> Limits {
         Limits {
             bytes_min: self.timing.coded_bytes_min,
-            seconds_max: match self.is_short_of_space(DISK_PERCENT_MAX).await {
-                true => RENEWED_EVERY.as_secs(),
-                false => u64::MAX,
+            seconds_max: if self.is_short_of_space(DISK_PERCENT_MAX).await {
+                RENEWED_EVERY.as_secs()
+            } else {
+                u64::MAX
             },
         }
     }

@@ -85,9 +85,10 @@ impl Keeper {
             stack.freeze(layout, file.length());
         }
         let layers = self.measure_layers(&stack.frozen).await?;
-        let coded = match is_urgent {
-            true => None,
-            false => self.plan_recoding(&file, &layers).await?,
+        let coded = if is_urgent {
+            None
+        } else {
+            self.plan_recoding(&file, &layers).await?
         };
         let (most, percent) = (
             if is_urgent { LAYERS_WANTED } else { usize::MAX },
@@ -427,9 +428,10 @@ async fn swap(
         }
     }
     ctx.queued.store(true, Ordering::Relaxed);
-    match is_built && holders.contains(&ReferenceHolder::present(id)) {
-        true => end(txn, ctx, id, new.id, &new.layout).await,
-        false => Ok(()),
+    if is_built && holders.contains(&ReferenceHolder::present(id)) {
+        end(txn, ctx, id, new.id, &new.layout).await
+    } else {
+        Ok(())
     }
 }
 

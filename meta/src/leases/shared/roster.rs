@@ -162,9 +162,10 @@ impl Roster {
         let mut all = process::all(&mut *peers.kv.begin_urgent()).await?;
         self.take(all.clone(), before);
         all.retain(|(_, it)| it.state == State::Live);
-        let reached = match until > peers.env.now() {
-            true => vec![false; all.len()],
-            false => join_all(all.iter().map(|(_, it)| peers.reaches(&it.address))).await,
+        let reached = if until > peers.env.now() {
+            vec![false; all.len()]
+        } else {
+            join_all(all.iter().map(|(_, it)| peers.reaches(&it.address))).await
         };
         let stays =
             reached.contains(&false) && (until > peers.env.now() || reached.contains(&true));
@@ -189,9 +190,10 @@ impl Roster {
                 .others
                 .entry(id)
                 .or_insert_with(|| Peer::new(record.clone(), now));
-            (peer.seen, peer.still) = match peer.record.renewals == record.renewals {
-                true => (peer.seen, peer.still + u32::from(peer.seen < now)),
-                false => (now, 0),
+            (peer.seen, peer.still) = if peer.record.renewals == record.renewals {
+                (peer.seen, peer.still + u32::from(peer.seen < now))
+            } else {
+                (now, 0)
             };
             peer.record = record;
         }

@@ -118,14 +118,16 @@ impl LeasedTransaction {
             let sessions = self
                 .inner
                 .get_range(range, RangeOptions::default(), ReadMode::Snapshot);
-            match sessions.await?.items.is_empty() {
-                true => Arc::make_mut(&mut self.shared().quiet).extend(files),
-                false => rest.ranges.extend(files.into_iter().map(session::range)),
+            if sessions.await?.items.is_empty() {
+                Arc::make_mut(&mut self.shared().quiet).extend(files)
+            } else {
+                rest.ranges.extend(files.into_iter().map(session::range))
             }
         }
-        match rest.ranges.is_empty() {
-            true => Ok(()),
-            false => self.inner.prefetch(rest).await,
+        if rest.ranges.is_empty() {
+            Ok(())
+        } else {
+            self.inner.prefetch(rest).await
         }
     }
 
@@ -213,12 +215,13 @@ impl LeasedTransaction {
         let was_written = replies
             .iter()
             .any(|reply| reply.is_none_or(|it| it.was_written));
-        match was_written
+        if was_written
             && !self.scope.leases.env.makes_mistake(Mistake::SkipSecondRead)
             && self.was_written(wait)
         {
-            true => Err(KvError::Conflict),
-            false => Ok(()),
+            Err(KvError::Conflict)
+        } else {
+            Ok(())
         }
     }
 
@@ -239,9 +242,10 @@ impl LeasedTransaction {
                 })
                 .await?;
         }
-        let mode = match env.makes_mistake(Mistake::MarksWithoutConflict) {
-            true => ReadMode::Snapshot,
-            false => ReadMode::Serializable,
+        let mode = if env.makes_mistake(Mistake::MarksWithoutConflict) {
+            ReadMode::Snapshot
+        } else {
+            ReadMode::Serializable
         };
         let count = if env.makes_mistake(Mistake::TellFirstUnit) {
             1

@@ -42,9 +42,10 @@ impl Operation for AcceptLoss {
         // Missing chunks of a data set are fetched.
         if inode.data_set.is_none() {
             let is_written = store::session::any(txn, inode.id, None).await?;
-            let count = match is_written {
-                true => Count::Estimate,
-                false => Count::Final(content_of(&inode)),
+            let count = if is_written {
+                Count::Estimate
+            } else {
+                Count::Final(content_of(&inode))
             };
             let before = inode.clone();
             inode.flags.set(InodeFlags::HOLES_KNOWN, false);

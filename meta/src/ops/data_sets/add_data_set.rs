@@ -128,11 +128,12 @@ pub(crate) fn check_url(url: &str) -> Result<(), MetaError> {
     let is_url = bucket.is_some_and(|(bucket, prefix)| {
         !bucket.is_empty() && (prefix.is_empty() || prefix.ends_with('/'))
     });
-    match is_url && url.len() <= TEXT_MAX {
-        true => Ok(()),
-        false => Err(MetaError::InvalidArgument {
+    if is_url && url.len() <= TEXT_MAX {
+        Ok(())
+    } else {
+        Err(MetaError::InvalidArgument {
             reason: "the URL must be s3://BUCKET/ or s3://BUCKET/PREFIX/",
-        }),
+        })
     }
 }
 

@@ -141,9 +141,10 @@ async fn compare<'a>(
     listed_ns: u64,
 ) -> Result<Option<Step<'a>>, MetaError> {
     let old = store::object::load(txn, set.directory, &object.key).await?;
-    let seen = match set.options.uploads {
-        true => store::upload::load_file(txn, set.directory, &object.key).await?,
-        false => None,
+    let seen = if set.options.uploads {
+        store::upload::load_file(txn, set.directory, &object.key).await?
+    } else {
+        None
     };
     let is_same = |old: &ObjectFile| old.etag == object.etag && old.length == object.length;
     let is_known =
@@ -201,9 +202,10 @@ impl<'a> Import<'a> {
         applies: bool,
         steps: &[Step<'_>],
     ) -> Result<Self, MetaError> {
-        let needed = match applies {
-            true => inodes_needed(steps.iter().map(|step| step.object)),
-            false => 0,
+        let needed = if applies {
+            inodes_needed(steps.iter().map(|step| step.object))
+        } else {
+            0
         };
         if ctx.more_inodes.len() < needed {
             return Err(MetaError::Needs(Need::Inodes(needed)));
@@ -395,9 +397,10 @@ impl<'a> Import<'a> {
             nlink: 1,
             times: Times::new(self.ctx.now_ns),
             acls: Acls::default(),
-            flags: match self.set.options.uploads {
-                true => InodeFlags::REPLACEABLE,
-                false => InodeFlags::NONE,
+            flags: if self.set.options.uploads {
+                InodeFlags::REPLACEABLE
+            } else {
+                InodeFlags::NONE
             },
             data_set: Some(self.set.directory),
             data,

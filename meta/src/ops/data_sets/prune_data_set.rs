@@ -193,9 +193,10 @@ async fn remove_key(
     set: &mut DataSet,
     (key, file): &Keyed,
 ) -> Result<(), MetaError> {
-    match key.ends_with('/') {
-        true => end_directory(txn, ctx, set, key, file).await,
-        false => remove_file(txn, ctx, set, key, file).await,
+    if key.ends_with('/') {
+        end_directory(txn, ctx, set, key, file).await
+    } else {
+        remove_file(txn, ctx, set, key, file).await
     }
 }
 

@@ -76,9 +76,10 @@ pub(super) async fn require_present(
 ) -> Result<(DataSet, Inode), MetaError> {
     let set = store::data_set::require(txn, id).await?;
     let directory = store::inode::require(txn, id, ReadMode::Serializable).await?;
-    match set.state == DataSetState::Removing || directory.nlink == 0 && set.is_named {
-        true => Err(MetaError::Stale { inode: id }),
-        false => Ok((set, directory)),
+    if set.state == DataSetState::Removing || directory.nlink == 0 && set.is_named {
+        Err(MetaError::Stale { inode: id })
+    } else {
+        Ok((set, directory))
     }
 }
 

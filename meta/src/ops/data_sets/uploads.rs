@@ -196,9 +196,10 @@ impl Operation for CheckUpload {
         let (mut arrived, mut problem) = (Vec::new(), None);
         for (key, version) in files {
             // A path can be longer than any key.
-            let known = match shortened(key) == key {
-                true => store::upload::load_file(txn, *directory, key).await?,
-                false => None,
+            let known = if shortened(key) == key {
+                store::upload::load_file(txn, *directory, key).await?
+            } else {
+                None
             };
             let has_arrived = known.is_some_and(|known| known.version == Some(*version));
             arrived.push(has_arrived);

@@ -90,9 +90,10 @@ impl Operation for Close {
                 current: inode.truncate_version(),
             });
         }
-        let inode = match request.keeps_removed && inode.nlink == 0 {
-            true => report(txn, ctx, inode, request.session, ending).await?,
-            false => end(txn, ctx, inode, request.session, ending).await?,
+        let inode = if request.keeps_removed && inode.nlink == 0 {
+            report(txn, ctx, inode, request.session, ending).await?
+        } else {
+            end(txn, ctx, inode, request.session, ending).await?
         };
         shown(txn, inode).await
     }
@@ -267,9 +268,10 @@ fn wants_count(ctx: &Context<'_>, inode: &Inode) -> bool {
 /// Counts the holes that a report has changed although other sessions continue, because a quota or cache would take them for data.
 fn count_for_limits(ctx: &Context<'_>, inode: &mut Inode, ending: Ending) -> Result<(), MetaError> {
     let has_changed = matches!(ending, Ending::Report(report) if report.count_holes);
-    match has_changed && inode.is_counted() && inode.layout().is_some_and(|it| can_count(ctx, it)) {
-        true => take_asked(ctx, inode, Count::Estimate),
-        false => Ok(()),
+    if has_changed && inode.is_counted() && inode.layout().is_some_and(|it| can_count(ctx, it)) {
+        take_asked(ctx, inode, Count::Estimate)
+    } else {
+        Ok(())
     }
 }
 

@@ -94,11 +94,10 @@ impl Operation for BeginClone {
             )
             .await?;
         }
-        match is_lazy {
-            true => drop(
-                naming::give_name(txn, ctx, top, &directory, &request.name, Naming::Create).await?,
-            ),
-            false => begin_full(txn, ctx, top, &directory, &request.name).await?,
+        if is_lazy {
+            drop(naming::give_name(txn, ctx, top, &directory, &request.name, Naming::Create).await?)
+        } else {
+            begin_full(txn, ctx, top, &directory, &request.name).await?
         }
         Ok(CloneProgress {
             id,
@@ -151,11 +150,12 @@ async fn check_destination(
     if request.name.is_empty() {
         permission::check_owner(who, &directory)?;
     }
-    match membership::is_left_out(txn, &directory).await? {
-        true => Err(MetaError::InvalidArgument {
+    if membership::is_left_out(txn, &directory).await? {
+        Err(MetaError::InvalidArgument {
             reason: "a clone cannot be in a cache directory or a data set",
-        }),
-        false => Ok(()),
+        })
+    } else {
+        Ok(())
     }
 }
 
@@ -329,9 +329,10 @@ impl Operation for ContinueClone {
             is_done = true;
         }
         state.alive_ns = ctx.now_ns;
-        match is_done {
-            true => cloning::clear(txn, id),
-            false => cloning::store(txn, id, &state),
+        if is_done {
+            cloning::clear(txn, id)
+        } else {
+            cloning::store(txn, id, &state)
         }
         Ok(CloneProgress {
             id,

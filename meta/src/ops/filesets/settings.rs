@@ -214,22 +214,19 @@ impl Operation for ListFilesets {
         request: &FilesetsRequest,
     ) -> Result<FilesetPage, MetaError> {
         let (ids, mut filesets): (Vec<_>, Vec<_>);
-        (ids, filesets) = match request.only_with_warnings {
-            true => {
-                let states = fileset::list_states(txn, request.after, 8 * FILESETS_AT_ONCE).await?;
-                let troubled = states
-                    .iter()
-                    .filter(|(_, it)| !warnings(it, ctx.now_ns).is_empty());
-                let troubled = Vec::from_iter(troubled.map(|(id, _)| *id));
-                (
-                    states.iter().map(|(id, _)| *id).collect(),
-                    fileset::load_all(txn, &troubled).await?,
-                )
-            }
-            false => {
-                let filesets = fileset::list(txn, request.after, FILESETS_AT_ONCE).await?;
-                (filesets.iter().map(|(id, _)| *id).collect(), filesets)
-            }
+        (ids, filesets) = if request.only_with_warnings {
+            let states = fileset::list_states(txn, request.after, 8 * FILESETS_AT_ONCE).await?;
+            let troubled = states
+                .iter()
+                .filter(|(_, it)| !warnings(it, ctx.now_ns).is_empty());
+            let troubled = Vec::from_iter(troubled.map(|(id, _)| *id));
+            (
+                states.iter().map(|(id, _)| *id).collect(),
+                fileset::load_all(txn, &troubled).await?,
+            )
+        } else {
+            let filesets = fileset::list(txn, request.after, FILESETS_AT_ONCE).await?;
+            (filesets.iter().map(|(id, _)| *id).collect(), filesets)
         };
         filesets.retain(|(_, it)| it.top.is_some());
         let mut page = FilesetPage {

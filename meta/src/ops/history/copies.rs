@@ -67,9 +67,10 @@ pub(crate) fn make(
     copy.flags.set(InodeFlags::IN_SNAPSHOT, is_in_snapshot);
     (copy.id, copy.nlink) = (id, 1);
     // In a snapshot, the key of an inner tree reaches what it has reached before.
-    (copy.tree, copy.rare) = match is_in_snapshot {
-        true => (copy.tree, copy.inherited_without_filesets()),
-        false => (directory.tree, directory.inherited()),
+    (copy.tree, copy.rare) = if is_in_snapshot {
+        (copy.tree, copy.inherited_without_filesets())
+    } else {
+        (directory.tree, directory.inherited())
     };
     if let InodeData::Directory { parent, .. } = &mut copy.data {
         *parent = directory.id;

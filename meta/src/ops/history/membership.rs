@@ -289,9 +289,10 @@ pub(crate) async fn begin(
     top.rare.edit().is_made_by_user = ctx.identity().uid != 0;
     let wanted = [top.filesets(), &[id]].concat();
     set(txn, top, wanted, most_for(ctx)).await?;
-    match store::dentry::is_empty(txn, top.id).await? {
-        true => work::clear(txn, id, Work::Walk, top.id),
-        false => ctx.add_task(txn, Task::Walk(id)),
+    if store::dentry::is_empty(txn, top.id).await? {
+        work::clear(txn, id, Work::Walk, top.id)
+    } else {
+        ctx.add_task(txn, Task::Walk(id))
     }
     Ok(())
 }

@@ -136,9 +136,10 @@ pub async fn entries(
 
 /// Makes the operation run again after a directory of a clone is filled (protocol CL2).
 pub fn check_filled(directory: &Inode) -> Result<(), MetaError> {
-    match directory.origin().is_some() && !directory.is_in_snapshot() && directory.nlink > 0 {
-        true => Err(MetaError::Needs(Need::Fill(directory.id, Unfilled::All))),
-        false => Ok(()),
+    if directory.origin().is_some() && !directory.is_in_snapshot() && directory.nlink > 0 {
+        Err(MetaError::Needs(Need::Fill(directory.id, Unfilled::All)))
+    } else {
+        Ok(())
     }
 }
 
@@ -155,12 +156,13 @@ pub async fn check_missing(
     for name in names {
         unfilled.extend(find(txn, origin, name).await?.map(|_| name.to_vec()));
     }
-    match unfilled.is_empty() {
-        true => Ok(()),
-        false => Err(MetaError::Needs(Need::Fill(
+    if unfilled.is_empty() {
+        Ok(())
+    } else {
+        Err(MetaError::Needs(Need::Fill(
             directory.id,
             Unfilled::Names(unfilled),
-        ))),
+        )))
     }
 }
 

@@ -30,12 +30,13 @@ impl Operation for GetLock {
         };
         let mode = ReadMode::Snapshot;
         let found = in_the_way(txn, ctx, holder, &request.lock, mode).await?;
-        Ok(
-            found.map(|(other, lock)| match other.client == holder.client {
-                true => lock,
+        Ok(found.map(|(other, lock)| {
+            if other.client == holder.client {
+                lock
+            } else {
                 // The pid is meaningless on another client.
-                false => FileLock { pid: 0, ..lock },
-            }),
-        )
+                FileLock { pid: 0, ..lock }
+            }
+        }))
     }
 }

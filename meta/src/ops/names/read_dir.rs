@@ -87,9 +87,10 @@ impl Operation for ReadDir {
         }
         let mut entries = Vec::with_capacity(named.len());
         for (name, dentry) in named {
-            let inode = match request.attributes {
-                true => attributes(txn, dentry.inode, dentry.kind).await?,
-                false => None,
+            let inode = if request.attributes {
+                attributes(txn, dentry.inode, dentry.kind).await?
+            } else {
+                None
             };
             entries.push(ReadDirEntry {
                 name,

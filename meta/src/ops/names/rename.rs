@@ -93,9 +93,10 @@ impl Operation for Rename {
         }) {
             return Err(MetaError::OtherTree);
         }
-        let uncovered = match directories.iter().any(Inode::has_filesets) {
-            true => Box::pin(uncovered(txn, request, &old, &new)).await?,
-            false => None,
+        let uncovered = if directories.iter().any(Inode::has_filesets) {
+            Box::pin(uncovered(txn, request, &old, &new)).await?
+        } else {
+            None
         };
         let held = change(txn, ctx, request, old, new).await?;
         // Only now, so that a rename that is refused anyway adds no directory to a fileset.

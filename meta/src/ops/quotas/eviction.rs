@@ -248,9 +248,10 @@ impl<'a> Eviction<'a> {
             return Ok(());
         };
         let mut inode = store::inode::require(self.txn, id, MODE).await?;
-        let region = match self.has_name(id, Name::new(*parent, name)).await? {
-            true => self.region(*parent).await?,
-            false => Region::Outside,
+        let region = if self.has_name(id, Name::new(*parent, name)).await? {
+            self.region(*parent).await?
+        } else {
+            Region::Outside
         };
         match (region, inode.kind() == FileKind::Directory) {
             (Region::Single, true) => self.begin_walk(id, id).await?,
@@ -540,12 +541,13 @@ impl<'a> Eviction<'a> {
             return Ok(());
         };
         if old.removal == Removal::Now {
-            return match self
+            return if self
                 .remove_directory(whole, Name::new(*parent, name))
                 .await?
             {
-                true => self.remove_emptied(*parent).await,
-                false => self.stay(walk.cause).await,
+                self.remove_emptied(*parent).await
+            } else {
+                self.stay(walk.cause).await
             };
         }
         let mut new = old.clone();

@@ -104,9 +104,10 @@ async fn check_names(
     for (name, dentry) in names {
         let is_directory = dentry.kind == FileKind::Directory;
         // The owner of a file matters only with the sticky bit. Otherwise a file that is being written causes no conflict.
-        let mode = match is_directory || directory.mode & STICKY != 0 {
-            true => ReadMode::Serializable,
-            false => ReadMode::Snapshot,
+        let mode = if is_directory || directory.mode & STICKY != 0 {
+            ReadMode::Serializable
+        } else {
+            ReadMode::Snapshot
         };
         let inode = store::inode::require(txn, dentry.inode, mode).await?;
         permission::check_remove(ctx.identity(), directory, &inode)?;

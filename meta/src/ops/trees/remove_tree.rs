@@ -97,11 +97,12 @@ async fn check_unprotected(txn: &mut dyn Transaction, top: &Inode) -> Result<(),
             unchecked.extend((dentry.kind == FileKind::Directory).then_some(inode));
         }
     }
-    match unchecked.is_empty() {
-        true => Ok(()),
-        false => Err(MetaError::NotPermitted {
+    if unchecked.is_empty() {
+        Ok(())
+    } else {
+        Err(MetaError::NotPermitted {
             reason: "the file system has immutable or append-only files, and this tree is too large to be searched for them; remove it with `rm -r`",
-        }),
+        })
     }
 }
 

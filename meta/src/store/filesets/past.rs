@@ -72,12 +72,13 @@ mod versioned {
 impl Saved {
     /// Reads what belongs to a present inode.
     pub async fn of(txn: &mut dyn Transaction, inode: Inode) -> Result<Self, MetaError> {
-        let (xattrs, is_lacking) = match inode.has_extras() {
-            true => (
+        let (xattrs, is_lacking) = if inode.has_extras() {
+            (
                 xattr::all(txn, inode.id).await?,
                 lacking::is_set(txn, inode.id).await?,
-            ),
-            false => (Vec::new(), false),
+            )
+        } else {
+            (Vec::new(), false)
         };
         let inode = directory_times::merge(txn, inode).await?;
         Ok(Self {

@@ -103,11 +103,10 @@ impl Judge<'_> {
             .collect();
         for (node, state) in &states {
             if let Some(failure) = &state.store_failure {
-                let remedy = match state.is_on_foundationdb {
-                    true => {
-                        "repair FoundationDB, or the connection to it; the metadata servers continue by themselves"
-                    }
-                    false => "see \"The metadata server\" in docs/operate/namespace.md",
+                let remedy = if state.is_on_foundationdb {
+                    "repair FoundationDB, or the connection to it; the metadata servers continue by themselves"
+                } else {
+                    "see \"The metadata server\" in docs/operate/namespace.md"
                 };
                 self.add(
                     Kind::MetaStoreFailed,
@@ -118,14 +117,15 @@ impl Judge<'_> {
             }
             let is_apart = state.is_on_foundationdb && state.stands_by;
             if is_apart || state.retirements > 0 {
-                let text = match is_apart {
-                    true => format!(
+                let text = if is_apart {
+                    format!(
                         "metadata server {node} stands by, because it and another one cannot reach each other"
-                    ),
-                    false => format!(
+                    )
+                } else {
+                    format!(
                         "other metadata servers have retired server {node} {} times in ten minutes, and changes waited each time",
                         state.retirements
-                    ),
+                    )
                 };
                 let remedy = "check that the metadata servers reach each other at their advertised addresses, and that this one is not overloaded";
                 self.add(Kind::MetaRetired, format!("node {node}"), text, remedy);
@@ -337,18 +337,19 @@ impl Judge<'_> {
             .other_releases(self.cluster)
             .map(|id| id.to_string())
             .collect();
-        let (what, remedy) = match others.is_empty() {
-            true => (
+        let (what, remedy) = if others.is_empty() {
+            (
                 "it is not finished".to_owned(),
                 "penstock admin upgrade finish",
-            ),
-            false => (
+            )
+        } else {
+            (
                 format!(
                     "these nodes have another release than the leading manager ({RELEASE}): {}",
                     some_of(others.into_iter())
                 ),
                 "penstock admin upgrade --help",
-            ),
+            )
         };
         let text = format!(
             "an upgrade has been under way for at least {}: {what}",

@@ -159,12 +159,13 @@ impl Planner<'_> {
         let states = chain.targets.iter().map(|target| {
             let is_out = heard.is_unreachable(&cluster.routing, chain, target)
                 || cluster.has_handed_over(chain, target) && !resyncs_old;
-            match is_out {
-                true => Ok((target.id, LocalState::Offline)),
-                false => Ok((
+            if is_out {
+                Ok((target.id, LocalState::Offline))
+            } else {
+                Ok((
                     target.id,
                     heard.local_state(self.now, &cluster.routing, chain, target)?,
-                )),
+                ))
             }
         });
         let states: Result<Vec<_>, Instant> = states.collect();

@@ -35,10 +35,11 @@ impl Planner<'_> {
         for (chain, target) in surplus(self.cluster) {
             self.taken.insert(chain.id);
             self.steps
-                .extend(match chain.state_of(target) == Some(PublicState::Serving) {
-                    true => (!self.cluster.rotating.contains_key(&chain.id))
-                        .then_some(Step::HandOver(target)),
-                    false => Some(Step::Remove(target)),
+                .extend(if chain.state_of(target) == Some(PublicState::Serving) {
+                    (!self.cluster.rotating.contains_key(&chain.id))
+                        .then_some(Step::HandOver(target))
+                } else {
+                    Some(Step::Remove(target))
                 });
         }
     }

@@ -107,9 +107,10 @@ impl Planner<'_> {
                 .rotating
                 .get(&chain.id)
                 .is_some_and(|step| step.target == old);
-            return match serves(old) {
-                true => Ok((!is_asked).then_some(Step::HandOver(old))),
-                false => finish(Some(old)),
+            return if serves(old) {
+                Ok((!is_asked).then_some(Step::HandOver(old)))
+            } else {
+                finish(Some(old))
             };
         };
         if self.facts.troubled.contains_key(&old) && !serves(old) {

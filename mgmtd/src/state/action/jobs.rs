@@ -96,11 +96,12 @@ fn check_goal(cluster: &Cluster, goal: Goal) -> Result<(), Outcome> {
             if old == new {
                 return Err(invalid(format!("node {old} cannot replace itself")));
             }
-            match cluster.jobs.drained.contains(&Scope::node(new)) {
-                true => Err(conflict(format!(
+            if cluster.jobs.drained.contains(&Scope::node(new)) {
+                Err(conflict(format!(
                     "node {new} is drained; run `penstock admin node undrain {new}` first"
-                ))),
-                false => Ok(()),
+                )))
+            } else {
+                Ok(())
             }
         }
     }
@@ -188,9 +189,10 @@ pub(crate) fn change(cluster: &mut Cluster, change: JobChange) -> Result<(Change
             };
         }
     }
-    match cluster.jobs == before {
-        true => Ok((Change::NotNeeded, Acted::Changed)),
-        false => Ok((Change::Made, Acted::Changed)),
+    if cluster.jobs == before {
+        Ok((Change::NotNeeded, Acted::Changed))
+    } else {
+        Ok((Change::Made, Acted::Changed))
     }
 }
 
@@ -311,9 +313,10 @@ fn chain_of(cluster: &Cluster, target: TargetId) -> Result<ChainId, Outcome> {
 /// Checks that a job may begin a move in a chain.
 fn check_free(cluster: &mut Cluster, job: JobId, chain: ChainId) -> Result<(), Outcome> {
     active(cluster, job)?;
-    match cluster.jobs.moves.contains_key(&chain) {
-        true => Err(conflict(format!("chain {chain} has a move already"))),
-        false => Ok(()),
+    if cluster.jobs.moves.contains_key(&chain) {
+        Err(conflict(format!("chain {chain} has a move already")))
+    } else {
+        Ok(())
     }
 }
 

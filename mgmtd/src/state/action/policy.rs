@@ -122,9 +122,10 @@ pub(crate) fn refusal(mut keyless: Vec<Keyless>, force: bool) -> Option<String> 
     keyless.retain(|process| process.is_needed || !force);
     let named = keyless.iter().take(NAMED_MAX);
     let named: Vec<&str> = named.map(|process| process.description.as_str()).collect();
-    let advice = match keyless.iter().any(|process| process.is_needed) {
-        true => "start such a server, or read in its log why it has none",
-        false => "give them keys, or shut them out with --force",
+    let advice = if keyless.iter().any(|process| process.is_needed) {
+        "start such a server, or read in its log why it has none"
+    } else {
+        "give them keys, or shut them out with --force"
     };
     (!named.is_empty()).then(|| {
         format!(

@@ -246,9 +246,10 @@ async fn read_disk(
         Ok(both) => both,
         Err(status) => return fail_all(status),
     };
-    let verify = match incoming.caller.fields.client_verifies {
-        true => Verify::PartialBlocks,
-        false => Verify::All,
+    let verify = if incoming.caller.fields.client_verifies {
+        Verify::PartialBlocks
+    } else {
+        Verify::All
     };
     let mut pushes = Vec::with_capacity(if pushed > 0 { parts.len() } else { 0 });
     let (mut results, mut again, mut next) =

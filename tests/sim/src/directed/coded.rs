@@ -300,9 +300,10 @@ pub fn death_during_a_conversion(
             // Before the node returns, because a rebuild could then hide that shards were missing.
             let (_, replicated) = archive.layers().await?;
             expect(is_lost || replicated == 1, "the file keeps its replicas")?;
-            match is_lost {
-                true => world.hosts[host].is_gone = true,
-                false => world.hosts[host].start().await?,
+            if is_lost {
+                world.hosts[host].is_gone = true
+            } else {
+                world.hosts[host].start().await?
             }
             archive.until_coded(0).await?;
             archive.check_shards(world).await?;

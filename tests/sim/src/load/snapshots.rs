@@ -114,20 +114,19 @@ impl Snapshots {
         let files = (0..self.clients[0].placement.chunks)
             .map(|file| (history.begin(READER, file, Action::Read), None));
         let (files, filesets) = (Vec::from_iter(files), self.filesets());
-        let taken = match is_clone {
-            true => {
-                let options = CloneOptions {
-                    is_full: self.client().below(3) == 0,
-                    owner: None,
-                };
-                filesets
-                    .clone(Path::new(TOP), &Path::new("/").join(&name), options, drop)
-                    .await
-            }
-            false => filesets
+        let taken = if is_clone {
+            let options = CloneOptions {
+                is_full: self.client().below(3) == 0,
+                owner: None,
+            };
+            filesets
+                .clone(Path::new(TOP), &Path::new("/").join(&name), options, drop)
+                .await
+        } else {
+            filesets
                 .create_snapshot(Path::new(TOP), name.as_bytes())
                 .await
-                .map(drop),
+                .map(drop)
         };
         files
             .iter()

@@ -125,9 +125,10 @@ pub(super) fn open_in(mount: u32) -> (Vec<String>, usize) {
     wait::until("the mount to be quiet", LIMIT, || {
         wait::pause(Duration::from_millis(50));
         let before = std::mem::replace(&mut last, look());
-        match last == before {
-            true => Ok(last.clone()),
-            false => Err(format!("{last:?}")),
+        if last == before {
+            Ok(last.clone())
+        } else {
+            Err(format!("{last:?}"))
         }
     })
 }
@@ -172,9 +173,10 @@ fn a_mount_with_open_rings_can_be_unmounted(cluster: &Cluster) {
     let kept = fs::read(cluster.mount().join("unmounted"));
     assert_eq!(kept.expect("the file is there"), b"kept");
     wait::until("the socket to be removed", LIMIT, || {
-        match socket.exists() {
-            true => Err(socket.display().to_string()),
-            false => Ok(()),
+        if socket.exists() {
+            Err(socket.display().to_string())
+        } else {
+            Ok(())
         }
     });
     // Dropping the second mount unmounts it, so it has to be there.

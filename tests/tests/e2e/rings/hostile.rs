@@ -155,9 +155,10 @@ fn attack(mount: &Path, own: &File, seed: u64, is_over: &AtomicBool) -> u64 {
             register(own.as_fd(), &registration).expect("the file is open");
         }
         for _ in 0..rng.random_range(1..20) {
-            let direction = match rng.random() {
-                true => Direction::Read,
-                false => Direction::Write,
+            let direction = if rng.random() {
+                Direction::Read
+            } else {
+                Direction::Write
             };
             match scribble(&mut rng, &session, direction, is_over) {
                 Ok(count) => writes += count,

@@ -205,9 +205,10 @@ impl Deaths {
             let waiting: Vec<u32> = programs
                 .filter_map(|program| program.notes().is_connected().then_some(program.file))
                 .collect();
-            match waiting.is_empty() {
-                true => Ok(()),
-                false => Err(format!("those with the files {waiting:?} have not")),
+            if waiting.is_empty() {
+                Ok(())
+            } else {
+                Err(format!("those with the files {waiting:?} have not"))
             }
         });
         self.cluster.dev_up(&[]).expect_ok("dev up");
@@ -257,9 +258,10 @@ impl Deaths {
             fs::remove_file(notes).expect("notes can be removed");
         }
         drop(reader);
-        let expected = match self.programs.is_empty() {
-            true => &self.open_alone,
-            false => &self.open_in_use,
+        let expected = if self.programs.is_empty() {
+            &self.open_alone
+        } else {
+            &self.open_in_use
         };
         nothing_is_left(self.cluster.serving_pid(), expected);
         no_other_socket_is_left(&mount);

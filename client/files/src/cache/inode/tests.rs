@@ -112,9 +112,10 @@ impl World<'_> {
             self.fetch();
             return self.report();
         }
-        let end = match draft.report.ask_chains {
-            true => self.chains,
-            false => draft.report.end,
+        let end = if draft.report.ask_chains {
+            self.chains
+        } else {
+            draft.report.end
         };
         self.store(end.max(self.stored.length()), false);
         self.changed();

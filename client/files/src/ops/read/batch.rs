@@ -212,9 +212,10 @@ impl FileSystem {
             read => read?,
         };
         Ok(
-            match found == Found::All && end <= self.unchanged(file, began) {
-                true => buf.map_or(Landed::There, Landed::InBuffer),
-                false => Landed::Nowhere,
+            if found == Found::All && end <= self.unchanged(file, began) {
+                buf.map_or(Landed::There, Landed::InBuffer)
+            } else {
+                Landed::Nowhere
             },
         )
     }

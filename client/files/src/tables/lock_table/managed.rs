@@ -58,9 +58,10 @@ pub(super) struct Managed {
 impl Managed {
     /// What the previous process has left.
     pub(super) fn resume(kept: HandoverRecord, losses: u64) -> Self {
-        let state = match kept.get(LocksRecord::IS_ENDING) {
-            true => State::Asked,
-            false => kept.get(LocksRecord::STATE),
+        let state = if kept.get(LocksRecord::IS_ENDING) {
+            State::Asked
+        } else {
+            kept.get(LocksRecord::STATE)
         };
         Self {
             kept,

@@ -87,9 +87,10 @@ impl Run {
             longest: bytes,
             fetched_from: read.start,
             fetched_to: read.end,
-            phase: match bytes >= PIECE_BYTES {
-                true => read.end % PIECE_BYTES,
-                false => 0,
+            phase: if bytes >= PIECE_BYTES {
+                read.end % PIECE_BYTES
+            } else {
+                0
             },
         }
     }
@@ -111,13 +112,15 @@ impl Run {
 
     /// `later` has the latest read. If it has a direction, it keeps it.
     fn join(self, later: Self) -> Self {
-        let (start, mut start_moved) = match self.start <= later.start {
-            true => (self.start, self.start_moved),
-            false => (later.start, later.start_moved),
+        let (start, mut start_moved) = if self.start <= later.start {
+            (self.start, self.start_moved)
+        } else {
+            (later.start, later.start_moved)
         };
-        let (end, mut end_moved) = match self.end >= later.end {
-            true => (self.end, self.end_moved),
-            false => (later.end, later.end_moved),
+        let (end, mut end_moved) = if self.end >= later.end {
+            (self.end, self.end_moved)
+        } else {
+            (later.end, later.end_moved)
         };
         if later.start_moved != later.end_moved {
             (start_moved, end_moved) = (later.start_moved, later.end_moved);
@@ -131,9 +134,10 @@ impl Run {
             longest: self.longest.max(later.longest),
             fetched_from: self.fetched_from.min(later.fetched_from),
             fetched_to: self.fetched_to.max(later.fetched_to),
-            phase: match later.longest >= PIECE_BYTES {
-                true => later.phase,
-                false => self.phase,
+            phase: if later.longest >= PIECE_BYTES {
+                later.phase
+            } else {
+                self.phase
             },
         }
     }

@@ -177,10 +177,11 @@ proptest! {
             match step {
                 Step::Write(at, length, fill, owned) => {
                     let bytes = vec![fill; length];
-                    let source = match owned {
-                        true => Source::Owned(pool.copy_from(&bytes)),
-                        false => Source::Borrowed(&bytes),
-                    };
+                    let source = if  owned  {
+Source::Owned(pool.copy_from(&bytes))
+} else {
+Source::Borrowed(&bytes)
+};
                     buffer.write(memory, at, source, now);
                     let end = at as usize + length;
                     if expected.len() < end {

@@ -530,9 +530,10 @@ fn prepare(
         | flag(are_read_directly, FLAG_SOURCES_IN_MEMORY)
         | flag(is_filled_directly, FLAG_DESTINATIONS_IN_MEMORY);
     header.body_checksum = frame::body_checksum(&body);
-    let (payload, sources) = match are_read_directly {
-        true => (Vec::new(), sources),
-        false => (sources, Vec::new()),
+    let (payload, sources) = if are_read_directly {
+        (Vec::new(), sources)
+    } else {
+        (sources, Vec::new())
     };
     Ok(Prepared {
         frame: OutFrame::new(&header, body, payload).ending_with(

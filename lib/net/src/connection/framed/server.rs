@@ -580,12 +580,13 @@ impl FrameServer {
             }
         }
         let is_written = header.flags & FLAG_DESTINATIONS_IN_MEMORY != 0;
-        let in_memory = match is_written {
-            true => Some(Destinations::new(
+        let in_memory = if is_written {
+            Some(Destinations::new(
                 peer.memory.as_deref(),
                 &table.destinations,
-            )?),
-            false => None,
+            )?)
+        } else {
+            None
         };
         Ok(Some(Received {
             body,

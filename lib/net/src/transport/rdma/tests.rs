@@ -141,9 +141,10 @@ async fn a_message_without_the_right_hash_ends_the_connection() {
         let ((_, writer), (mut reader, _writer)) = (client.split(), server.split());
         write_all(&*writer, &[7; 100]).await.unwrap();
         let read = reader.read(&mut [0; 200]).await;
-        let expected = match is_accepted {
-            true => Ok(100),
-            false => Err(RdmaError::Forged.to_string()),
+        let expected = if is_accepted {
+            Ok(100)
+        } else {
+            Err(RdmaError::Forged.to_string())
         };
         assert_eq!(read.map_err(|error| error.to_string()), expected);
     }

@@ -130,10 +130,7 @@ impl Part {
 
 /// Parts of the file that do not overlap.
 fn random_parts(rng: &mut SmallRng) -> Vec<Part> {
-    let longest = match rng.random_ratio(1, 4) {
-        true => LONG,
-        false => SHORT,
-    };
+    let longest = if rng.random_ratio(1, 4) { LONG } else { SHORT };
     // So that some parts lie in both chunks.
     let shift = rng.random_range(0..=LONG);
     let part = |index: usize| {
